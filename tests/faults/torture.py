@@ -203,12 +203,13 @@ class Torture(Stage):
                 page = answer.expect(200).data
                 events = [(event["task_id"], event["type"], event["revision"]) for event in page["items"]]
                 history.write("read", namespace_id=tenant.namespace_id, events=events)
+                # Before any other request can fail: the feed shows an event once, and its task holds a resource key.
+                unknown |= {event["task_id"] for event in page["items"] if event["type"] == "UNKNOWN"}
                 cursor, idle = page["next_cursor"], not page["items"]
                 if events:
                     self.newest[number] = events[-1][0]
                 if foreign := self.newest.get((number + 1) % TENANTS):
                     history.write("foreign", task_id=foreign, status=api.get(f"/v1/tasks/{foreign}").status)
-                unknown |= {event["task_id"] for event in page["items"] if event["type"] == "UNKNOWN"}
                 if time.monotonic() > looked_at + DECISION_SECONDS:
                     unknown -= {task_id for task_id in unknown if self._settled(api, task_id)}
                     looked_at = time.monotonic()

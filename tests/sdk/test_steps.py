@@ -25,6 +25,7 @@ from orbit_sdk import (
 from orbit_sdk.cli.root import run
 from orbit_sdk.cli.session import Session
 from orbit_sdk.testing import InMemoryOrbit, run_handler
+from orbit_sdk.worker import publishing
 from orbit_sdk.worker.handlers import Handlers
 
 
@@ -352,3 +353,30 @@ def test_the_command_line_shows_steps_and_the_family(
     assert family[0] == f"{task_id} order@v1 SCHEDULED"
     assert [line.split()[1:] for line in family[1:]] == [["photo@v1", "SUCCEEDED"]] * 3
     assert said("task", "signal", task_id, "approved", "--key", "s") == [f"{task_id} was given the signal approved"]
+
+
+def test_a_node_that_is_away_while_outcomes_are_read_costs_the_parent_no_attempt() -> None:
+    orbit, worker, task_id = in_memory()
+    attempts: list[int] = []
+
+    @worker.handler("order", steps=True)
+    def order(ctx: Context, payload: Any) -> Any:
+        attempts.append(ctx.attempt)
+        orbit.lose_next_answer()
+        return ctx.gather([ctx.child("photo", 1), ctx.child("photo", 2)])
+
+    worker.handler("photo")(lambda ctx, payload: payload)
+    orbit.run_pending(worker)
+    assert (orbit.get_task(task_id).result, attempts) == ([1, 2], [1, 2])
+
+
+@pytest.mark.parametrize(("seconds", "waits"), [(30, True), (0, False)])
+def test_children_of_unknown_outcome_are_submitted_again_for_a_limited_time(
+    seconds: float, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(publishing, "REPEAT_SECONDS", seconds)
+    orbit, worker, task_id = in_memory()
+    worker.handler("order", steps=True)(lambda ctx, payload: ctx.gather([ctx.child("photo", 1), ctx.child("photo", 2)]))
+    orbit.unknown_next_commit()
+    orbit.run_pending(worker)
+    assert len(list(orbit.list_tasks(parent_task_id=task_id))) == (2 if waits else 1)

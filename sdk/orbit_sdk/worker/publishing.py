@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.errors import InvalidRequest, OrbitError
+from orbit_sdk.errors import InvalidRequest, OrbitError, OutcomeUnknown
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, TaskSummary
 from orbit_sdk.repeating import Repetition
 
-PUBLISH_SECONDS = 30.0  # how long a submit whose outcome is not known is repeated; its key makes that safe
+T = TypeVar("T")
+
+REPEAT_SECONDS = 30.0  # how long a request without a definite answer is repeated; keys make that safe for submits
 _PAGE = 200
 
 
@@ -51,40 +54,31 @@ class ChildPublisher:
             return self._client
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
-        return self.client.submit_task_until_known(key, task, deadline=PUBLISH_SECONDS)
+        return self.client.submit_task_until_known(key, task, deadline=REPEAT_SECONDS)
 
     async def apublish(self, key: str, task: SubmitTask) -> Accepted:
         return await asyncio.to_thread(self.publish, key, task)
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submits any number of tasks, and repeats what is not known. Their ids, in order. Raises what refuses one."""
-        found: list[str] = []
-        for first in range(0, len(items), BATCH_ITEMS_MAX):
-            left = list(items[first : first + BATCH_ITEMS_MAX])
-            repetition = Repetition(PUBLISH_SECONDS)
-            while left:
-                try:
-                    results = self.client.submit_tasks(left).items
-                except InvalidRequest:  # too large together; what is wrong with one of them is said here
-                    accepted = [
-                        self.client.submit_task_until_known(one.key, one.task, deadline=PUBLISH_SECONDS) for one in left
-                    ]
-                    found += [one.task_id for one in accepted]
-                    break
-                except OrbitError as error:
-                    time.sleep(repetition.delay_after(error))
-                    continue
-                for result in results:
-                    if result.receipt is not None:
-                        found.append(result.receipt.task_id)
-                    elif result.error is not None and not result.to_repeat:
-                        raise result.error
-                # What was not tried, or is not known, is at the end.
-                left = left[len([result for result in results if result.receipt is not None]) :]
-        return found
+        batches = (items[first : first + BATCH_ITEMS_MAX] for first in range(0, len(items), BATCH_ITEMS_MAX))
+        return [task_id for batch in batches for task_id in _until_known(partial(self._publish_batch, batch))]
+
+    def _publish_batch(self, items: Sequence[BatchItem]) -> list[str]:
+        try:
+            results = self.client.submit_tasks(items).items
+        except InvalidRequest:  # too large together; what is wrong with one of them is said here
+            return [self.publish(one.key, one.task).task_id for one in items]
+        for result in results:
+            if result.error is not None:
+                raise OutcomeUnknown(str(result.error)) if result.to_repeat else result.error
+        return [result.receipt.task_id for result in results if result.receipt is not None]
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
         """How those tasks, children of one parent, ended, or what replays them; None if one has not ended."""
+        return _until_known(partial(self._read_outcomes, task_ids))
+
+    def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
         known: dict[str, TaskSummary] = {}
 
         def read(task_id: str) -> TaskSummary:
@@ -114,6 +108,16 @@ class ChildPublisher:
 
     def close(self) -> None:
         self.use(self._credentials)
+
+
+def _until_known(request: Callable[[], T]) -> T:
+    """Repeats a request while Orbit gives no definite answer: a node that restarts must not fail the parent."""
+    repetition = Repetition(REPEAT_SECONDS)
+    while True:
+        try:
+            return request()
+        except OrbitError as error:
+            time.sleep(repetition.delay_after(error))
 
 
 def _siblings(client: OrbitClient, child: TaskSummary, task_ids: Sequence[str]) -> dict[str, TaskSummary]:

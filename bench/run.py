@@ -49,6 +49,8 @@ def _with_node(names: list[str], scale: Scale, found: workloads.Place, url: str)
     if "drain" in names:
         for prefetch in (10, 64):
             yield workloads.drain(found, url, scale, prefetch=prefetch)
+    if "key" in names:
+        yield from workloads.busy_key(found, url, scale)
     if "pickup" in names:
         yield from workloads.pick_up(found, url, scale)
     if "children" in names:

@@ -18,6 +18,8 @@ def main() -> None:
     @worker.handler("bench.noop", version="v1")
     def noop(ctx: Any, payload: Any) -> None:
         os.write(record, f"{payload['sent']} {time.monotonic_ns()}\n".encode())
+        if "seconds" in payload:
+            time.sleep(payload["seconds"])
 
     @worker.handler("bench.parent", version="v1", steps=True)
     def parent(ctx: Any, payload: Any) -> int:

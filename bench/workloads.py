@@ -202,13 +202,7 @@ def drain(place: Place, url: str, scale: Scale, *, prefetch: int) -> Figure:
     figure.note = "raw: one connection, 32 a transaction"
     for round_number in range(scale.rounds):
         tenant = Tenant(place, f"drain-{prefetch}-{round_number}", url=url)
-        _submit(tenant, scale.drain)
-        record = place.directory / f"drain-{prefetch}-{round_number}"
-        with _worker(tenant, record, concurrency=10, prefetch=prefetch):
-            eventually(lambda: tenant.unfinished() == 0, timeout=300)  # noqa: B023
-        starts = sorted(int(line.split()[1]) for line in record.read_text().splitlines())
-        assert len(starts) == scale.drain, f"{len(starts)} starts of {scale.drain} tasks"
-        figure.orbit.append((len(starts) - 1) / ((starts[-1] - starts[0]) / 1e9))
+        figure.orbit.append(_drain_rate(tenant, scale.drain, prefetch=prefetch))
         by_hand = Tenant(place, f"drain-raw-{prefetch}-{round_number}")
         backlog.fill(by_hand.connection, by_hand.credentials, by_hand.queue_id, by_hand.handler_ref, scale.drain)
         begin, done = time.perf_counter(), 0
@@ -218,11 +212,31 @@ def drain(place: Place, url: str, scale: Scale, *, prefetch: int) -> Figure:
     return figure
 
 
-def _submit(tenant: Tenant, count: int) -> None:
+def busy_key(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
+    """Tasks of 5 ms that share one resource key, and so run one at a time: no system can do more than 200 a second."""
+    for mode, attempts in (("NEVER", 1), ("SAFE", 3)):
+        task = {"resource_key": "busy", "payload": {"sent": 0, "seconds": 0.005},
+                "retry": {"mode": mode, "max_attempts": attempts}}  # fmt: skip
+        tenants = (Tenant(place, f"key-{mode}-{number}", url=url) for number in range(scale.rounds))
+        rates = [_drain_rate(tenant, scale.drain // 10, prefetch=10, **task) for tenant in tenants]
+        yield Figure(f"one resource key, tasks of 5 ms, retry {mode}", "tasks/s", rates)
+
+
+def _drain_rate(tenant: Tenant, count: int, *, prefetch: int, **task: Any) -> float:
+    _submit(tenant, count, **task)
+    record = tenant.place.directory / tenant.name
+    with _worker(tenant, record, concurrency=10, prefetch=prefetch):
+        eventually(lambda: tenant.unfinished() == 0, timeout=300)
+    starts = sorted(int(line.split()[1]) for line in record.read_text().splitlines())
+    assert len(starts) == count, f"{len(starts)} starts of {count} tasks"
+    return (len(starts) - 1) / ((starts[-1] - starts[0]) / 1e9)
+
+
+def _submit(tenant: Tenant, count: int, **task: Any) -> None:
     client = tenant.client()
     for first in range(0, count, 32):
         items = [
-            {"idempotency_key": str(index), "task": tenant.task({"sent": 0})}
+            {"idempotency_key": str(index), "task": tenant.task({"sent": 0}) | task}
             for index in range(first, min(first + 32, count))
         ]
         client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)

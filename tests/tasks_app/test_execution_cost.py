@@ -41,10 +41,12 @@ def cost_of(tenant: Tenant, proxy: MysqlProxy) -> Callable[[Callable[[], T]], tu
 
 def test_claim_start_renew_and_finish_are_a_commit_each(tenant: Tenant, cost_of: Callable[..., Any], count: int):
     f.submit_together(tenant, *({} for _ in range(count)))
-    order = f.order(tenant, limit=count)
+    order = f.order(tenant, limit=32)
     claimed, claim = cost_of(lambda: claims.claim(order))
     _, start = cost_of(lambda: f.start_all(tenant, claimed.offers))
     _, renew = cost_of(lambda: attempts.renew([RenewItem(f.held(one)) for one in claimed.offers]))
+    _, progress = cost_of(lambda: attempts.renew([RenewItem(f.held(one), 5, "begun") for one in claimed.offers]))
+    assert progress == (1, 4, 9)
     _, finish = cost_of(lambda: attempts.finish([f.report_of(one) for one in claimed.offers]))
     assert (claim, start, renew, finish) == ((1, 4, 10), (1, 3, 10), (1, 3, 6), (1, 3, 10))
     assert [row.state for row in f.rows_of("orbit_task")] == [TaskState.SUCCEEDED] * (count + 1)
@@ -69,3 +71,11 @@ def test_work_that_is_started_with_the_claim_needs_no_commit_more(
     claimed, claim = cost_of(lambda: claims.claim(order))
     assert {offer.task.state for offer in claimed.offers} == {TaskState.RUNNING} and len(claimed.offers) == count
     assert claim == (1, 4, 13)
+
+
+def test_a_resource_key_is_handed_on_in_one_commit(tenant: Tenant, cost_of: Callable[..., Any], count: int):
+    f.submit_together(tenant, *({"resource_key": "k"} for _ in range(count + 1)))
+    report, order = f.report_of(f.run_one(tenant)), f.order(tenant, limit=10)
+    (_, outcome), both = cost_of(lambda: finish_and_claim([report], order))
+    _, start = cost_of(lambda: f.start_all(tenant, outcome.offers))
+    assert (len(outcome.offers), both, start) == (1, (1, 19, 28), (1, 3, 10))

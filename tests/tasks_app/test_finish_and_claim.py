@@ -35,6 +35,7 @@ def test_the_next_task_takes_the_slot_the_place_and_the_permit_of_the_one_that_e
     results, outcome = finish_and_claim([f.report_of(running)], f.order(tenant, limit=1))
     assert [result.answer for result in results] == [Answer.COMMITTED]
     assert outcome is not None and [offer.task.task_id for offer in outcome.offers] == [second]
+    assert outcome.is_unlimited is (not settings and resource_key is None)
     assert [f.state(one) for one in (first, second, third)] == [
         TaskState.SUCCEEDED, TaskState.RESERVED, TaskState.READY,
     ]  # fmt: skip
@@ -72,8 +73,9 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
 
 @pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
-def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When):
-    f.submit(tenant), f.submit(tenant)
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When, key: str | None):
+    f.submit(tenant, resource_key=key), f.submit(tenant, resource_key=key)
     running = f.run_one(tenant)
     proxy.lose(Loss(when))
     (result,), outcome = finish_and_claim([f.report_of(running)], f.order(tenant))

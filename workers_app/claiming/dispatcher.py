@@ -189,10 +189,15 @@ class Dispatcher:
 
     def _next_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
         claimer = self._claimers.get(connection_id)
-        slots = 0 if claimer is None else claimer.connection.slots_after(ended)
-        if not slots:
+        if claimer is None or not (slots := claimer.connection.slots_after(ended)):
             return None
-        return self._scheduler.next_of(connection_id, slots, time.monotonic(), self._running_attempts())
+        # What ends may free the permit that a queue waits for. The hint of that would come only after the commit.
+        for queue_id in self._limited_queues.intersection(claimer.queue_ids):
+            self._scheduler.clear(queue_id=queue_id)
+        turn = self._scheduler.next_of(connection_id, slots, time.monotonic(), self._running_attempts())
+        if turn is not None:
+            self._limited_queues.difference_update(turn.queue_ids)
+        return turn
 
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimOrder], Awaitable[ClaimOutcome | None]]) -> ClaimOrder:
         claimer = self._claimers[str(turn.connection_id)]
@@ -255,7 +260,7 @@ class Dispatcher:
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         """Remember what may have closed the claim, so that a permit which frees there is answered at once."""
-        is_short = 0 < len(outcome.offers) < turn.limit  # by a limit or by the end of the work: not told which
+        is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         across = turn.policy is Policy.STRICT and not outcome.offers  # one of several queues may be at its limit
         if is_short or across or outcome.reason in (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED):
             self._limited_queues.update(turn.queue_ids)

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-WORKLOADS = ("accept", "batch", "drain", "pickup", "children", "claim")
+WORKLOADS = ("accept", "batch", "drain", "key", "pickup", "children", "claim")
 
 
 class Command(BaseCommand):

@@ -44,7 +44,8 @@ class Changes:
         return bool(self.held)
 
     def note(self, resource_ref: int, *, held: int, group: Group | None) -> None:
-        self.held[resource_ref] += held
+        if held or group is not None:  # a start changes nothing, and need not wait for the key
+            self.held[resource_ref] += held
         if group is not None:
             self.groups[resource_ref].add(group)
 
@@ -69,7 +70,7 @@ def settle_one(tx: Tx, resource_ref: int, *, held: int, groups: Iterable[Group])
     else:
         if held > 0:
             _close_beyond(tx, resource_ref, free)
-        complete = _open_best(tx, resource_ref, groups, free)
+        complete = not free or _open_best(tx, resource_ref, groups, free)
     if not complete:
         tx.execute(
             "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL",
@@ -153,11 +154,13 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
     queue_id, handler_ref = "", -1
     while True:
         # Two seeks instead of a row comparison, which not every optimizer turns into a range.
-        row = tx.row(sql.format(after="queue_id = %s AND handler_ref > %s"), [*base, queue_id, handler_ref])
-        row = row or tx.row(sql.format(after="queue_id > %s"), [*base, queue_id])
-        if row is None:
+        same_queue, next_queue = tx.queries(
+            (sql.format(after="queue_id = %s AND handler_ref > %s"), [*base, queue_id, handler_ref]),
+            (sql.format(after="queue_id > %s"), [*base, queue_id]),
+        )
+        if not (found := same_queue or next_queue):
             return
-        queue_id, handler_ref = row
+        queue_id, handler_ref = found[0]
         yield queue_id, handler_ref
 
 

@@ -338,11 +338,7 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
         renewed.add(item.held.attempt_id)
         if progress:
             told_enough.add(row.task_id)  # once in this unit
-            ledger.also(
-                "UPDATE orbit_attempt SET progress_percent = %s, progress_message = %s"
-                " WHERE attempt_id = %s AND state = %s",
-                [item.percent, item.message, item.held.attempt_id, AttemptState.RUNNING.value],
-            )
+            ledger.note_attempt(item.held.attempt_id, progress_percent=item.percent, progress_message=item.message)
         results.append(
             Result(
                 item.held.attempt_id,

@@ -122,6 +122,7 @@ class ClaimOutcome:
     reason: EmptyReason | None = None  # set when nothing was claimed
     retry_at: int | None = None  # when a start budget frees, where that is known and what closed the claim
     look_again: bool = False  # there may be more to claim now than this brought
+    is_unlimited: bool = False  # no limit or resource key had a say: the end of a task lets no other one in
 
 
 def claim(order: ClaimOrder) -> ClaimOutcome:
@@ -179,6 +180,7 @@ class _Room:
     reason: EmptyReason | None = None
     retry_at: int | None = None
     has_budgets: bool = False  # a start spends something of the application's or a queue's start rate
+    has_limits: bool = False  # the application or a queue has a `max_running`
 
     @property
     def open_queues(self) -> list[str]:
@@ -235,10 +237,15 @@ def claim_in(ledger: Ledger, order: ClaimOrder, reserved: list[Offer], *, wait: 
                 room.by_queue[task.queue_id] -= 1
                 urgent_left -= task.priority > 0
                 reserved.append(offer)
-        if len(reserved) >= limit:
+        # Fewer than wanted were the whole line, unless some were passed over: those may have hidden others.
+        if len(reserved) >= limit or len(reserved) == len(passed) == len(candidates):
             break
-    look_again = None in permits.values()  # somebody else was at a key
-    return ClaimOutcome(tuple(reserved), None if reserved else EmptyReason.NO_WORK, look_again=look_again)
+    return ClaimOutcome(
+        tuple(reserved),
+        None if reserved else EmptyReason.NO_WORK,
+        look_again=None in permits.values(),  # somebody else was at a key
+        is_unlimited=not (room.has_limits or room.has_budgets or permits),
+    )
 
 
 def _gates_query(tx: Tx, order: ClaimOrder) -> Query:
@@ -265,6 +272,7 @@ def _room(ledger: Ledger, order: ClaimOrder, rows: Sequence[tuple[Any, ...]]) ->
         tx.saw_now(now)
         running += ledger.running_change(queue_id)
         app_running += change_of_application
+        room.has_limits |= max_running is not None or app_max is not None
         if paused:
             room.reason = room.reason or EmptyReason.QUEUE_PAUSED
             continue

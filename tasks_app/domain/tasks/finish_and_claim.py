@@ -18,10 +18,10 @@ from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason,
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.transactions import CommitOutcomeUnknown, Tx, is_lost, unit
 
-Both = tuple[list[Result], ClaimOutcome | None]
+Both = tuple[list[Result], ClaimOutcome]
 
 
-def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> Both:
+def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome | None]:
     """What `attempts.finish(items, wait=False)` and then `claims.claim(order)` answer; None: nothing was claimed, and
     nobody knows why. `order.limit` counts the slots that these attempts leave.
     """
@@ -33,9 +33,7 @@ def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> Both:
         if not isinstance(error, RunningLimit):
             telemetry.database_failed("a claim beside the end of attempts", error)
             return attempts.finish(items, wait=False), None
-        results, outcome = attempts.finish(items, wait=False), None  # others took the last permits meanwhile
-    if outcome is None:
-        return results, _claim_alone(order)
+        return attempts.finish(items, wait=False), _claim_alone(order)  # others took the last permits meanwhile
     claims.count(outcome)
     return results, outcome
 
@@ -46,11 +44,12 @@ def _together(items: Sequence[FinishItem], order: ClaimOrder) -> Both:
     def run(tx: Tx) -> Both:
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
-        outcome: ClaimOutcome | None = None
         if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in results):
             # An attempt that did not end keeps its slot.
             outcome = ClaimOutcome((), EmptyReason.NO_WORK, look_again=True)
-        elif not ledger.changes_resource_keys:  # who gets the permit of a key is decided when the ledger is flushed
+        else:
+            if ledger.changes_resource_keys:
+                ledger.flush(is_last=False)  # puts the next waiters of those keys into the line
             outcome = claims.claim_in(ledger, order, reserved, wait=False)
         ledger.flush()
         faults.point("finish.before_commit")

@@ -59,7 +59,7 @@ class Ledger:
         self._statements: list[tuple[str, Sequence[Any]]] = []
         self._events: list[Sequence[Any]] = []
         self._begun: list[Sequence[Any]] = []
-        self._attempts: list[tuple[str, str, bytes | None, str | None]] = []
+        self._attempts: dict[tuple[str, ...], dict[str, Sequence[Any]]] = defaultdict(dict)  # columns -> id -> values
         self._queues: dict[str, list[int]] = defaultdict(lambda: [0, 0])
         self._applications: dict[str, list[int]] = defaultdict(lambda: [0, 0])
         self._resources = resource_keys.Changes()
@@ -159,8 +159,14 @@ class Ledger:
     def end_attempt(
         self, attempt_id: str, state: AttemptState, *, report_digest: bytes | None = None, error: str | None = None
     ) -> None:
-        """Ends a RUNNING attempt; all of a unit are written by one statement."""
-        self._attempts.append((attempt_id, state.value, report_digest, error))
+        """Ends a RUNNING attempt."""
+        self.note_attempt(
+            attempt_id, state=state.value, report_digest=report_digest, error=error, finished_at=self.tx.now_us
+        )
+
+    def note_attempt(self, attempt_id: str, **columns: Any) -> None:
+        """Changes a RUNNING attempt; those of a unit that change alike are written by one statement."""
+        self._attempts[tuple(columns)][attempt_id] = tuple(columns.values())
 
     def hint(self, hint: Hint) -> None:
         self._hints.append(hint)
@@ -174,8 +180,11 @@ class Ledger:
     def changes_resource_keys(self) -> bool:
         return bool(self._resources)
 
-    def flush(self) -> None:
-        """Writes everything collected so far. Raises StaleGuard, or QueueLimit / ApplicationLimit from the counters."""
+    def flush(self, *, is_last: bool = True) -> None:
+        """Writes everything collected so far. Raises StaleGuard, or QueueLimit / ApplicationLimit from the counters.
+
+        The counters wait for the unit's last flush: they come last in the lock order.
+        """
         updates = [self._update(shape, rows) for shape, rows in self._moves.items()]
         expected = [len(rows) for rows in self._moves.values()]
         script: list[tuple[str, Sequence[Any]]] = list(updates)
@@ -183,11 +192,10 @@ class Ledger:
         rest: list[tuple[str, Sequence[Any]]] = list(self._statements)
         if self._begun:
             rest.append(insert_statement("orbit_attempt", ATTEMPT_COLUMNS, self._begun))
-        if self._attempts:
-            rest.append(self._end_attempts())
+        rest += [_update_attempts(names, rows) for names, rows in self._attempts.items()]
         if self._events:
             rest.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
-        counters, check = counter_statements(self._queues, self._applications)
+        counters, check = counter_statements(*((self._queues, self._applications) if is_last else ({}, {})))
         if keyed:
             # The key's row decides lanes, and its waiters are looked at after the tasks moved: a round trip of its own.
             _expect(self.tx.script(script), expected)
@@ -199,11 +207,13 @@ class Ledger:
             check(counts[len(expected) + len(rest) :])
         self._announce()
         self._moves.clear()
-        self._statements, self._begun, self._attempts, self._events = [], [], [], []
+        self._attempts.clear()
+        self._statements, self._begun, self._events = [], [], []
         self._hints, self._ended, self._counted = [], [], []
-        self._queues.clear()
-        self._applications.clear()
         self._resources = resource_keys.Changes()
+        if is_last:
+            self._queues.clear()
+            self._applications.clear()
 
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
@@ -267,21 +277,6 @@ class Ledger:
         )
         return sql, [*params, *task_ids, before.value, *guard_params]
 
-    def _end_attempts(self) -> tuple[str, list[Any]]:
-        rows = sorted(self._attempts, key=lambda row: row[0])
-        attempt_ids, *columns = zip(*rows, strict=True)
-        assignments: list[str] = []
-        params: list[Any] = []
-        for name, values in zip(("state", "report_digest", "error"), columns, strict=True):
-            sql, column_params = _assign(name, "attempt_id", attempt_ids, values)
-            assignments.append(sql)
-            params += column_params
-        sql = (
-            f"UPDATE orbit_attempt SET {', '.join(assignments)}, finished_at = %s"
-            f" WHERE attempt_id IN ({dialect.placeholders(rows)}) AND state = %s"
-        )
-        return sql, [*params, self.tx.now_us, *attempt_ids, AttemptState.RUNNING.value]
-
     def _count(self, task: TaskRow, before: TaskState, to: TaskState) -> None:
         unfinished = -1 if to in ENDS else 0
         running = (to in LEASED) - (before in LEASED)
@@ -330,6 +325,21 @@ class Ledger:
 
         if hints or ended or counted:
             self.tx.after_commit(tell)
+
+
+def _update_attempts(names: Sequence[str], rows: dict[str, Sequence[Any]]) -> tuple[str, list[Any]]:
+    attempt_ids = sorted(rows)
+    assignments: list[str] = []
+    params: list[Any] = []
+    for place, name in enumerate(names):
+        sql, column_params = _assign(name, "attempt_id", attempt_ids, [rows[one][place] for one in attempt_ids])
+        assignments.append(sql)
+        params += column_params
+    sql = (
+        f"UPDATE orbit_attempt SET {', '.join(assignments)}"
+        f" WHERE attempt_id IN ({dialect.placeholders(attempt_ids)}) AND state = %s"
+    )
+    return sql, [*params, *attempt_ids, AttemptState.RUNNING.value]
 
 
 def _assign(column: str, key: str, keys: Sequence[str], values: Sequence[Any]) -> tuple[str, list[Any]]:

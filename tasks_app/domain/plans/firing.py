@@ -21,7 +21,7 @@ from django.db import IntegrityError
 from tasks_app import dialect, faults, telemetry
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
-from tasks_app.domain.plans.plans import find_active, lock_plan, unfinished_task
+from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import Due, Misfire, Overlap, due
 from tasks_app.domain.set_aside import SetAside, is_lock, short_patience
 from tasks_app.domain.tasks.submission import Accepted, AcceptedTask, Submission, accept
@@ -31,10 +31,10 @@ from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.states import Action
 from tasks_app.submission_request import SubmitRequest, digest
-from tasks_app.transactions import Tx, reading, unit, violated
+from tasks_app.transactions import Tx, insert_statement, reading, unit, violated
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.25  # then it is the others' turn, who may have come due meanwhile
+TURN_SECONDS: Final = 0.1  # then it is the others' turn, who may have come due meanwhile
 MISSED_ROWS_MAX: Final = 1000  # of one look that are recorded one by one; all of them are counted
 _TRIES_MAX: Final = 5
 _TRIGGER_FORM: Final = b"orbit trigger 1\n"
@@ -180,37 +180,42 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int) -> _NotFired | None
 
 
 def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask) -> None:
-    row, fire_time = lock_plan(plan.plan_id), to_datetime(at)
-    if row is None or row.active_version != plan.version or row.next_fire_at is None or row.next_fire_at > fire_time:
+    version, next_fire_at = _lock(tx, plan.plan_id)
+    if version != plan.version or next_fire_at is None or next_fire_at > at:
         raise _Superseded
     if plan.definition.overlap == Overlap.SKIP.value and unfinished_task(tx, plan.plan_id) is not None:
         raise _Overlapping
-    _insert_fired(tx, row, at, task)
+    _insert_fired(tx, plan.plan_id, plan.version, at, task)
 
 
-def _insert_fired(tx: Tx, plan: Plan, at: int, task: AcceptedTask) -> None:
-    tx.insert(
+def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
+    """The active version and the next fire time of a plan, locked. Plain SQL: it is asked twice for every firing."""
+    sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{dialect.for_update(tx.connection)}"
+    return tx.row(sql, [plan_id]) or (None, None)
+
+
+def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: AcceptedTask) -> None:
+    firing = insert_statement(
         "orbit_plan_firing",
         ("plan_id", "version", "fire_time", "status", "task_id", "created_at"),
-        [(plan.plan_id, plan.active_version, at, FiringStatus.ACCEPTED.value, task.task_id, tx.now_us)],
+        [(plan_id, version, at, FiringStatus.ACCEPTED.value, task.task_id, tx.now_us)],
     )
-    if plan.last_fired_at is None or plan.last_fired_at < to_datetime(at):
-        Plan.objects.filter(plan_id=plan.plan_id).update(last_fired_at=at)
+    latest = "UPDATE orbit_plan SET last_fired_at = %s WHERE plan_id = %s AND COALESCE(last_fired_at, 0) < %s"
+    tx.script([firing, (latest, [at, plan_id, at])])
     tx.after_commit(lambda: telemetry.plan_fired({FiringStatus.ACCEPTED.value: 1}))
 
 
 def _move_on(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired]) -> None:
     """Records what was not accepted and sets the next fire time, unless somebody else has done so."""
-    row = lock_plan(plan.plan_id)
-    if row is None or row.active_version != plan.version or row.next_fire_at != to_datetime(plan.next_fire_at):
+    if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
     recorded = [_NotFired(at, FiringStatus.MISSED) for at in found.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
     counts = Counter({FiringStatus.MISSED: max(0, len(found.missed) - MISSED_ROWS_MAX)})
     for firing in recorded:
         counts[firing.status] += _record_not_fired(tx, plan, firing)
-    missed = row.missed + counts[FiringStatus.MISSED]
-    Plan.objects.filter(plan_id=plan.plan_id).update(
-        next_fire_at=found.next_fire_at, missed=missed, updated_at=tx.now_us
+    tx.execute(
+        "UPDATE orbit_plan SET next_fire_at = %s, missed = missed + %s, updated_at = %s WHERE plan_id = %s",
+        [found.next_fire_at, counts[FiringStatus.MISSED], tx.now_us, plan.plan_id],
     )
     tx.after_commit(lambda: telemetry.plan_fired({status.value: count for status, count in counts.items()}))
 
@@ -262,11 +267,11 @@ def trigger(
 
 
 def _record_triggered(tx: Tx, plan: Plan, task: AcceptedTask) -> None:
-    row = lock_plan(plan.plan_id)
-    if row is None or row.active_version != plan.active_version:
+    version, _ = _lock(tx, plan.plan_id)
+    if version is None or version != plan.active_version:
         raise _Superseded
     at = task.created_at
     # An instant has one firing: one that is taken to the microsecond leaves the next.
     while PlanFiring.objects.filter(plan=plan, fire_time=to_datetime(at)).exists():
         at += 1
-    _insert_fired(tx, row, at, task)
+    _insert_fired(tx, plan.plan_id, version, at, task)

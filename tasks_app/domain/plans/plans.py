@@ -265,17 +265,12 @@ def _write(
 # -- rows
 
 
-def lock_plan(plan_id: str) -> Plan | None:
-    """The row of a plan, locked."""
-    return Plan.objects.select_for_update().filter(plan_id=plan_id).first()
-
-
 def _find(namespace_id: str, plan_id: str) -> Plan:
     return first_or_not_found(Plan.objects.filter(plan_id=plan_id, namespace_id=namespace_id), "no such plan")
 
 
 def _locked(principal: Principal, plan_id: str) -> Plan:
-    plan = lock_plan(plan_id)
+    plan = Plan.objects.select_for_update().filter(plan_id=plan_id).first()
     if plan is None or plan.namespace_id != principal.namespace_id:
         raise NotFound("no such plan")
     _require_in_scope(principal, _definition(plan_id, plan.active_version))

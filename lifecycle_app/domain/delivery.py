@@ -110,11 +110,15 @@ def with_work(connections: Sequence[Connected]) -> list[Connected]:
     """The connections on which something waits to be sent: one query for all of them, however many are idle."""
     if not connections:
         return []
+    # By namespace: to name a thousand idle connections in the query would cost more than to run it.
     rows = LifecycleTask.objects.filter(
         delivery=Delivery.WAITING.value,
-        storage_node_id__in=[connected.storage_node_id for connected in connections],
-    ).exclude(sent_connection_id__in=[connected.connection_id for connected in connections])
-    nodes = set(rows.values_list("storage_node_id", flat=True).distinct())
+        storage_node__isnull=False,
+        namespace_id__in={connected.namespace_id for connected in connections},
+    )
+    here = {connected.connection_id for connected in connections}
+    sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
+    nodes = {node_id for node_id, connection_id in sent if connection_id not in here}
     return [connected for connected in connections if connected.storage_node_id in nodes]
 
 

@@ -162,6 +162,16 @@ def canonical(node: Node) -> bytes:
     return json.dumps(node._value, sort_keys=True, separators=(",", ":")).encode("ascii")
 
 
+def plain_integer(number: int) -> str:
+    """That number as it stands in `Node.plain`."""
+    return f"{_NUMBER_MARK}{number}"
+
+
+def is_plain_string(value: Any) -> bool:
+    """Whether a value of `Node.plain` is a string of the document, and not a number."""
+    return type(value) is str and not value.startswith(_NUMBER_MARK)
+
+
 def child_path(path: str, key: str) -> str:
     """The place of member `key` of the object at `path`: `items[3].task.priority`."""
     if _PLAIN_KEY.fullmatch(key) is None:

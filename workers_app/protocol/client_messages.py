@@ -24,7 +24,7 @@ from tasks_app.ids import is_id
 from tasks_app.json_fields import Fields, read_array, read_object, read_string
 from tasks_app.printable import printable_fault
 from tasks_app.states import Policy
-from tasks_app.strict_json import Node, parse_document
+from tasks_app.strict_json import Node, is_plain_string, parse_document, plain_integer
 from workers_app.protocol.closing import ProtocolError
 
 SUBPROTOCOL: Final = "orbit.worker.v1"
@@ -33,6 +33,7 @@ SEQ_MAX: Final = 2**63 - 1
 _FENCING_TOKEN = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
 _USUAL_TOKEN = re.compile(r"[1-9][0-9]{0,17}", re.ASCII)  # surely within 63 bits
+_PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _HELD_MEMBERS: Final = frozenset({"attempt_id", "fencing_token"})
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
 LOG_LINES_DROPPED_MAX: Final = 1_000_000
@@ -366,10 +367,21 @@ def _usual_held_item(value: Any) -> HeldItem | None:
 
 
 def _usual_renew_item(value: Any) -> RenewItem | None:
-    if type(value) is not dict or value.keys() != _HELD_MEMBERS:
+    if type(value) is not dict or value.keys() - {"progress"} != _HELD_MEMBERS:
         return None
-    holding = _usual_holding(value)
-    return None if holding is None else RenewItem(*holding, progress=None, progress_fault=None)
+    holding, progress = _usual_holding(value), _usual_progress(value.get("progress"))
+    if holding is None or (progress is None and "progress" in value):
+        return None
+    return RenewItem(*holding, progress=progress, progress_fault=None)
+
+
+def _usual_progress(value: Any) -> Progress | None:
+    if type(value) is not dict or value.keys() - {"message"} != {"percent"}:
+        return None
+    percent, message = _PERCENTS.get(str(value["percent"])), value.get("message", "")
+    if percent is None or not is_plain_string(message) or _text_fault(message, limits.PROGRESS_MESSAGE_LENGTH_MAX):
+        return None
+    return Progress(percent=percent, message=value.get("message"))
 
 
 def _usual_finish_item(value: Any) -> FinishItem | None:

@@ -99,8 +99,13 @@ def authenticate(token: str) -> Principal:
 
 def application_of(token: str) -> str | None:
     """The application that a token belongs to, whether the credential is still valid or not; None if there is none."""
-    owned = Credential.objects.filter(token_digest=token_digest(token))
-    return owned.values_list("namespace__application_id", flat=True).first()
+    with reading() as tx:  # plain SQL: every invented token comes here
+        row = tx.row(
+            "SELECT n.application_id FROM orbit_credential c JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
+            " WHERE c.token_digest = %s",
+            [token_digest(token)],
+        )
+    return None if row is None else str(row[0])
 
 
 _record_again_at = 0.0

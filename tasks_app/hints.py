@@ -15,6 +15,7 @@ logger = logging.getLogger(__name__)
 
 class HintKind(Enum):
     WORK_ADDED = "work_added"  # a task became claimable in the queue
+    CAME_DUE = "came_due"  # something of the application did; another node may have made it claimable
     PERMIT_FREED = "permit_freed"  # something of the queue or its application ended or was given back
     LIMITS_CHANGED = "limits_changed"  # of the queue, or of the whole namespace where none is named; a pause is one
     TASK_CHANGED = "task_changed"  # the revision of a task grew; detail: its state
@@ -27,6 +28,7 @@ class HintKind(Enum):
 @dataclass(frozen=True, slots=True)
 class Hint:
     kind: HintKind
+    application_id: str = ""
     namespace_id: str = ""
     queue_id: str = ""
     task_id: str = ""

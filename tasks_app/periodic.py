@@ -19,7 +19,10 @@ JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # in one go; then others get their turn at the database
 PAUSE_SECONDS_MAX = 30.0
 
-others_wait = threading.Event()  # set by whoever sees it: loops with much to do then work half of the time
+# Set while the node is overloaded. A loop with a backlog then rests after each part, but not so long that what comes
+# due for other tenants meanwhile is late.
+others_wait = threading.Event()
+REST_PER_WORK, REST_SECONDS_MAX = 5, 0.4
 
 
 class Loop:
@@ -66,7 +69,7 @@ class Loop:
                     if not self._work() or self._stopping.is_set():
                         break
                     if others_wait.is_set():
-                        self._stopping.wait(time.monotonic() - began)
+                        self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
             except Exception as error:  # whatever it is, the next try may work; the loop must not end
                 failures += 1
                 telemetry.LOOP_ERRORS.labels(loop=self.name).inc()

@@ -68,8 +68,8 @@ class _Line:
         return free > 0 if self.key is None else may_take(held, free)
 
 
-PAUSE_SECONDS_MAX = 0.5
-SHARED_SECONDS = 2.0  # so long after its unit a key still counts as one that uses the pool
+# (key, seconds) of the latest units of all pools. A node's throttle takes them out.
+processor_times: deque[tuple[Hashable, float]] = deque(maxlen=10_000)
 
 # What a thread is to do next; None: nothing any more.
 _Inbox: TypeAlias = "SimpleQueue[tuple[_Unit[Any], _Line] | None]"
@@ -94,15 +94,12 @@ class BoundedPool:
         self.name = name
         self.threads = threads
         self.waiting_max = waiting_max
-        self.each_max = threads
         self._lock = threading.Lock()
         self._lines: dict[Hashable, _Line] = {}  # of keys with units, served longest ago first
         self._workers: list[threading.Thread] = []
         self._free: list[_Inbox] = []  # of threads that wait, the one that worked last at the end
         self._running = 0
         self._waiting = 0
-        self._last_key: Hashable = None
-        self._key_changed_at = 0.0
         self._closed = False
 
     def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
@@ -119,8 +116,6 @@ class BoundedPool:
             self._lines[key] = line
             line.waiting.append(unit)
             self._waiting += 1
-            if key is not None and key != self._last_key:
-                self._last_key, self._key_changed_at = key, time.monotonic()
             self._fill_threads()
         unit.future.add_done_callback(lambda future: self._take_back(unit, line) if future.cancelled() else None)
         return unit.future
@@ -137,25 +132,7 @@ class BoundedPool:
         """Whether a thread would take a unit of that key at once."""
         with self._lock:
             line = self._lines.get(key) or _Line(key)
-            return self._may_run(line, self.threads - self._running)
-
-    def limit_each(self, each_max: int) -> None:
-        """Let no key run more than `each_max` units at once from now on, whatever is free.
-
-        Where 1 is fewer than there are threads, a key also pauses after each unit for as long as that took.
-        """
-        with self._lock:
-            self.each_max = min(each_max, self.threads)
-            self._fill_threads()
-
-    @property
-    def holds_back(self) -> bool:
-        """Whether keys have as little as `limit_each` can leave them."""
-        return self.each_max == 1 < self.threads
-
-    def is_shared(self) -> bool:
-        """Whether units of several keys have come lately."""
-        return time.monotonic() - self._key_changed_at < SHARED_SECONDS
+            return line.may_hold(line.running, self.threads - self._running)
 
     def figures(self) -> PoolFigures:
         with self._lock:
@@ -182,12 +159,11 @@ class BoundedPool:
     def _serve(self, inbox: _Inbox) -> None:
         while (taken := inbox.get()) is not None:
             unit, line = taken
-            began = time.monotonic()
+            began = time.thread_time()
             if unit.future.set_running_or_notify_cancel():
                 _perform(unit)
             del taken, unit  # a thread that waits must not keep the last result alive
-            if self.holds_back and line.key is not None:
-                time.sleep(min(time.monotonic() - began, PAUSE_SECONDS_MAX))
+            processor_times.append((line.key, time.thread_time() - began))
             with self._lock:
                 self._running -= 1
                 line.running -= 1
@@ -226,14 +202,11 @@ class BoundedPool:
         free = self.threads - self._running
         best: _Line | None = None
         for line in self._lines.values() if free else ():
-            if line.waiting and (best is None or line.running < best.running) and self._may_run(line, free):
+            if line.waiting and (best is None or line.running < best.running) and line.may_hold(line.running, free):
                 best = line
                 if not line.running:
                     break
         return best
-
-    def _may_run(self, line: _Line, free: int) -> bool:
-        return line.may_hold(line.running, free) and (line.key is None or line.running < self.each_max)
 
     def _forget_if_empty(self, line: _Line) -> None:
         if not line.running and not line.waiting and self._lines.get(line.key) is line:

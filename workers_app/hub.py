@@ -22,7 +22,7 @@ from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import process_now_us
 from tasks_app.threads import BoundedPool
 from workers_app import sessions, telemetry
-from workers_app.claiming.dispatcher import Dispatcher
+from workers_app.claiming.dispatcher import Admit, Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, Pacing, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.connection import Outlet, WorkerConnection
@@ -46,7 +46,7 @@ class WorkersHub:
 
     name = "workers"
 
-    def __init__(self, *, node_id: str, relay: HintRelay) -> None:
+    def __init__(self, *, node_id: str, relay: HintRelay, admit_claim: Admit) -> None:
         configuration = settings.ORBIT
         self.node_id = node_id
         self.clock = DatabaseClock()
@@ -65,6 +65,7 @@ class WorkersHub:
                 )
             ),
             pool=self.claim_pool,
+            admit=admit_claim,
             database_now_us=self.clock.now_us,
             running_attempts=self._running_by_application,
         )

@@ -32,6 +32,7 @@ from orbit_project.serving.handover import Receiver, SupervisorGone
 from orbit_project.serving.http_channel import OrbitChannel, OrbitRequest
 from orbit_project.serving.http_exchange import Head
 from orbit_project.serving.prompt_writes import PromptConnection
+from orbit_project.serving.throttle import Throttle
 from orbit_project.serving.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
 from tasks_app.threads import PoolSaturated
@@ -71,12 +72,16 @@ class OrbitServer(Server):
         self,
         *,
         websocket_application: AsgiApplication,
+        throttle: Throttle,
+        message_delay_seconds_max: float,
         silence_seconds: float,
         trusted_proxies: Sequence[Network] = (),
         message_bytes_max: Mapping[str, int] | None = None,
     ) -> None:
         """`message_bytes_max`: by path, where WebSocket messages may be longer or must be shorter than 1 MiB."""
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
+        self.throttle = throttle
+        self.message_delay_seconds_max = message_delay_seconds_max
         self.silence_seconds = silence_seconds
         self.trusted_proxies = trusted_proxies
         self.message_bytes_max = {path.encode(): limit for path, limit in (message_bytes_max or {}).items()}
@@ -228,7 +233,7 @@ class OrbitServer(Server):
         """Hand the connection of `request` over to a WebSocket protocol, which reads the handshake again."""
         channel: OrbitChannel = request.channel
         protocol = self.ws_factory.buildProtocol(channel.getPeer())
-        protocol.caller = request.head.caller
+        protocol.caller, protocol.key = request.head.caller, request.head.caller.address
         protocol._raw_query_string = request.head.query.encode("ascii")
         lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
         for name, values in request.requestHeaders.getAllRawHeaders():
@@ -236,6 +241,7 @@ class OrbitServer(Server):
                 lines.append(name + b": " + b",".join(values))
         handshake = b"\r\n".join(lines) + b"\r\n\r\n"
         request.release_upload()
+        self.exchanges.discard(request)
         transport = channel.leave_for_websocket()
         self.websockets.add(protocol)
         transport.protocol = protocol
@@ -244,7 +250,7 @@ class OrbitServer(Server):
         protocol.dataReceived(handshake)
         transport.resumeProducing()
         with contextlib.suppress(PoolSaturated):  # then it keeps the turns of its address
-            self.tell_caller(request.head, transport.belongs_to)
+            self.tell_caller(request.head, protocol.belongs_to)
 
     def protocol_connected(self, protocol: OrbitWebSocket) -> None:
         """Daphne's hook at the beginning of a handshake; nothing to note."""
@@ -265,7 +271,7 @@ class OrbitServer(Server):
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
         }
-        application = self.application(scope, inbox.get, partial(self.handle_reply, protocol))
+        application = self.application(scope, inbox.receive, partial(self.handle_reply, protocol))
         task = asyncio.get_running_loop().create_task(application)
         self._applications[protocol] = task
         task.add_done_callback(partial(self._application_ended, protocol))

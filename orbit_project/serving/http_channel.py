@@ -119,10 +119,12 @@ class OrbitRequest(http.Request):
             ),
             server=(str(getattr(host, "host", "")), int(getattr(host, "port", 0))),
         )
-        if (self.head.header("upgrade") or "").strip().lower() == "websocket":
-            self.server.upgrade(self)
-        else:
-            self.server.exchange_begins(self)
+        self.server.exchange_begins(self)
+
+    def drop_body(self) -> None:
+        """Nobody will read it."""
+        self.body, self.content = b"", BytesIO()
+        self.release_upload()
 
     def release_upload(self) -> None:
         """Give the memory of the body back to the node's budget."""

@@ -16,6 +16,7 @@ from orbit_project.serving.callers import Callers
 from orbit_project.serving.http_exchange import Answer
 from orbit_project.serving.long_polls import ENVIRON_ENABLED, ENVIRON_WAIT, WAIT_HEADER, LongPolls, Wait, parse_wait
 from orbit_project.serving.pooled_wsgi import PooledWsgi
+from orbit_project.serving.throttle import Kind, Throttle
 from tasks_app import limits
 from tasks_app.threads import PoolSaturated
 
@@ -38,6 +39,7 @@ class HttpFront:
         api: PooledWsgi,
         pages: PooledWsgi,
         callers: Callers,
+        throttle: Throttle,
         long_polls: LongPolls,
         roles: Collection[str],
         websocket_paths: Collection[str],
@@ -47,6 +49,7 @@ class HttpFront:
         self._api = api
         self._pages = pages
         self._callers = callers
+        self._throttle = throttle
         self._long_polls = long_polls
         self._roles = frozenset(roles)
         self._websocket_paths = frozenset(path.encode() for path in websocket_paths)
@@ -54,11 +57,14 @@ class HttpFront:
         self._reruns_max = reruns_max
         self._reruns_waiting: defaultdict[str, deque[Callable[[], bool]]] = defaultdict(deque)
         self._reruns_running: Counter[str] = Counter()
-        self._refusals_waiting: Counter[str] = Counter()
+        self._refusals_waiting: dict[str, dict[Callable[[], None], asyncio.TimerHandle]] = {}
 
     def __call__(self, exchange: OrbitRequest) -> None:
         path = exchange.head.path
-        if path in LIVE_PATHS and exchange.head.method in ("GET", "HEAD"):
+        if (exchange.head.header("upgrade") or "").strip().lower() == "websocket":
+            key = self._callers.known(exchange.head)
+            self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
+        elif path in LIVE_PATHS and exchange.head.method in ("GET", "HEAD"):
             # Never through the pool: a node whose database hangs is slow, not dead.
             exchange.respond(_json_answer(200, {"status": "ok"}))
         elif self._is_draining() and path != METRICS_PATH:
@@ -95,10 +101,24 @@ class HttpFront:
         if exchange.gone:
             return
         exchange.belongs_to(key)
+        self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, self._api, key, arrived_at))
+
+    def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
+        """Does `work` when the throttle allows it, unless the client has left by then."""
+
+        def admitted() -> None:
+            try:
+                work()
+            except PoolSaturated:
+                self._refuse_in_a_while(exchange, key)
+
         try:
-            self._start(exchange, self._api, key, arrived_at)
+            take_back = self._throttle.admit(key, kind, admitted, is_tenant=key != exchange.head.caller.address)
         except PoolSaturated:
             self._refuse_in_a_while(exchange, key)
+        else:
+            if take_back is not None:
+                exchange.on_gone(take_back)
 
     def _start(self, exchange: OrbitRequest, wsgi: PooledWsgi, key: str, arrived_at: float) -> None:
         wsgi.start(
@@ -130,6 +150,9 @@ class HttpFront:
             return
 
         def wake(final: bool) -> None:
+            self._admit(exchange, key, Kind.LONG_POLL, partial(rerun, final))
+
+        def rerun(final: bool) -> None:
             self._reruns_waiting[key].append(partial(self._rerun, exchange, key, arrived_at, wait, final))
             self._pump_reruns(key)
 
@@ -143,19 +166,30 @@ class HttpFront:
     # from everybody else. The more of his refusals wait, the longer they do.
 
     def _refuse_in_a_while(self, exchange: OrbitRequest, key: str) -> None:
+        exchange.drop_body()
         self._answer_in_a_while(partial(exchange.respond_refusal, refusals.saturated()), key)
 
     def _answer_in_a_while(self, answer: Callable[[], None], key: str) -> None:
-        self._refusals_waiting[key] += 1
-        seconds = self._refusals_waiting[key] / server_limits.REFUSALS_PER_SECOND
-
-        def over() -> None:
-            self._refusals_waiting -= Counter([key])  # forgets a key that has none left
+        if self._is_draining():
             answer()
-
-        asyncio.get_running_loop().call_later(
-            min(max(limits.REFUSAL_SECONDS, seconds), server_limits.REFUSAL_SECONDS_MAX), over
+            return
+        waiting = self._refusals_waiting.setdefault(key, {})
+        seconds = max(limits.REFUSAL_SECONDS, (len(waiting) + 1) / server_limits.REFUSALS_PER_SECOND)
+        waiting[answer] = asyncio.get_running_loop().call_later(
+            min(seconds, server_limits.REFUSAL_SECONDS_MAX), self._answer_now, answer, key
         )
+
+    def _answer_now(self, answer: Callable[[], None], key: str) -> None:
+        self._refusals_waiting[key].pop(answer).cancel()
+        if not self._refusals_waiting[key]:
+            del self._refusals_waiting[key]
+        answer()
+
+    def drain(self) -> None:
+        """Sends the refusals that wait: they must not keep the node from leaving."""
+        for key, waiting in list(self._refusals_waiting.items()):
+            for answer in list(waiting):
+                self._answer_now(answer, key)
 
     # A change can wake a thousand waiters at once. Those of one key take their turns here, a few at a time, so that
     # they neither fill its share of the pool's queue nor are refused by it.

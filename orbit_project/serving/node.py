@@ -26,8 +26,9 @@ from orbit_project.serving.handover import Receiver
 from orbit_project.serving.http_front import HttpFront
 from orbit_project.serving.long_polls import Key, LongPolls, Wait
 from orbit_project.serving.pooled_wsgi import PooledWsgi, WsgiApplication
-from orbit_project.serving.responsiveness import make_room_while_late, prepare_interpreter
+from orbit_project.serving.responsiveness import prepare_interpreter
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
+from orbit_project.serving.throttle import Throttle
 from orbit_project.stop_signals import stop_signals
 from tasks_app.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
@@ -72,6 +73,7 @@ class NodeOptions:
     drain_timeout_seconds: float
     api_pool_threads: int
     silence_seconds: float
+    message_delay_seconds_max: float = 1.0  # of a throttled caller
     database: str = ""  # named in the log, without its password
     trusted_proxies: Sequence[Network] = ()
     websocket_paths: Collection[str] = ()
@@ -90,6 +92,7 @@ class Node:
         changed: Callable[[Sequence[Wait]], set[Key]],
         application_of: Callable[[str], str | None],
         relay: HintRelay,
+        throttle: Throttle,
         parts: Sequence[Part] = (),
         on_ready: Callable[[str], None] = lambda url: None,
     ) -> None:
@@ -103,7 +106,10 @@ class Node:
             BoundedPool("orbit-api", threads=threads, waiting_max=threads * API_WAITING_PER_THREAD),
             BoundedPool("orbit-pages", threads=PAGE_THREADS, waiting_max=PAGE_THREADS * API_WAITING_PER_THREAD),
         )
+        self._throttle = throttle
         self.server = OrbitServer(
+            throttle=self._throttle,
+            message_delay_seconds_max=options.message_delay_seconds_max,
             websocket_application=websocket_application,
             silence_seconds=options.silence_seconds,
             trusted_proxies=options.trusted_proxies,
@@ -112,10 +118,11 @@ class Node:
         callers = Callers(self.api_pool, application_of)
         self.server.tell_caller = callers.tell
         self.long_polls = LongPolls(look=self._look, look_changed=telemetry.long_polls_looked)
-        self.server.front = HttpFront(
+        self.server.front = self._front = HttpFront(
             api=PooledWsgi(wsgi_application, self.api_pool),
             pages=PooledWsgi(wsgi_application, pages_pool),
             callers=callers,
+            throttle=self._throttle,
             long_polls=self.long_polls,
             roles=options.roles,
             websocket_paths=options.websocket_paths,
@@ -141,7 +148,7 @@ class Node:
         for number in stop_signals():
             loop.add_signal_handler(number, self._signalled)
         self._relay.start()
-        limiting = loop.create_task(make_room_while_late(self.api_pool))
+        throttling = loop.create_task(self._throttle.run())
         started: list[Part] = []
         try:
             for part in self._parts:
@@ -157,9 +164,10 @@ class Node:
             )
             self._on_ready(url)
             await self._stop_wanted.wait()
+            throttling.cancel()  # what waits there would hold up the drain
             await self._drain()
         finally:
-            limiting.cancel()
+            throttling.cancel()
             self._relay.stop()
             for part in reversed(started):
                 await self._stop(part)
@@ -184,6 +192,7 @@ class Node:
         seconds = self.options.drain_timeout_seconds
         telemetry.drain_begins(seconds=seconds)
         self.server.is_draining = True
+        self._front.drain()
         self.long_polls.drain()
         for part in self._parts:
             part.begin_drain()

@@ -21,6 +21,7 @@ from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.serving.handover import Receiver
 from orbit_project.serving.long_poll_changes import changed
 from orbit_project.serving.node import Node, NodeOptions, Part
+from orbit_project.serving.throttle import Throttle
 from tasks_app import ids
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.instants import process_now_us
@@ -65,14 +66,14 @@ def compose(
 ) -> Node:
     """The node that `settings.ORBIT` describes. `door`: see `NodeOptions`."""
     configuration = settings.ORBIT
-    relay = HintRelay()
+    relay, throttle = HintRelay(), Throttle()
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     figures = [counting(), *([process_figures.storing()] if settings.METRICS_ARE_SHARED else [])]
     parts: list[Part] = [_lifecycle(roles, is_one_of_several=isinstance(door, Receiver)), LoopsPart("figures", figures)]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if "workers" in roles:
-        hub = WorkersHub(node_id=configuration.node_id, relay=relay)
+        hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim)
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
         parts.append(hub)
     if "maintenance" in roles:
@@ -93,6 +94,8 @@ def compose(
             drain_timeout_seconds=drain_timeout_seconds,
             api_pool_threads=configuration.api_pool,
             silence_seconds=configuration.silence_timeout_ms / 1000,
+            # Throttling must cost no worker its lease.
+            message_delay_seconds_max=min(3_000, configuration.lease_ms / 10, configuration.reservation_ms / 3) / 1000,
             database=str(configuration.database_url),
             trusted_proxies=configuration.trusted_proxies,
             websocket_paths=list(consumers),
@@ -103,6 +106,7 @@ def compose(
         changed=changed,
         application_of=application_of,
         relay=relay,
+        throttle=throttle,
         parts=parts,
         on_ready=on_ready,
     )

@@ -23,6 +23,7 @@ HTTP_SECONDS = Histogram(
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
 )
 REFUSED = Counter("orbit_http_refused_total", "Requests and handshakes answered by the node itself", ["code"])
+THROTTLED = Counter("orbit_throttled_total", "Work that waited because its caller overloads the node", ["kind"])
 WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections cut for not reading")
 
 KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PATCH", "PUT", "DELETE", "OPTIONS"})
@@ -48,6 +49,13 @@ def refused(refusal: Refusal) -> None:
     """A request or a handshake was answered before it was complete."""
     REFUSED.labels(code=refusal.error.code).inc()
     _log.info("refused at the door", status=refusal.status, code=refusal.error.code, request_id=refusal.request_id)
+
+
+def throttled(caller: str, kind: str, *, is_first: bool) -> None:
+    """`caller` is an application's id or an address. It is logged once for each overload."""
+    THROTTLED.labels(kind=kind).inc()
+    if is_first:
+        _log.warning("a caller overloads the node and is slowed down", caller=caller)
 
 
 def front_failed(error: BaseException) -> None:

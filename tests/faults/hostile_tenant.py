@@ -275,6 +275,10 @@ def run(url: str, course: Course, **processes: int) -> Findings:
         for node in nodes:
             if node.stop() != 0:
                 findings.broken.append(f"{node.url} did not end in order")
+        slowed = {event.get("caller") for node in nodes for event in node.log_events()}
+        findings.lines.append(
+            f"quiet tenants that were throttled: {sum(one.application_id in slowed for one in quiet)}"
+        )
 
         frozen = (frozen_at, frozen_at + course.frozen_seconds)
         _judge_submits([one for tenant in tenants for one in tenant.submitted], attack_at, frozen, findings)

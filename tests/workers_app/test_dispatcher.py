@@ -59,7 +59,8 @@ class Database:
             self.tasks -= count
         if not count:
             return ClaimOutcome((), EmptyReason.NO_WORK)
-        return ClaimOutcome(tuple(SimpleNamespace(order=order) for _ in range(count)))  # type: ignore[arg-type]
+        offers: Any = tuple(SimpleNamespace(order=order) for _ in range(count))
+        return ClaimOutcome(offers, is_unlimited=self.free is None)
 
 
 class Connection:
@@ -151,6 +152,17 @@ async def test_hint_of_work_wakes_a_line_that_came_back_empty(dispatcher: Dispat
     assert len(connection.offers) == 1
 
 
+async def test_a_line_is_looked_at_again_when_something_of_its_application_came_due(
+    dispatcher: Dispatcher, database: Database
+) -> None:
+    connection = connect(dispatcher)
+    dispatcher.want("c1", 1)
+    await until(lambda: len(database.orders) == 1 and not dispatcher.claims_running)
+    database.tasks = 1
+    dispatcher.hint(Hint(HintKind.CAME_DUE, application_id="a"))
+    await until(lambda: len(connection.offers) == 1)
+
+
 async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_to(database: Database) -> None:
     """It came due on another node, which tells nobody."""
     looked: list[frozenset[str]] = []
@@ -200,10 +212,25 @@ async def test_freed_permit_wakes_a_line_that_got_less_than_it_asked_for(
     assert len(connection.offers) == 2
 
 
-async def test_freed_permit_does_not_wake_a_line_without_work(dispatcher: Dispatcher, database: Database) -> None:
+@pytest.mark.parametrize("free", [1, None], ids=["at its limit", "out of work"])
+async def test_a_resting_line_claims_beside_an_end_only_if_it_waits_for_a_permit(
+    dispatcher: Dispatcher, database: Database, free: int | None
+) -> None:
+    database.tasks, database.free = 1, free
+    connection = connect(dispatcher)
+    dispatcher.want("c1", 3)
+    await connection.came.wait()
+    assert (dispatcher.claim_beside({"c1": 1}) is None) is (free is None)
+
+
+@pytest.mark.parametrize("tasks", [0, 1])
+async def test_freed_permit_does_not_wake_a_line_without_work(
+    dispatcher: Dispatcher, database: Database, tasks: int
+) -> None:
+    database.tasks = tasks
     connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1)
+    dispatcher.want("c1", 2)
+    await until(lambda: len(database.orders) == 1 and not dispatcher.claims_running)
     dispatcher.hint(hint(HintKind.PERMIT_FREED))
     await asyncio.sleep(0.05)
     assert len(database.orders) == 1
@@ -306,3 +333,21 @@ async def test_an_attempt_that_went_on_after_all_leaves_the_line_open(
     database.tasks = 1
     beside[1].set_result(ClaimOutcome((), EmptyReason.NO_WORK, look_again=True))
     await until(lambda: len(connection.offers) == 1)
+
+
+async def test_a_throttled_application_claims_when_it_is_admitted_and_holds_up_no_other(database: Database) -> None:
+    waiting: list[Callable[[], None]] = []
+    dispatcher = Dispatcher(
+        ClaimScheduler(SchedulerLimits(cycle_seconds=30.0, claims_at_once=1, tasks_per_claim_max=1)),
+        pool=BoundedPool("claim", threads=2, waiting_max=4),
+        claim=database.claim,
+        admit=lambda application_id, then: waiting.append(then) if application_id == "a" else then(),
+    )
+    database.tasks = 9
+    busy, quiet = connect(dispatcher), connect(dispatcher, "c2", application="b")
+    dispatcher.want("c1", 3)
+    dispatcher.want("c2", 3)
+    await until(lambda: len(quiet.offers) == 3)
+    assert len(busy.offers) == 1
+    waiting.pop()()
+    await until(lambda: len(busy.offers) == 2)

@@ -54,45 +54,6 @@ def test_no_more_units_run_at_once_than_there_are_threads(gate: threading.Event)
     assert not pool.is_idle_for()
 
 
-def test_one_key_runs_fewer_units_while_it_is_limited_and_others_are_not_held_up(gate: threading.Event) -> None:
-    pool = BoundedPool("p", threads=8, waiting_max=50)
-    running: list[str] = []
-    pool.limit_each(2)
-    for key in ("flood", "flood", "flood", "flood", "quiet"):
-        pool.submit(lambda key=key: (running.append(key), gate.wait(10)), key=key)  # type: ignore[misc]
-    eventually(lambda: sorted(running) == ["flood", "flood", "quiet"])
-    assert not pool.is_idle_for("flood")
-    pool.limit_each(99)
-    eventually(lambda: sorted(running) == ["flood"] * 4 + ["quiet"])
-
-
-@pytest.mark.parametrize("threads", [1, 2])
-def test_a_key_that_is_held_back_to_one_thread_pauses_as_long_as_it_works(
-    monkeypatch: pytest.MonkeyPatch, threads: int
-) -> None:
-    pool = BoundedPool("p", threads=threads, waiting_max=9)
-    pauses: list[float] = []
-    sleep = time.sleep
-    monkeypatch.setattr(
-        time, "sleep", lambda s: pauses.append(s) if threading.current_thread().name.startswith("p-") else sleep(s)
-    )
-    for each_max in (2, 1):
-        pool.limit_each(each_max)
-        pool.submit(lambda: None, key="flood").result(5)
-        pool.submit(lambda: None, key="flood").result(5)
-        pool.submit(lambda: None).result(5)  # the node's own work
-        assert bool(pauses) is (each_max < threads)
-
-
-def test_a_pool_is_shared_while_several_keys_come() -> None:
-    pool = BoundedPool("p", threads=1, waiting_max=9)
-    for key, is_shared in (("one", False), ("one", False), ("other", True), ("one", True)):
-        pool.submit(lambda: None, key=key).result(5)
-        if not is_shared:
-            pool._key_changed_at = 0.0  # long ago
-        assert pool.is_shared() is is_shared
-
-
 def test_full_queue_refuses_instead_of_growing(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=1, waiting_max=2)
     for _ in range(3):

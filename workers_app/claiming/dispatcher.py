@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from tasks_app import tracing
@@ -26,6 +27,9 @@ from tasks_app.threads import BoundedPool
 from workers_app import telemetry
 from workers_app.claiming.scheduler import Claimant, ClaimScheduler, ClaimTurn
 from workers_app.claiming.strict_allocation import Allocation, StrictShares
+
+# (application, then): calls `then` once the application may make another claim, usually at once.
+Admit = Callable[[str, Callable[[], None]], object]
 
 
 class Claiming(Protocol):
@@ -66,6 +70,7 @@ class Dispatcher:
         scheduler: ClaimScheduler,
         *,
         pool: BoundedPool,
+        admit: Admit = lambda application_id, then: then(),
         database_now_us: Callable[[], int] = process_now_us,
         running_attempts: Callable[[], Mapping[str, int]] = Counter,
         claim: Callable[[ClaimOrder], ClaimOutcome] = claims.claim,
@@ -73,6 +78,7 @@ class Dispatcher:
     ) -> None:
         self._scheduler = scheduler
         self._pool = pool
+        self._admit = admit
         self._database_now_us = database_now_us
         self._running_attempts = running_attempts
         self._claim = claim
@@ -126,6 +132,8 @@ class Dispatcher:
         """Something changed, here or on another node."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.clear(queue_id=hint.queue_id, capability=hint.handler_ref or None)
+        elif hint.kind is HintKind.CAME_DUE:
+            self._scheduler.clear(application_id=hint.application_id, work_known=False)
         elif hint.kind is HintKind.PERMIT_FREED:
             self._permit_freed(hint)
         elif hint.kind is HintKind.LIMITS_CHANGED:
@@ -165,7 +173,9 @@ class Dispatcher:
     def _pump(self) -> None:
         self._is_pumping = False
         now = time.monotonic()
-        for turn in self._scheduler.next(now, self._running_attempts()):
+        # Counting walks over all connections, and most calls find that nobody may claim.
+        at = self._scheduler.next_wake_up(now)
+        for turn in self._scheduler.next(now, self._running_attempts() if at is not None and at <= now else {}):
             self._begin(turn, self._in_pool)
         if self._wake_up is not None:
             self._wake_up.cancel()
@@ -217,7 +227,14 @@ class Dispatcher:
         task = asyncio.get_running_loop().create_task(self._run(turn, claimer, claim(order), allocation))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        # The next claim waits for this one's admission: a claim that waited itself would hold a place of the node's.
+        self._scheduler.pause(turn.application_id, paused=True)
+        self._admit(turn.application_id, partial(self._resume, turn.application_id))
         return order
+
+    def _resume(self, application_id: str) -> None:
+        self._scheduler.pause(application_id, paused=False)
+        self._pump_soon()
 
     async def _run(
         self,

@@ -158,7 +158,18 @@ class Queue:
 class Application:
     """Who is served in rounds."""
 
-    __slots__ = ("connections", "due", "last_served", "name", "open_queues", "queues", "round", "running", "turns")
+    __slots__ = (
+        "connections",
+        "due",
+        "last_served",
+        "name",
+        "open_queues",
+        "paused",
+        "queues",
+        "round",
+        "running",
+        "turns",
+    )
 
     def __init__(self, name: str, *, joins_round: int, number: int) -> None:
         self.name = name
@@ -166,6 +177,7 @@ class Application:
         self.last_served = number
         self.connections = 0
         self.running = False  # one of its claims is being run
+        self.paused = False
         self.queues: dict[QueueKey, Queue] = {}
         self.open_queues = 0
         self.turns = 0
@@ -261,7 +273,7 @@ class Turns:
                 self.refresh_application(application)
 
     def refresh_application(self, application: Application) -> None:
-        if application.open_queues == 0 or application.running:
+        if application.open_queues == 0 or application.running or application.paused:
             self._open.pop(application, None)
         elif application not in self._open:
             application.round = max(application.round, self._round)

@@ -245,6 +245,13 @@ class ClaimScheduler:
         if connection.capacity and not connection.gone and not self._shut_down:
             self._queue(connection)
 
+    def pause(self, application_id: str, *, paused: bool) -> None:
+        """Leave an application out of the rounds, or let it join them again. It saves up no turns meanwhile."""
+        application = self._turns.applications.get(application_id)
+        if application is not None:
+            application.paused = paused
+            self._turns.refresh_application(application)
+
     # -- Hints
 
     def clear(
@@ -267,6 +274,8 @@ class ClaimScheduler:
         scopes = [(kind, name) for kind, name in named if name is not None]
         nearest = self._lines_by_scope.get(scopes[0], {}) if scopes else self._lines.values()
         for line in tuple(nearest):
+            if line.promised and line.promising and not line.empty:
+                continue  # it has heard of work already, as it does for every task of a batch
             if capability is not None and capability not in line.capabilities:
                 continue
             if (resource_key and not line.resource_keys) or not set(scopes).issubset(_scopes_of(line)):

@@ -88,6 +88,17 @@ def test_the_more_refusals_of_a_caller_wait_the_longer_they_do(start_node: Calla
             connection.close()
 
 
+def test_a_refusal_that_waits_does_not_hold_up_a_drain(start_node: Callable[..., TinyNode]) -> None:
+    node = start_node(threads=1, API_WAITING_PER_THREAD=1, REFUSAL_SECONDS=30)
+    assert node.get("/v1/echo", Authorization="Bearer tenant-a").status == 200
+    held = [hold(node, "tenant-a") for _ in range(6)]
+    assert node.get("/admin/").status == 200, "this was asked later"
+    node.terminate()
+    assert "busy" in eventually(lambda: readable(held))[0].read_reply().json["error"]["message"]
+    for connection in held:
+        connection.close()
+
+
 @contextmanager
 def flood_of_submits(server: RunningOrbit, token: str, queue_id: str) -> Iterator[list[RawConnection]]:
     """`FLOOD` submits at once, each on a connection of its own, whose answers nobody has read yet."""

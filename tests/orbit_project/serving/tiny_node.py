@@ -64,6 +64,14 @@ def hold(request: HttpRequest) -> HttpResponse:
     return JsonResponse({"held": True})
 
 
+def compute(request: HttpRequest) -> HttpResponse:
+    """Takes a fifth of a second of the processor, in long calls that keep the interpreter from the event loop."""
+    end = time.thread_time() + 0.2
+    while time.thread_time() < end:
+        sum(range(5_000_000))
+    return JsonResponse({})
+
+
 def release(request: HttpRequest) -> HttpResponse:
     State.released.set()
     return JsonResponse({})
@@ -134,6 +142,7 @@ urlpatterns = [
     path("v1/echo", echo),
     path("v1/tasks:batch", echo),
     path("v1/hold", hold),
+    path("v1/compute", compute),
     path("v1/boom", boom),
     path("v1/long", long),
     path("v1/whole", whole),
@@ -242,6 +251,7 @@ def main() -> None:
             setattr(module, name, number)
 
     from orbit_project.serving.node import Node, NodeOptions
+    from orbit_project.serving.throttle import Throttle
     from workers_app.hint_relay import HintRelay
 
     listener = socket.socket()
@@ -264,6 +274,7 @@ def main() -> None:
         changed=changed,
         application_of=lambda token: token if token.startswith("tenant-") else None,
         relay=HintRelay(),
+        throttle=Throttle(),
         parts=[StubbornPart()],
         on_ready=lambda url: print(f"ready {url}", flush=True),
     )

@@ -1,0 +1,169 @@
+"""Slows down the callers that overload a node, so that the others are still answered promptly.
+
+Fair turns are not enough in one Python process: whatever a busy tenant has running takes the interpreter from everybody
+else. So its work waits here, before it costs anything. Each caller may use the same share of a processor:
+
+- there is no limit while the event loop is on time, or while no quiet tenant is there to gain from one;
+- the share is halved whenever the loop is late, down to an equal part for each tenant, and grows back slowly;
+- a caller within the share never waits; one beyond it is spaced out by what its work has cost lately.
+
+Sockets are always read: behind a proxy, the next request on a connection may be another tenant's.
+Measurements: docs/decisions/fair-shares.md. Everything here belongs to the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Final
+
+from orbit_project.serving import server_limits, telemetry
+from tasks_app.periodic import others_wait
+from tasks_app.threads import PoolSaturated, processor_times
+
+LOOK_SECONDS: Final = 0.05
+LATE_SECONDS: Final = 0.01
+# Memory is counted in looks, not in seconds: a node that was frozen wakes up to the callers that it had.
+AVERAGE_LOOKS: Final = 50
+DECAY: Final = 1 - 1 / AVERAGE_LOOKS
+REMEMBERED_LOOKS: Final = 200
+
+# Shares are processor time in pool threads. The event loop spends about as much again on the same work.
+SHARE_OF_ALL_MIN: Final = 0.5
+SHARE_MIN: Final = 0.05
+SHARE_REGAINED: Final = 0.002  # with each look that is on time
+BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up
+COST_SECONDS_MIN: Final = 0.001
+PAUSE_SECONDS_MAX: Final = 0.2
+
+Work = Callable[[], object]
+
+
+class Kind(Enum):
+    """The kinds of one caller's work take turns: its flood of requests must not lock out its own workers."""
+
+    REQUEST = "request"
+    LONG_POLL = "long_poll"
+    HANDSHAKE = "handshake"
+    MESSAGE = "message"
+    CLAIM = "claim"
+
+
+@dataclass(slots=True)
+class _Account:
+    """What one caller has used lately (the figures decay with each look), and what of it waits."""
+
+    is_tenant: bool = False
+    seconds: float = 0.0
+    admitted: float = 0.0
+    done: float = 0.0  # units of work in threads
+    idle_looks: int = 0
+    next_at: float = -math.inf
+    waiting: dict[Kind, dict[Work, None]] = field(default_factory=dict)  # whose turn is next comes first
+    timer: asyncio.TimerHandle | None = None
+    is_reported: bool = False
+
+    def is_within(self, share: float) -> bool:
+        return self.timer is None and self.seconds < share * AVERAGE_LOOKS * LOOK_SECONDS
+
+    def spend(self, share: float, now: float) -> None:
+        """Pays in advance: by the time the real cost is known, a flood would have been let in."""
+        cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
+        self.next_at = max(self.next_at, now - BURST_SECONDS) + min(cost / share, PAUSE_SECONDS_MAX)
+        self.admitted += 1
+        self.idle_looks = 0
+
+    def take_next(self) -> Work | None:
+        for kind in list(self.waiting):
+            line = self.waiting[kind] = self.waiting.pop(kind)
+            if line:
+                work = next(iter(line))
+                del line[work]
+                return work
+        return None
+
+
+class Throttle:
+    """Admits work by caller: an application, or the address of a stranger. `run()` adjusts the share."""
+
+    def __init__(self) -> None:
+        self.share = math.inf
+        self._accounts: dict[Hashable, _Account] = {}
+
+    def admit(self, caller: str, kind: Kind, work: Work, *, is_tenant: bool) -> Callable[[], object] | None:
+        """Calls `work` at once and returns None, or calls it in its turn and returns a function that takes it back.
+
+        Raises PoolSaturated if too many new requests or handshakes of the caller wait already.
+        """
+        account = self._accounts.get(caller) or self._accounts.setdefault(caller, _Account(is_tenant))
+        now = time.monotonic()
+        if account.timer is None and account.next_at <= now:
+            account.spend(self.share, now)
+            work()
+            return None
+        line = account.waiting.setdefault(kind, {})
+        if kind in (Kind.REQUEST, Kind.HANDSHAKE) and len(line) >= server_limits.THROTTLED_MAX:
+            raise PoolSaturated("the caller is throttled")
+        line[work] = None
+        telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
+        account.is_reported = True
+        if account.timer is None:
+            self._release_later(account)
+        return lambda: line.pop(work, None)
+
+    def admit_claim(self, application_id: str, work: Work) -> None:
+        self.admit(application_id, Kind.CLAIM, work, is_tenant=True)
+
+    def _release_later(self, account: _Account) -> None:
+        account.timer = asyncio.get_running_loop().call_at(account.next_at, self._release, account)
+
+    def _release(self, account: _Account) -> None:
+        account.timer = None
+        work = account.take_next()
+        if work is not None:
+            account.spend(self.share, time.monotonic())
+            self._release_later(account)
+            work()
+
+    async def run(self) -> None:
+        """Looks at the event loop again and again. Once this is cancelled nobody is held back any more."""
+        try:
+            while True:
+                began = time.monotonic()
+                await asyncio.sleep(LOOK_SECONDS)
+                self.look(is_late=time.monotonic() - began > LOOK_SECONDS + LATE_SECONDS)
+        finally:
+            self.share = math.inf
+            others_wait.clear()
+
+    def look(self, *, is_late: bool) -> None:
+        """Books what was used since the last look, and sets the share."""
+        self._book()
+        tenants = [account for account in self._accounts.values() if account.is_tenant]
+        lowest = max(SHARE_MIN, SHARE_OF_ALL_MIN / max(1, len(tenants)))
+        share = max(lowest, min(self.share, 1.0) / 2 if is_late else self.share + SHARE_REGAINED)
+        is_of_use = len(self._accounts) > 1 and any(tenant.is_within(lowest) for tenant in tenants)
+        self.share = share if is_of_use and share < 1 else math.inf
+        if self.share < SHARE_OF_ALL_MIN:
+            others_wait.set()
+        else:
+            others_wait.clear()
+
+    def _book(self) -> None:
+        for caller, account in list(self._accounts.items()):
+            account.seconds *= DECAY
+            account.admitted *= DECAY
+            account.done *= DECAY
+            account.idle_looks += 1
+            account.is_reported &= self.share < math.inf
+            if account.idle_looks > REMEMBERED_LOOKS and account.timer is None:
+                del self._accounts[caller]
+        while processor_times:
+            key, seconds = processor_times.popleft()
+            if (payer := self._accounts.get(key)) is not None:
+                payer.seconds += seconds
+                payer.done += 1

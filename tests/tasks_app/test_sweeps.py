@@ -37,6 +37,20 @@ def test_what_is_not_due_is_left_alone(tenant: Tenant):
     assert f.snapshot() == seen
 
 
+def test_workers_here_hear_of_a_task_that_another_node_made_ready(
+    tenant: Tenant, told: list[Hint], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(sweeps, "AHEAD_US", 60 * f.SECOND)
+    task_id = f.submit(tenant, delay_ms=1_000)
+    sweeps.sweep_due()
+    with monkeypatch.context() as other_node:
+        other_node.setattr(sweeps, "_line", sweeps._Line())
+        eventually(lambda: sweeps.sweep_due() and f.state(task_id) is S.READY)
+    told.clear()
+    assert (sweeps.sweep_due().seen, sweeps.sweep_due().seen) == (0, 0)
+    assert told == [Hint(HintKind.CAME_DUE, application_id=f.row(task_id).application_id)]
+
+
 def test_a_task_that_runs_past_its_deadline_may_still_report_until_its_lease_ends(tenant: Tenant):
     task_id = f.submit(tenant, expires_in_ms=60_000)
     offer = f.run_one(tenant)

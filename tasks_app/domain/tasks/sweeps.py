@@ -28,13 +28,15 @@ from tasks_app.domain.tasks.attempts import apply_ending
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.endings import Report, ending_of
-from tasks_app.hints import Hint, HintKind
+from tasks_app.hints import Hint, HintKind, publish
+from tasks_app.instants import US_PER_SECOND
 from tasks_app.states import AttemptState, EventType, Lane, Policy, RetryPriority, TaskState
 from tasks_app.transactions import Tx, reading, unit
 
 BATCH = 200
 APPLICATIONS_PER_BATCH = 50
 RECHECK_BATCH = 50
+AHEAD_US = US_PER_SECOND  # more than lies between two sweeps
 LOCKED_SECONDS = 2.0  # so long a row that somebody held is looked past, and those behind it have their turn
 
 _Due = tuple[str, str]  # application_id, task_id
@@ -57,6 +59,7 @@ class _Line:
         self.applications: SetAside[str] = SetAside("application")
         self.locked: dict[_Due, float] = {}  # by somebody else, when they were looked at; until when to look past them
         self.last = ""  # application that had its turn
+        self.expected: Sequence[tuple[str, int]] = ()  # application, its next `wake_at`: as the last sweep saw it
 
     def turn(self, waiting: Sequence[str]) -> list[str]:
         """The next applications of those, in the order of their ids, around and around."""
@@ -98,7 +101,10 @@ def _next_due() -> tuple[list[_Due], bool]:
     closed = _line.applications.resting()
     with reading() as tx:
         now_us = tx.now_us
-        waiting = sorted(one for one, _ in due_by_application(tx, now_us) if one not in closed)
+        # A task that comes due leaves no event. If another node sweeps it, only this tells the workers here.
+        publish(*(Hint(HintKind.CAME_DUE, application_id=one) for one, at in _line.expected if at <= now_us))
+        _line.expected = due_by_application(tx, now_us + AHEAD_US)
+        waiting = sorted(one for one, at in _line.expected if at <= now_us and one not in closed)
         turn = _line.turn(waiting)
         if not turn:
             return [], False

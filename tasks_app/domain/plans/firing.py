@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import random
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence
@@ -118,7 +119,8 @@ def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[
             " WHERE p.next_fire_at IS NOT NULL ORDER BY chosen.place, p.next_fire_at, p.plan_id",
             [now, *sorted(passed)],
         )
-    return now, rows
+    # Nodes that took the applications in the same order would wait for each other at every plan.
+    return now, sorted(rows, key=lambda row: (row[0], random.random()))  # noqa: S311
 
 
 @dataclass(frozen=True, slots=True)
@@ -211,8 +213,8 @@ def _move_on(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired])
         return
     recorded = [_NotFired(at, FiringStatus.MISSED) for at in found.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
     counts = Counter({FiringStatus.MISSED: max(0, len(found.missed) - MISSED_ROWS_MAX)})
-    for firing in recorded:
-        counts[firing.status] += _record_not_fired(tx, plan, firing)
+    for status in {firing.status for firing in recorded}:
+        counts[status] += _record_not_fired(tx, plan, [firing for firing in recorded if firing.status is status])
     tx.execute(
         "UPDATE orbit_plan SET next_fire_at = %s, missed = missed + %s, updated_at = %s WHERE plan_id = %s",
         [found.next_fire_at, counts[FiringStatus.MISSED], tx.now_us, plan.plan_id],
@@ -220,15 +222,15 @@ def _move_on(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired])
     tx.after_commit(lambda: telemetry.plan_fired({status.value: count for status, count in counts.items()}))
 
 
-def _record_not_fired(tx: Tx, plan: _DuePlan, firing: _NotFired) -> int:
-    """1, or 0 where the instant has a firing: one that was accepted before a crash, or a trigger, stands as it is."""
+def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> int:
+    """How many were new. An instant that has a firing (accepted before a crash, or a trigger) stands as it is."""
     columns = ("plan_id", "version", "fire_time", "status", "error", "created_at")
-    error = None if firing.error is None else json.dumps(firing.error.as_json(), ensure_ascii=False)
-    return tx.execute(
-        f"{dialect.insert_ignore(tx.connection)} orbit_plan_firing ({', '.join(columns)})"
-        f" VALUES ({dialect.placeholders(columns)})",
-        [plan.plan_id, plan.version, firing.at, firing.status.value, error, tx.now_us],
-    )
+    rows = []
+    for firing in firings:
+        error = None if firing.error is None else json.dumps(firing.error.as_json(), ensure_ascii=False)
+        rows.append((plan.plan_id, plan.version, firing.at, firing.status.value, error, tx.now_us))
+    sql, params = insert_statement("orbit_plan_firing", columns, rows)
+    return tx.execute(sql.replace("INSERT INTO", dialect.insert_ignore(tx.connection), 1), params)
 
 
 # -- by hand

@@ -48,6 +48,7 @@ DETECTION_SECONDS = 20.0
 SUBMITS_PER_SECOND = 2.0  # of each quiet tenant: far from what the machine can do
 WORKER_CAPACITY = 16  # as in the first example of the SDK: what is late is late by the nodes, not for want of a slot
 PLAN_MS = 2_000
+PLANS_AHEAD = 990  # of the hostile tenant, which may have 1,000
 ANSWER_SECONDS = 10.0
 REST_SECONDS_MAX = 120.0
 DATABASE_SESSIONS_MAX = 50  # of one node, however many clients and workers it has
@@ -240,6 +241,7 @@ def run(url: str, course: Course, **processes: int) -> Findings:
         time.sleep(course.alone_seconds)
         findings.lines.append(f"processors, alone: {machine.shares()}")
         attack_at = time.time()
+        _make_plans(database, nodes[0], hostile, course)
         orders = Orders(
             urls=[node.url for node in nodes], token=hostile.token, work_queue=hostile.queues["work"],
             idle_queue=hostile.queues["idle"], waiting_task=waiting_task, seed=course.seed,
@@ -347,6 +349,25 @@ def _prepare_backlog(url: str, node: ServerProcess, hostile: Credentials, course
         )
     database.close()
     return str(waiting)
+
+
+def _make_plans(database: Database, node: ServerProcess, hostile: Credentials, course: Course) -> None:
+    """Nearly all plans that the hostile tenant may have: it made them before its flood, which lets few through."""
+    definition = {"schedule": {"interval_ms": 1000}, "misfire": "CATCH_UP", "overlap": "ALLOW",
+                  "task": task(hostile.queues["work"], 0)}  # fmt: skip
+    with Api(node.url, hostile.token) as api:
+        plan = api.post("/v1/plans", {"name": "first", "definition": definition}).expect(201).data["plan"]
+    copy_id = "CONCAT(LEFT(plan_id, 24), LPAD(LOWER(HEX(seq)), 8, '0'))"
+    copies = f"seq_1_to_{round(PLANS_AHEAD * course.force)} WHERE plan_id = '{plan['plan_id']}'"
+    same = "version, definition, created_at"
+    database.rows(
+        f"INSERT orbit_plan_version (plan_id, {same}) SELECT {copy_id}, {same} FROM orbit_plan_version, {copies}"
+    )
+    same = "namespace_id, active_version, versions, paused, revision, activated_at, missed, created_at, updated_at"
+    database.rows(
+        f"INSERT orbit_plan (plan_id, name, next_fire_at, {same})"
+        f" SELECT {copy_id}, seq, activated_at + {US}, {same} FROM orbit_plan, {copies}"
+    )
 
 
 def _listed(ids: Iterable[str]) -> str:

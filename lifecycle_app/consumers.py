@@ -101,7 +101,8 @@ async def _principal(here: gateway.NodeGateway, scope: dict[str, Any]) -> Princi
     if scheme.lower() != "bearer" or not token:
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
-        return await here.pool.run(partial(storage_nodes.authenticate_node, token), key=token)
+        # Not the bare token: a stranger could send an application's id, and use that application's share.
+        return await here.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None
     except PermissionDenied:

@@ -19,6 +19,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
+from tasks_app.periodic import others_wait
 from tasks_app.shares import may_take
 from tasks_app.threads import BoundedPool, PoolSaturated
 
@@ -26,6 +27,8 @@ Item = TypeVar("Item")
 Answer = TypeVar("Answer")
 
 PATIENCE_SECONDS = 0.025
+# On an overloaded node every unit is slow. More of them at once would only take the threads from other applications.
+OVERLOAD_PATIENCE_RATIO = 20
 
 Unit = Callable[[Sequence[Item], BoundedPool, Hashable], Awaitable[Sequence[Answer]]]
 
@@ -104,7 +107,8 @@ class Gatherer(Generic[Item, Answer]):
     def _pump(self, line: _Line[Item, Answer]) -> None:
         while line.waiting:
             if line.active:
-                remaining = self._patience_seconds - (time.monotonic() - line.last_unit_at)
+                patience = self._patience_seconds * (OVERLOAD_PATIENCE_RATIO if others_wait.is_set() else 1)
+                remaining = patience - (time.monotonic() - line.last_unit_at)
                 if remaining > 0:
                     self._pump_after(line, remaining)
                     return

@@ -22,7 +22,7 @@ PAUSE_SECONDS_MAX = 30.0
 # Set while the node is overloaded. A loop with a backlog then rests after each part, but not so long that what comes
 # due for other tenants meanwhile is late.
 others_wait = threading.Event()
-REST_PER_WORK, REST_SECONDS_MAX = 5, 0.4
+REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
 
 
 class Loop:

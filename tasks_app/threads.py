@@ -68,8 +68,8 @@ class _Line:
         return free > 0 if self.key is None else may_take(held, free)
 
 
-# (key, seconds) of the latest units of all pools. A node's throttle takes them out.
-processor_times: deque[tuple[Hashable, float]] = deque(maxlen=10_000)
+# (pool's name, key, seconds) of the latest units of all pools. A node's throttle takes them out.
+processor_times: deque[tuple[str, Hashable, float]] = deque(maxlen=10_000)
 
 # What a thread is to do next; None: nothing any more.
 _Inbox: TypeAlias = "SimpleQueue[tuple[_Unit[Any], _Line] | None]"
@@ -163,7 +163,7 @@ class BoundedPool:
             if unit.future.set_running_or_notify_cancel():
                 _perform(unit)
             del taken, unit  # a thread that waits must not keep the last result alive
-            processor_times.append((line.key, time.thread_time() - began))
+            processor_times.append((self.name, line.key, time.thread_time() - began))
             with self._lock:
                 self._running -= 1
                 line.running -= 1

@@ -36,11 +36,11 @@ class Callers:
         Raises PoolSaturated if the address has no room for a look-up.
         """
         address = head.caller.address
-        token = _token_of(head)
-        if not token:
+        scheme, _, token = (head.header("authorization") or "").partition(" ")
+        if scheme.lower() != "bearer" or not token:
             then(address)
             return
-        digest = _digest(token)
+        digest = sha256(token.encode("latin-1")).digest()
         if digest in self._known:
             self._known.move_to_end(digest)
             then(self._known[digest])
@@ -50,10 +50,6 @@ class Callers:
             future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=address))
             self._asked[digest] = [then]
             future.add_done_callback(partial(self._found, digest, address))
-
-    def known(self, head: Head) -> str:
-        """The key as far as it can be told without the database."""
-        return self._known.get(_digest(_token_of(head)), head.caller.address)
 
     def _found(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
         error = future.exception()
@@ -66,12 +62,3 @@ class Callers:
                 self._known.popitem(last=False)
         for then in self._asked.pop(digest):
             then(application or address)
-
-
-def _token_of(head: Head) -> str:
-    scheme, _, token = (head.header("authorization") or "").partition(" ")
-    return token if scheme.lower() == "bearer" else ""
-
-
-def _digest(token: str) -> bytes:
-    return sha256(token.encode("latin-1")).digest()

@@ -30,12 +30,9 @@ from orbit_project.serving.client_addresses import Network
 from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.serving.handover import Receiver, SupervisorGone
 from orbit_project.serving.http_channel import OrbitChannel, OrbitRequest
-from orbit_project.serving.http_exchange import Head
 from orbit_project.serving.prompt_writes import PromptConnection
-from orbit_project.serving.throttle import Throttle
 from orbit_project.serving.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
-from tasks_app.threads import PoolSaturated
 
 APPLICATION_CLOSE_SECONDS = 10  # what an application may still do after its connection is gone
 CLOSE_RESTART = 1012
@@ -63,8 +60,7 @@ class OrbitFactory(http.HTTPFactory):
 class OrbitServer(Server):
     """HTTP and WebSockets on one event loop.
 
-    `front(request)` gets every complete HTTP request; `websocket_application` is the ASGI application of WebSockets;
-    `tell_caller(head, then)` says whose a connection is.
+    `front(request)` gets every complete HTTP request; `websocket_application` is the ASGI application of WebSockets.
     Everything here runs in the thread of the event loop, which is the one that calls `serve`.
     """
 
@@ -72,16 +68,12 @@ class OrbitServer(Server):
         self,
         *,
         websocket_application: AsgiApplication,
-        throttle: Throttle,
-        message_delay_seconds_max: float,
         silence_seconds: float,
         trusted_proxies: Sequence[Network] = (),
         message_bytes_max: Mapping[str, int] | None = None,
     ) -> None:
         """`message_bytes_max`: by path, where WebSocket messages may be longer or must be shorter than 1 MiB."""
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
-        self.throttle = throttle
-        self.message_delay_seconds_max = message_delay_seconds_max
         self.silence_seconds = silence_seconds
         self.trusted_proxies = trusted_proxies
         self.message_bytes_max = {path.encode(): limit for path, limit in (message_bytes_max or {}).items()}
@@ -89,7 +81,6 @@ class OrbitServer(Server):
         self.front: Callable[[OrbitRequest], None] = lambda request: request.respond_refusal(
             refusals.unavailable("starting")
         )
-        self.tell_caller: Callable[[Head, Callable[[str], None]], None] = lambda head, then: None
         self.channels: set[OrbitChannel] = set()
         self.websockets: set[OrbitWebSocket] = set()
         self.exchanges: set[OrbitRequest] = set()
@@ -233,7 +224,7 @@ class OrbitServer(Server):
         """Hand the connection of `request` over to a WebSocket protocol, which reads the handshake again."""
         channel: OrbitChannel = request.channel
         protocol = self.ws_factory.buildProtocol(channel.getPeer())
-        protocol.caller, protocol.key = request.head.caller, request.head.caller.address
+        protocol.caller = request.head.caller
         protocol._raw_query_string = request.head.query.encode("ascii")
         lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
         for name, values in request.requestHeaders.getAllRawHeaders():
@@ -249,8 +240,6 @@ class OrbitServer(Server):
         protocol.limit_messages(self.message_bytes_max.get(request.head.path, limits.FRAME_BYTES_MAX))
         protocol.dataReceived(handshake)
         transport.resumeProducing()
-        with contextlib.suppress(PoolSaturated):  # then it keeps the turns of its address
-            self.tell_caller(request.head, protocol.belongs_to)
 
     def protocol_connected(self, protocol: OrbitWebSocket) -> None:
         """Daphne's hook at the beginning of a handshake; nothing to note."""
@@ -271,7 +260,7 @@ class OrbitServer(Server):
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
         }
-        application = self.application(scope, inbox.receive, partial(self.handle_reply, protocol))
+        application = self.application(scope, inbox.get, partial(self.handle_reply, protocol))
         task = asyncio.get_running_loop().create_task(application)
         self._applications[protocol] = task
         task.add_done_callback(partial(self._application_ended, protocol))

@@ -60,10 +60,15 @@ class HttpFront:
         self._refusals_waiting: dict[str, dict[Callable[[], None], asyncio.TimerHandle]] = {}
 
     def __call__(self, exchange: OrbitRequest) -> None:
+        try:
+            self._route(exchange)
+        except PoolSaturated:
+            self._refuse_in_a_while(exchange, exchange.head.caller.address)
+
+    def _route(self, exchange: OrbitRequest) -> None:
         path = exchange.head.path
         if (exchange.head.header("upgrade") or "").strip().lower() == "websocket":
-            key = self._callers.known(exchange.head)
-            self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
+            self._callers.tell(exchange.head, partial(self._upgrade, exchange))
         elif path in LIVE_PATHS and exchange.head.method in ("GET", "HEAD"):
             # Never through the pool: a node whose database hangs is slow, not dead.
             exchange.respond(_json_answer(200, {"status": "ok"}))
@@ -76,16 +81,12 @@ class HttpFront:
             exchange.respond_refusal(refusals.upgrade_required())
         elif not self._serves(path):
             exchange.respond_refusal(refusals.not_found())
+        elif path.startswith(API_PREFIX):
+            self._callers.tell(exchange.head, partial(self._run, exchange, time.monotonic()))
         else:
-            try:
-                if path.startswith(API_PREFIX):
-                    self._callers.tell(exchange.head, partial(self._run, exchange, time.monotonic()))
-                else:
-                    # Threads of their own: no flood of the API hides the site, or the node's readiness.
-                    key = path.decode() if path in (READY_PATH, METRICS_PATH) else exchange.head.caller.address
-                    self._start(exchange, self._pages, key, time.monotonic())
-            except PoolSaturated:
-                self._refuse_in_a_while(exchange, exchange.head.caller.address)
+            # Threads of their own: no flood of the API hides the site, or the node's readiness.
+            key = path.decode() if path in (READY_PATH, METRICS_PATH) else exchange.head.caller.address
+            self._start(exchange, self._pages, key, time.monotonic())
 
     def _serves(self, path: bytes) -> bool:
         if path.startswith(API_PREFIX):
@@ -98,13 +99,17 @@ class HttpFront:
 
     def _run(self, exchange: OrbitRequest, arrived_at: float, key: str) -> None:
         """The first run of a request of the API."""
-        if exchange.gone:
-            return
-        exchange.belongs_to(key)
         self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, self._api, key, arrived_at))
+
+    def _upgrade(self, exchange: OrbitRequest, key: str) -> None:
+        self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
         """Does `work` when the throttle allows it, unless the client has left by then."""
+        if exchange.gone:
+            return
+        exchange.belongs_to(key)
+        is_tenant = key != exchange.head.caller.address
 
         def admitted() -> None:
             try:
@@ -113,7 +118,7 @@ class HttpFront:
                 self._refuse_in_a_while(exchange, key)
 
         try:
-            take_back = self._throttle.admit(key, kind, admitted, is_tenant=key != exchange.head.caller.address)
+            take_back = self._throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
             self._refuse_in_a_while(exchange, key)
         else:

@@ -73,7 +73,6 @@ class NodeOptions:
     drain_timeout_seconds: float
     api_pool_threads: int
     silence_seconds: float
-    message_delay_seconds_max: float = 1.0  # of a throttled caller
     database: str = ""  # named in the log, without its password
     trusted_proxies: Sequence[Network] = ()
     websocket_paths: Collection[str] = ()
@@ -108,20 +107,16 @@ class Node:
         )
         self._throttle = throttle
         self.server = OrbitServer(
-            throttle=self._throttle,
-            message_delay_seconds_max=options.message_delay_seconds_max,
             websocket_application=websocket_application,
             silence_seconds=options.silence_seconds,
             trusted_proxies=options.trusted_proxies,
             message_bytes_max=options.message_bytes_max,
         )
-        callers = Callers(self.api_pool, application_of)
-        self.server.tell_caller = callers.tell
         self.long_polls = LongPolls(look=self._look, look_changed=telemetry.long_polls_looked)
         self.server.front = self._front = HttpFront(
             api=PooledWsgi(wsgi_application, self.api_pool),
             pages=PooledWsgi(wsgi_application, pages_pool),
-            callers=callers,
+            callers=Callers(self.api_pool, application_of),
             throttle=self._throttle,
             long_polls=self.long_polls,
             roles=options.roles,
@@ -148,7 +143,7 @@ class Node:
         for number in stop_signals():
             loop.add_signal_handler(number, self._signalled)
         self._relay.start()
-        throttling = loop.create_task(self._throttle.run())
+        throttling = loop.create_task(self._throttle.run(self.api_pool))
         started: list[Part] = []
         try:
             for part in self._parts:

@@ -94,8 +94,6 @@ def compose(
             drain_timeout_seconds=drain_timeout_seconds,
             api_pool_threads=configuration.api_pool,
             silence_seconds=configuration.silence_timeout_ms / 1000,
-            # Throttling must cost no worker its lease.
-            message_delay_seconds_max=min(3_000, configuration.lease_ms / 10, configuration.reservation_ms / 3) / 1000,
             database=str(configuration.database_url),
             trusted_proxies=configuration.trusted_proxies,
             websocket_paths=list(consumers),

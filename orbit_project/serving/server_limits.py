@@ -30,9 +30,10 @@ SOCKETS_PER_TURN = 16  # read in one turn of the event loop; what else happened 
 API_WAITING_PER_THREAD = 32
 PAGE_THREADS = 4  # for all that is not the API: the operators' site, readiness, metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
-REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 30  # of one caller: the more of his refusals wait, the longer they do
+REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of his refusals wait, the longer they do
 LONG_POLLS_MAX = 1000
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
+THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
 
 BATCH_PATH = b"/v1/tasks:batch"
 

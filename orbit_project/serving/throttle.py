@@ -4,10 +4,14 @@ Fair turns are not enough in one Python process: whatever a busy tenant has runn
 else. So its work waits here, before it costs anything. Each caller may use the same share of a processor:
 
 - there is no limit while the event loop is on time, or while no quiet tenant is there to gain from one;
-- the share is halved whenever the loop is late, down to an equal part for each tenant, and grows back slowly;
+- when the loop is late repeatedly the share drops to half a processor, and grows back slowly;
+- when it is very late, or a flood waits, the share drops further, to an equal part of that half for each tenant;
 - a caller within the share never waits; one beyond it is spaced out by what its work has cost lately.
 
-Sockets are always read: behind a proxy, the next request on a connection may be another tenant's.
+Only new work waits. What workers report never does, because leases and time-outs keep running; its cost delays the
+tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
+connection may be another tenant's.
+
 Measurements: docs/decisions/fair-shares.md. Everything here belongs to the event loop.
 """
 
@@ -23,22 +27,25 @@ from typing import Final
 
 from orbit_project.serving import server_limits, telemetry
 from tasks_app.periodic import others_wait
-from tasks_app.threads import PoolSaturated, processor_times
+from tasks_app.threads import BoundedPool, PoolSaturated, processor_times
 
 LOOK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
-# Memory is counted in looks, not in seconds: a node that was frozen wakes up to the callers that it had.
-AVERAGE_LOOKS: Final = 50
-DECAY: Final = 1 - 1 / AVERAGE_LOOKS
-REMEMBERED_LOOKS: Final = 200
+VERY_LATE_SECONDS: Final = 0.04
+LATE_AGAIN_LOOKS: Final = 5  # one stall now and then is no overload
+AVERAGE_SECONDS: Final = 2.5
+REMEMBERED_LOOKS: Final = 200  # not seconds: a node that was frozen wakes up to the callers that it had
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
-SHARE_OF_ALL_MIN: Final = 0.5
+HALF: Final = 0.5
 SHARE_MIN: Final = 0.05
 SHARE_REGAINED: Final = 0.002  # with each look that is on time
+FLOOD_WAITING: Final = 64  # requests, here and for a thread; a busy client with a pool of connections has fewer
 BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up
 COST_SECONDS_MIN: Final = 0.001
-PAUSE_SECONDS_MAX: Final = 0.2
+PAUSE_SECONDS_MAX: Final = 5.0
+REQUEST_POOLS: Final = frozenset({"orbit-api", "orbit-nodes"})
+CLAIM_POOLS: Final = frozenset({"orbit-claim", "orbit-control", "orbit-renewal"})
 
 Work = Callable[[], object]
 
@@ -49,7 +56,6 @@ class Kind(Enum):
     REQUEST = "request"
     LONG_POLL = "long_poll"
     HANDSHAKE = "handshake"
-    MESSAGE = "message"
     CLAIM = "claim"
 
 
@@ -63,12 +69,12 @@ class _Account:
     done: float = 0.0  # units of work in threads
     idle_looks: int = 0
     next_at: float = -math.inf
-    waiting: dict[Kind, dict[Work, None]] = field(default_factory=dict)  # whose turn is next comes first
+    waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
     timer: asyncio.TimerHandle | None = None
     is_reported: bool = False
 
     def is_within(self, share: float) -> bool:
-        return self.timer is None and self.seconds < share * AVERAGE_LOOKS * LOOK_SECONDS
+        return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float) -> None:
         """Pays in advance: by the time the real cost is known, a flood would have been let in."""
@@ -92,23 +98,29 @@ class Throttle:
 
     def __init__(self) -> None:
         self.share = math.inf
-        self._accounts: dict[Hashable, _Account] = {}
+        self._accounts: dict[tuple[Hashable, bool], _Account] = {}  # by caller, and whether it is for claims
+        self._looks_on_time = LATE_AGAIN_LOOKS
 
-    def admit(self, caller: str, kind: Kind, work: Work, *, is_tenant: bool) -> Callable[[], object] | None:
+    def admit(
+        self, caller: str, kind: Kind, work: Work, *, is_tenant: bool, body_bytes: int = 0
+    ) -> Callable[[], object] | None:
         """Calls `work` at once and returns None, or calls it in its turn and returns a function that takes it back.
 
         Raises PoolSaturated if too many new requests or handshakes of the caller wait already.
         """
-        account = self._accounts.get(caller) or self._accounts.setdefault(caller, _Account(is_tenant))
+        name = caller, kind is Kind.CLAIM
+        account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(is_tenant))
         now = time.monotonic()
         if account.timer is None and account.next_at <= now:
             account.spend(self.share, now)
             work()
             return None
         line = account.waiting.setdefault(kind, {})
-        if kind in (Kind.REQUEST, Kind.HANDSHAKE) and len(line) >= server_limits.THROTTLED_MAX:
+        if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
+            len(line) >= server_limits.THROTTLED_MAX or sum(line.values()) > server_limits.THROTTLED_BYTES_MAX
+        ):
             raise PoolSaturated("the caller is throttled")
-        line[work] = None
+        line[work] = body_bytes
         telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
         account.is_reported = True
         if account.timer is None:
@@ -129,41 +141,52 @@ class Throttle:
             self._release_later(account)
             work()
 
-    async def run(self) -> None:
+    async def run(self, api_pool: BoundedPool) -> None:
         """Looks at the event loop again and again. Once this is cancelled nobody is held back any more."""
         try:
             while True:
                 began = time.monotonic()
                 await asyncio.sleep(LOOK_SECONDS)
-                self.look(is_late=time.monotonic() - began > LOOK_SECONDS + LATE_SECONDS)
+                self.look(time.monotonic() - began, queued=api_pool.figures().waiting)
         finally:
             self.share = math.inf
             others_wait.clear()
 
-    def look(self, *, is_late: bool) -> None:
-        """Books what was used since the last look, and sets the share."""
-        self._book()
-        tenants = [account for account in self._accounts.values() if account.is_tenant]
-        lowest = max(SHARE_MIN, SHARE_OF_ALL_MIN / max(1, len(tenants)))
-        share = max(lowest, min(self.share, 1.0) / 2 if is_late else self.share + SHARE_REGAINED)
-        is_of_use = len(self._accounts) > 1 and any(tenant.is_within(lowest) for tenant in tenants)
-        self.share = share if is_of_use and share < 1 else math.inf
-        if self.share < SHARE_OF_ALL_MIN:
+    def look(self, seconds: float, *, queued: int = 0) -> None:
+        """Books the `seconds` since the last look, and sets the share. `queued` requests wait for a thread."""
+        self._book(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
+        is_late = seconds > LOOK_SECONDS + LATE_SECONDS
+        is_overloaded = is_late and self._looks_on_time < LATE_AGAIN_LOOKS
+        self._looks_on_time = 0 if is_late else self._looks_on_time + 1
+        tenants = {caller for (caller, _), account in self._accounts.items() if account.is_tenant}
+        equal = max(SHARE_MIN, HALF / max(1, len(tenants)))
+        waiting = queued + sum(len(line) for account in self._accounts.values() for line in account.waiting.values())
+        if not is_overloaded:
+            share = self.share + SHARE_REGAINED
+        elif waiting >= FLOOD_WAITING:
+            share = equal
+        else:
+            share = min(self.share, HALF) / (2 if seconds > LOOK_SECONDS + VERY_LATE_SECONDS else 1)
+        busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal)}
+        is_of_use = bool(tenants - busy) and len(tenants | busy) > 1
+        self.share = max(share, equal) if is_of_use and share < 1 else math.inf
+        if self.share < HALF:
             others_wait.set()
         else:
             others_wait.clear()
 
-    def _book(self) -> None:
-        for caller, account in list(self._accounts.items()):
-            account.seconds *= DECAY
-            account.admitted *= DECAY
-            account.done *= DECAY
+    def _book(self, *, decay: float) -> None:
+        for name, account in list(self._accounts.items()):
+            account.seconds *= decay
+            account.admitted *= decay
+            account.done *= decay
             account.idle_looks += 1
             account.is_reported &= self.share < math.inf
             if account.idle_looks > REMEMBERED_LOOKS and account.timer is None:
-                del self._accounts[caller]
+                del self._accounts[name]
         while processor_times:
-            key, seconds = processor_times.popleft()
-            if (payer := self._accounts.get(key)) is not None:
+            pool, key, seconds = processor_times.popleft()
+            payer = self._accounts.get((key, pool in CLAIM_POOLS))
+            if payer is not None and (pool in CLAIM_POOLS or pool in REQUEST_POOLS):
                 payer.seconds += seconds
                 payer.done += 1

@@ -12,16 +12,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 
 from orbit_project.serving import refusals, server_limits, telemetry
 from orbit_project.serving.refusals import Refusal
-from orbit_project.serving.throttle import Kind
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument
 
@@ -54,23 +51,6 @@ class Inbox(asyncio.Queue[dict[str, Any]]):
         super().__init__()
         self._protocol = protocol
         self._held_bytes = 0
-        self._arrived_at: deque[float] = deque()
-
-    async def receive(self) -> dict[str, Any]:
-        """The application's `receive`. A message waits for the throttle, for a short time from its arrival at most."""
-        message = await self.get()
-        protocol, server = self._protocol, self._protocol.server
-        latest = self._arrived_at.popleft() + server.message_delay_seconds_max
-        if message["type"] == "websocket.receive" and not protocol.is_over:
-            turn = asyncio.Event()
-            is_tenant = protocol.key != protocol.caller.address
-            take_back = server.throttle.admit(protocol.key, Kind.MESSAGE, turn.set, is_tenant=is_tenant)
-            if take_back is not None:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout_at(latest):
-                        await turn.wait()
-                take_back()
-        return message
 
     @property
     def is_full(self) -> bool:
@@ -78,7 +58,6 @@ class Inbox(asyncio.Queue[dict[str, Any]]):
 
     def _put(self, item: dict[str, Any]) -> None:
         super()._put(item)
-        self._arrived_at.append(time.monotonic())
         self._held_bytes += _length_of(item)
 
     def _get(self) -> dict[str, Any]:
@@ -97,7 +76,6 @@ class OrbitWebSocket(WebSocketProtocol):
     """One WebSocket connection, from the handshake on."""
 
     server: OrbitServer
-    key: str  # whose share it takes: its application once that is known, until then its address
     application_queue: Inbox | None = None  # from the end of a valid handshake on
 
     def __init__(self) -> None:
@@ -138,11 +116,6 @@ class OrbitWebSocket(WebSocketProtocol):
         self.dropConnection(abort=False)
 
     # -- Life
-
-    def belongs_to(self, key: str) -> None:
-        self.key = key
-        if not self.is_over:
-            self.transport.belongs_to(key)
 
     def limit_messages(self, bytes_max: int) -> None:
         """No message of this connection, whole or in fragments, may be longer."""

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
+from tasks_app import group_commit
 from tasks_app.group_commit import Gatherer, in_thread
 from tasks_app.threads import BoundedPool
 
@@ -95,6 +96,19 @@ async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: U
     assert unit.batches == [[1], [2]]
     unit.gate.set()
     assert [await stuck, await second] == [[2], [4]]
+
+
+async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(
+    unit: Unit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(group_commit.others_wait, "is_set", lambda: True)
+    lane = gatherer(unit, threads=3, patience_seconds=0.3)
+    unit.gate.clear()
+    asked = asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a"))
+    await asyncio.sleep(0.5)
+    assert [2] not in unit.batches
+    unit.gate.set()
+    assert await asked == [[2], [4]]
 
 
 async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(unit: Unit) -> None:

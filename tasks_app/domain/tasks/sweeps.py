@@ -30,10 +30,12 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.endings import Report, ending_of
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND
+from tasks_app.periodic import others_wait
 from tasks_app.states import AttemptState, EventType, Lane, Policy, RetryPriority, TaskState
 from tasks_app.transactions import Tx, reading, unit
 
 BATCH = 200
+OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
 APPLICATIONS_PER_BATCH = 50
 RECHECK_BATCH = 50
 AHEAD_US = US_PER_SECOND  # more than lies between two sweeps
@@ -108,7 +110,7 @@ def _next_due() -> tuple[list[_Due], bool]:
         turn = _line.turn(waiting)
         if not turn:
             return [], False
-        share = max(1, BATCH // len(turn))
+        share = min(max(1, BATCH // len(turn)), OVERLOAD_SHARE_MAX if others_wait.is_set() else BATCH)
         arm = (
             f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
             " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"

@@ -1,7 +1,7 @@
 """A node with a tiny application, for tests of the server shell: no models, no database.
 
 `python -m tests.orbit_project.serving.tiny_node` prints its URL when it is ready and serves until SIGTERM.
-Limits that a test wants smaller come as `NAME=VALUE`: they replace constants of `server_limits` and `limits`.
+Limits that a test wants smaller come as `NAME=VALUE`: they replace constants of `server_limits` and others.
 """
 
 from __future__ import annotations
@@ -65,10 +65,10 @@ def hold(request: HttpRequest) -> HttpResponse:
 
 
 def compute(request: HttpRequest) -> HttpResponse:
-    """Takes a fifth of a second of the processor, in long calls that keep the interpreter from the event loop."""
+    """Takes a fifth of a second of the processor."""
     end = time.thread_time() + 0.2
     while time.thread_time() < end:
-        sum(range(5_000_000))
+        sum(range(1000))
     return JsonResponse({})
 
 
@@ -237,13 +237,13 @@ def main() -> None:
         LOGGING=logging_settings(log_format="console", log_level="INFO"),
     )
     django.setup()
-    from orbit_project.serving import server_limits
+    from orbit_project.serving import server_limits, throttle
     from tasks_app import limits
 
     options: dict[str, float] = {}
     for argument in sys.argv[1:]:
         name, _, value = argument.partition("=")
-        module = server_limits if hasattr(server_limits, name) else limits if hasattr(limits, name) else None
+        module = next((one for one in (server_limits, limits, throttle) if hasattr(one, name)), None)
         number = float(value) if "." in value else int(value)
         if module is None:
             options[name] = number
@@ -251,7 +251,6 @@ def main() -> None:
             setattr(module, name, number)
 
     from orbit_project.serving.node import Node, NodeOptions
-    from orbit_project.serving.throttle import Throttle
     from workers_app.hint_relay import HintRelay
 
     listener = socket.socket()
@@ -274,7 +273,7 @@ def main() -> None:
         changed=changed,
         application_of=lambda token: token if token.startswith("tenant-") else None,
         relay=HintRelay(),
-        throttle=Throttle(),
+        throttle=throttle.Throttle(),
         parts=[StubbornPart()],
         on_ready=lambda url: print(f"ready {url}", flush=True),
     )

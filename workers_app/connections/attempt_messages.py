@@ -129,7 +129,7 @@ class AttemptMessages:
                 )
             )
         if is_flood:
-            await asyncio.sleep(settings.ORBIT.lease_ms / 5_000)  # who is told at once asks again at once
+            await asyncio.sleep(settings.ORBIT.lease_ms / 10_000)  # who is told at once asks again at once
         return server_messages.renewed(re=message.seq, items=answers), asked_to_stop
 
     async def step(self, message: client_messages.Step) -> str:

@@ -360,9 +360,7 @@ def _usual_holding(value: dict[str, Any]) -> tuple[str, int] | None:
 
 
 def _usual_held_item(value: Any) -> HeldItem | None:
-    if type(value) is not dict or value.keys() != _HELD_MEMBERS:
-        return None
-    holding = _usual_holding(value)
+    holding = _usual_holding(value) if type(value) is dict and value.keys() == _HELD_MEMBERS else None
     return None if holding is None else HeldItem(*holding)
 
 
@@ -395,8 +393,7 @@ def _usual_finish_item(value: Any) -> FinishItem | None:
 
 
 def _held_item(node: Node) -> HeldItem:
-    attempt_id, token = _holding(read_object(node, required=("attempt_id", "fencing_token")))
-    return HeldItem(attempt_id=attempt_id, fencing_token=token)
+    return HeldItem(*_holding(read_object(node, required=("attempt_id", "fencing_token"))))
 
 
 def _holding(fields: Fields) -> tuple[str, int | None]:

@@ -415,7 +415,8 @@ def _judge_starts(
         "SELECT CASE WHEN f.fire_time IS NOT NULL THEN 'plans' WHEN t.available_at > t.created_at THEN 'for later'"
         " ELSE 'at once' END, COALESCE(f.fire_time, t.available_at), a.started_at, t.attempts FROM orbit_task t"
         " JOIN orbit_attempt a ON a.task_id = t.task_id AND a.number = 1"
-        f" LEFT JOIN orbit_plan_firing f ON f.task_id = t.task_id WHERE t.application_id IN ({applications})"
+        " LEFT JOIN orbit_plan_firing f ON f.plan_id = t.plan_id AND f.task_id = t.task_id"
+        f" WHERE t.application_id IN ({applications})"
     )
     again = sum(attempts != 1 for *_, attempts in rows)
     if again:

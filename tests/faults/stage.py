@@ -204,6 +204,31 @@ class Stage:
             proxy.close()
 
 
+class WallClock:
+    """The time of day of the processes that are started with `environ`. Their monotonic clock is left alone."""
+
+    def __init__(self, file: Path) -> None:
+        library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+        if library is None:
+            raise SystemExit("clock steps need libfaketime: apt-get install libfaketime")
+        self._file = file
+        self.set(0)
+        # Under libfaketime 0.9.10 `time.sleep` fails with EINVAL; a timed wait does the same and works.
+        sleep = "import threading, time\ntime.sleep = threading.Event().wait\n"
+        file.with_name("sitecustomize.py").write_text(sleep)
+        self.environ = {
+            "PYTHONPATH": str(file.parent),
+            "LD_PRELOAD": str(library),
+            "FAKETIME_TIMESTAMP_FILE": str(file),
+            "FAKETIME_CACHE_DURATION": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        }
+
+    def set(self, hours: int) -> None:
+        self.hours = hours
+        self._file.write_text(f"{hours:+}h")
+
+
 def freeze(pid: int, dice: random.Random, seconds: tuple[float, float] = FROZEN_SECONDS) -> None:
     os.kill(pid, signal.SIGSTOP)
     time.sleep(dice.uniform(*seconds))

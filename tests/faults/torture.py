@@ -25,6 +25,7 @@ import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from email.utils import parsedate_to_datetime
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -35,7 +36,7 @@ import httpx2
 from tests.faults.auditor import ENDS, Books, Database, History, audit, audit_rows, leases_were_kept
 from tests.faults.killable import SAFE, SECRET, AnyNode, Orders
 from tests.faults.parties import HANDLER
-from tests.faults.stage import PAUSE_SECONDS, PROCESSES, Act, Result, Stage, freeze, listed
+from tests.faults.stage import PAUSE_SECONDS, PROCESSES, Act, Result, Stage, WallClock, freeze, listed
 from tests.support import engine
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
 from tests.support.python import PythonProcess
@@ -52,6 +53,7 @@ COUNT_SECONDS = 10.0
 GIVEN_UP_SECONDS = 180  # by then a node knows of workers that died together with theirs
 DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
+CLOCK_HOURS = -25, -1, 0, 1, 25
 PLAN_MS = 1_000
 PACKET_BYTES = 8 * 1024
 NORMAL_PACKET_BYTES = 16 * 1024 * 1024
@@ -63,12 +65,16 @@ class Torture(Stage):
     # Anything; a submit; a start; a report; a plan that fires.
     said = b"", b"INTO orbit_idempotency_record", b"INTO orbit_attempt", b"report_digest", b"INTO orbit_plan_firing"
 
-    def __init__(self, server: PrivateMariaDB, *, seed: int, patience: float, beside: Path | None = None) -> None:
+    def __init__(
+        self, server: PrivateMariaDB, *, seed: int, patience: float, beside: Path | None, clock_steps: bool
+    ) -> None:
         checkouts = [ROOT] if beside is None else [ROOT, beside.resolve()]
-        super().__init__(server.url, seed=seed, settings=[SETTINGS] * NODES, checkouts=checkouts)
+        self.folder = Path(tempfile.mkdtemp(dir=engine.directory()))
+        self.clocks = [WallClock(self.folder / f"{number}.clock") for number in range(NODES) if clock_steps]
+        settings = [SETTINGS | clock.environ for clock in self.clocks] or [SETTINGS] * NODES
+        super().__init__(server.url, seed=seed, settings=settings, checkouts=checkouts)
         self.server, self.patience = server, patience
         self.finished = threading.Event()
-        self.folder = Path(tempfile.mkdtemp(dir=engine.directory()))
         self.books = Books(self.folder)
         manage(server.url, "migrate", "--verbosity", "0")
         self.tenants = [
@@ -113,6 +119,14 @@ class Torture(Stage):
 
     def freeze_party(self, role: str, dice: random.Random) -> None:
         freeze(self.processes[self._one(role, dice)].pid, dice)
+
+    def step_clock(self, dice: random.Random) -> int:
+        """It stays wrong until its next step. Counts only if the node's answers show it."""
+        clock, url = dice.choice(list(zip(self.clocks, self.urls, strict=True)))
+        clock.set(dice.choice([hours for hours in CLOCK_HOURS if hours != clock.hours]))
+        time.sleep(2)
+        told = parsedate_to_datetime(httpx2.get(f"{url}/livez", trust_env=False, timeout=60).headers["Date"])
+        return round((told.timestamp() - time.time()) / 3600) == clock.hours
 
     def _one(self, role: str, dice: random.Random) -> str:
         return dice.choice([name for name, (its, _) in self.parties.items() if its == role])
@@ -181,6 +195,7 @@ class Torture(Stage):
                 "node frozen": self.freeze_node,
                 "node out of file descriptors": self.exhaust_descriptors,
                 "node's log disk full": self.fill_log_disk,
+                **({"node's clock stepped": self.step_clock} if self.clocks else {}),
                 "worker killed": partial(self.kill_party, "worker"),
                 "worker frozen": partial(self.freeze_party, "worker"),
                 "client killed": partial(self.kill_party, "client"),
@@ -366,6 +381,7 @@ def run(
     patience: float = 240,
     beside: Path | None = None,
     pause: float = PAUSE_SECONDS,
+    clock_steps: bool = False,
 ) -> Result:
     """The whole course on a server of its own; every kind of fault must hit `hits_min` times.
 
@@ -374,7 +390,7 @@ def run(
     which everything must end afterwards. `beside`: a checkout of another version; a node that comes back runs its
     code as often as this one's. `pause`: seconds at most between two faults of processes, which take long to come back.
     """
-    torture = Torture(server, seed=seed, patience=patience, beside=beside)
+    torture = Torture(server, seed=seed, patience=patience, beside=beside, clock_steps=clock_steps)
     result = torture.result
     series = {
         name: {kind: act for kind, act in faults.items() if re.search(only, kind)}
@@ -424,6 +440,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="a folder for the logs and histories")
     parser.add_argument("--pause", type=float, default=PAUSE_SECONDS, help="at most, between two faults of processes")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
+    parser.add_argument("--clock-steps", action="store_true", help="also step the clocks of nodes; needs libfaketime")
     parser.add_argument("--inputs", type=float, default=0, help="then try this share of the made-up input, 1 for all")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: ends the faults, and audits what there is
@@ -435,7 +452,7 @@ def main() -> int:
         result = run(
             server, seconds=options.minutes * 60, seed=options.seed, tasks=options.tasks, hits_min=hits_min,
             only=options.only, patience=options.patience, beside=options.beside,
-            pause=options.pause,
+            pause=options.pause, clock_steps=options.clock_steps,
         )  # fmt: skip
         print(f"{(time.monotonic() - begin) / 60:.0f} minutes in all")
     if options.keep:

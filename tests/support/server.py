@@ -146,7 +146,7 @@ class ServerProcess:
         """Start; with `wait`, return when `/readyz` answers 200."""
         arguments = ["orbit_serve", "--bind", f"127.0.0.1:{self.port}", *self._arguments]
         environ = orbit_environ(self.database_url, **self._settings)
-        if self.checkout == ROOT:
+        if self.checkout == ROOT and "LD_PRELOAD" not in environ:
             self.process = PythonProcess(
                 [*self._program, *arguments], env=environ, cwd=ROOT, stdout=self.log, stderr=self.log
             )

@@ -116,6 +116,9 @@ class HttpFront:
                 work()
             except PoolSaturated:
                 self._refuse_in_a_while(exchange, key)
+            except Exception as error:  # called from a timer, where nobody else would answer the client
+                telemetry.front_failed(error)
+                exchange.respond_refusal(refusals.internal())
 
         try:
             take_back = self._throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))

@@ -68,6 +68,7 @@ class RenewItem:
     held: Held
     percent: int | None = None
     message: str | None = None
+    with_event: bool = True  # False: the progress is kept, and the event feed does not tell of it
 
 
 class StepEvent(Enum):

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
-from tasks_app.periodic import others_wait
+from tasks_app import overload
 from tasks_app.shares import may_take
 from tasks_app.threads import BoundedPool, PoolSaturated
 
@@ -107,7 +107,7 @@ class Gatherer(Generic[Item, Answer]):
     def _pump(self, line: _Line[Item, Answer]) -> None:
         while line.waiting:
             if line.active:
-                patience = self._patience_seconds * (OVERLOAD_PATIENCE_RATIO if others_wait.is_set() else 1)
+                patience = self._patience_seconds * (OVERLOAD_PATIENCE_RATIO if overload.is_heavy else 1)
                 remaining = patience - (time.monotonic() - line.last_unit_at)
                 if remaining > 0:
                     self._pump_after(line, remaining)

@@ -13,15 +13,14 @@ from collections.abc import Callable
 
 from django.db import close_old_connections, connections
 
-from tasks_app import telemetry
+from tasks_app import overload, telemetry
 
 JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # in one go; then others get their turn at the database
 PAUSE_SECONDS_MAX = 30.0
 
-# Set while the node is overloaded. A loop with a backlog then rests after each part, but not so long that what comes
-# due for other tenants meanwhile is late.
-others_wait = threading.Event()
+# In heavy overload a loop with a backlog rests after each part, but not so long that what comes due for other tenants
+# meanwhile is late.
 REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
 
 
@@ -68,7 +67,7 @@ class Loop:
                     began = time.monotonic()
                     if not self._work() or self._stopping.is_set():
                         break
-                    if others_wait.is_set():
+                    if overload.is_heavy:
                         self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
             except Exception as error:  # whatever it is, the next try may work; the loop must not end
                 failures += 1

@@ -20,9 +20,13 @@ from typing import Any, Generic, TypeAlias, TypeVar
 
 from django.db import close_old_connections, connections
 
+from tasks_app import overload
+from tasks_app.overload import Use
 from tasks_app.shares import may_take
 
 T = TypeVar("T")
+
+THROTTLED_THREADS = 2  # for the requests of one caller
 
 
 class PoolSaturated(Exception):
@@ -68,9 +72,6 @@ class _Line:
         return free > 0 if self.key is None else may_take(held, free)
 
 
-# (pool's name, key, seconds) of the latest units of all pools. A node's throttle takes them out.
-processor_times: deque[tuple[str, Hashable, float]] = deque(maxlen=10_000)
-
 # What a thread is to do next; None: nothing any more.
 _Inbox: TypeAlias = "SimpleQueue[tuple[_Unit[Any], _Line] | None]"
 
@@ -82,18 +83,20 @@ class BoundedPool:
     thread goes to the waiting key that runs the fewest units, and among equals to the one that was served longest ago.
     Of the threads and of the places a key has no more than its share (`tasks_app.shares`), so that units of one key
     that hang (a row lock, say) never hold all threads, and a flood of one key never fills the queue. A unit without a
-    key is the node's own work: it takes turns like a key, and no share holds it back.
+    key is the node's own work: it takes turns like a key, and no share holds it back. With `billed_as`, the
+    processor time of a unit counts against its key in the node's throttle.
 
     Every unit begins with `close_old_connections()`, so that a connection which the server dropped while the thread was
     idle is replaced before it is used, and ends with it when the unit raised, so that a broken one is not kept.
     """
 
-    def __init__(self, name: str, *, threads: int, waiting_max: int) -> None:
+    def __init__(self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None) -> None:
         if threads < 1 or waiting_max < 0:
             raise ValueError("a pool needs at least one thread and no negative queue")
         self.name = name
         self.threads = threads
         self.waiting_max = waiting_max
+        self._billed_as = billed_as
         self._lock = threading.Lock()
         self._lines: dict[Hashable, _Line] = {}  # of keys with units, served longest ago first
         self._workers: list[threading.Thread] = []
@@ -163,7 +166,8 @@ class BoundedPool:
             if unit.future.set_running_or_notify_cancel():
                 _perform(unit)
             del taken, unit  # a thread that waits must not keep the last result alive
-            processor_times.append((self.name, line.key, time.thread_time() - began))
+            if self._billed_as is not None:
+                overload.processor_times.append((line.key, self._billed_as, time.thread_time() - began))
             with self._lock:
                 self._running -= 1
                 line.running -= 1
@@ -202,6 +206,8 @@ class BoundedPool:
         free = self.threads - self._running
         best: _Line | None = None
         for line in self._lines.values() if free else ():
+            if line.running >= THROTTLED_THREADS and self._billed_as is Use.REQUESTS and line.key in overload.throttled:
+                continue  # hundreds may have been queued before the overload was noticed
             if line.waiting and (best is None or line.running < best.running) and line.may_hold(line.running, free):
                 best = line
                 if not line.running:

@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from tasks_app import ids
+from tasks_app import ids, overload
 from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import US_PER_MS
 from tasks_app.states import EventType, TaskState
@@ -21,6 +21,7 @@ from tasks_app.transactions import reading
 
 ROWS_MAX = 500
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
+OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # where every transaction is slow
 OWN_SECONDS = 2.0
 
 _WAITS_FOR_CLAIM = frozenset({TaskState.READY.value})
@@ -71,7 +72,7 @@ class EventTail:
         one are left out: the node is busy then, and looks by itself."""
         with reading() as tx:
             now_us = tx.now_us
-            floor = ids.id_floor(now_us - LOOK_BACK_US)
+            floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if overload.is_heavy else LOOK_BACK_US))
             if self._after is None:
                 self._after = ids.id_floor(now_us)
                 return [], now_us

@@ -20,6 +20,7 @@ from tasks_app import ids
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import process_now_us
+from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.claiming.dispatcher import Admit, Dispatcher
@@ -50,7 +51,9 @@ class WorkersHub:
         configuration = settings.ORBIT
         self.node_id = node_id
         self.clock = DatabaseClock()
-        self.claim_pool = BoundedPool("orbit-claim", threads=configuration.claim_pool, waiting_max=CLAIM_WAITING_MAX)
+        self.claim_pool = BoundedPool(
+            "orbit-claim", threads=configuration.claim_pool, waiting_max=CLAIM_WAITING_MAX, billed_as=Use.RUNNING_TASKS
+        )
         # Handshakes, watching and the event tail have two threads of their own: they must not wait for what workers do.
         self.watch_pool = BoundedPool("orbit-watch", threads=2, waiting_max=WATCH_WAITING_MAX)
         self.dispatcher = Dispatcher(

@@ -18,6 +18,8 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.node_gateway.connection import NodeConnection
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder, StartOrderViolation
+from tasks_app import overload
+from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 
 STANDING_SECONDS = 1.0
@@ -32,7 +34,9 @@ class NodeGateway:
         self.owner = owner
         self.order = order
         # A connection has at most one unit there at a time.
-        self.pool = BoundedPool("orbit-nodes", threads=POOL_THREADS, waiting_max=2 * limits.NODE_CONNECTIONS_MAX)
+        self.pool = BoundedPool(
+            "orbit-nodes", threads=POOL_THREADS, waiting_max=2 * limits.NODE_CONNECTIONS_MAX, billed_as=Use.REQUESTS
+        )
         self._connections_max = connections_max
         self._lock = threading.Lock()
         self._open: dict[NodeConnection, None] = {}  # whoever they are, in the order of their coming
@@ -149,7 +153,8 @@ class NodeGateway:
     def _deliver_until_stopped(self) -> None:
         looked_at = 0.0
         while not self._stopping.is_set():
-            wakeups.DELIVER.wait(limits.DELIVERY_SCAN_SECONDS)
+            # Each look is at all connections, and each new connection asks for one: in overload they share the next.
+            (self._stopping if overload.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
             if self._stopping.is_set():
                 return

@@ -20,7 +20,7 @@ from orbit_project.serving.event_loop import LOOP  # installs the reactor, and s
 # isort: split
 
 from daphne.server import Server
-from twisted.internet import reactor
+from twisted.internet import reactor, tcp
 from twisted.logger import globalLogBeginner
 from twisted.web import http
 
@@ -39,6 +39,16 @@ CLOSE_RESTART = 1012
 DAPHNE_HEADER = b"daphne-root-path"
 
 AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callable[[Any], Awaitable[None]]], Any]
+
+
+class OrbitPort(tcp.Port):
+    """Accepts a few connections in each turn of the loop. Twisted would take hundreds, while everybody else waits."""
+
+    transport = PromptConnection
+
+    def doRead(self) -> None:
+        self.numberAccepts = server_limits.ACCEPTS_PER_TURN
+        super().doRead()
 
 
 class OrbitFactory(http.HTTPFactory):
@@ -97,8 +107,8 @@ class OrbitServer(Server):
         """Open the door on a bound socket, which is taken over; the URL. Only inside the running loop."""
         listener.setblocking(False)  # the flag is shared with the reactor's descriptor
         listener.listen(server_limits.LISTEN_BACKLOG)
-        door = reactor.adoptStreamPort(listener.fileno(), listener.family, OrbitFactory(self))
-        door.transport = PromptConnection
+        door = OrbitPort._fromListeningDescriptor(reactor, listener.fileno(), listener.family, OrbitFactory(self))
+        door.startListening()
         self._ports.append(door)
         host, port = listener.getsockname()[:2]
         listener.close()  # the reactor works on a descriptor of its own

@@ -9,7 +9,8 @@ from __future__ import annotations
 import selectors
 from collections import defaultdict, deque
 
-from orbit_project.serving.server_limits import SOCKETS_PER_TURN
+from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
+from tasks_app import overload
 
 Ready = tuple[selectors.SelectorKey, int]
 
@@ -25,22 +26,24 @@ class FairSelector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
-        if len(ready) > SOCKETS_PER_TURN:
+        # Short turns let answers pass sooner, but among hundreds the choice would take longer than the reading.
+        count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if overload.is_heavy else SOCKETS_PER_TURN
+        if len(ready) > count:
             # A socket that is always ready hides none of its caller's others.
             ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))
-            ready = _in_turns(ready, self.callers)
+            ready = _in_turns(ready, self.callers, count)
             self._turn += 1
             self._served_in.update((key.fd, self._turn) for key, _events in ready)
         return ready
 
 
-def _in_turns(ready: list[Ready], callers: dict[int, str]) -> list[Ready]:
+def _in_turns(ready: list[Ready], callers: dict[int, str], count: int) -> list[Ready]:
     lines: defaultdict[str | int, deque[Ready]] = defaultdict(deque)
     for one in ready:
         lines[callers.get(one[0].fd, one[0].fd)].append(one)
     turns = deque(lines.values())
     chosen: list[Ready] = []
-    while len(chosen) < SOCKETS_PER_TURN:
+    while len(chosen) < count:
         line = turns.popleft()
         chosen.append(line.popleft())
         if line:

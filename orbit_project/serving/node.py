@@ -30,6 +30,7 @@ from orbit_project.serving.responsiveness import prepare_interpreter
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.throttle import Throttle
 from orbit_project.stop_signals import stop_signals
+from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
 from workers_app.telemetry import POOLS
@@ -102,7 +103,9 @@ class Node:
         self._relay = relay
         threads = options.api_pool_threads
         self.api_pool, pages_pool = self._pools = (
-            BoundedPool("orbit-api", threads=threads, waiting_max=threads * API_WAITING_PER_THREAD),
+            BoundedPool(
+                "orbit-api", threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=Use.REQUESTS
+            ),
             BoundedPool("orbit-pages", threads=PAGE_THREADS, waiting_max=PAGE_THREADS * API_WAITING_PER_THREAD),
         )
         self._throttle = throttle

@@ -27,6 +27,8 @@ RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
 SOCKETS_PER_TURN = 16  # read in one turn of the event loop; what else happened in the meantime comes next
+OVERLOAD_SOCKETS_PER_TURN = 3
+ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32
 PAGE_THREADS = 4  # for all that is not the API: the operators' site, readiness, metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers

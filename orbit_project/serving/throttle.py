@@ -6,7 +6,8 @@ else. So its work waits here, before it costs anything. Each caller may use the 
 - there is no limit while the event loop is on time, or while no quiet tenant is there to gain from one;
 - when the loop is late repeatedly the share drops to half a processor, and grows back slowly;
 - when it is very late, or a flood waits, the share drops further, to an equal part of that half for each tenant;
-- a caller within the share never waits; one beyond it is spaced out by what its work has cost lately.
+- a caller within the share never waits; one beyond it is spaced out by what its work has cost lately;
+- one that sends more than can wait is flooding: it pays for its refusals, and `tasks_app.overload` names it.
 
 Only new work waits. What workers report never does, because leases and time-outs keep running; its cost delays the
 tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
@@ -26,12 +27,13 @@ from enum import Enum
 from typing import Final
 
 from orbit_project.serving import server_limits, telemetry
-from tasks_app.periodic import others_wait
-from tasks_app.threads import BoundedPool, PoolSaturated, processor_times
+from tasks_app import overload
+from tasks_app.overload import Use
+from tasks_app.threads import BoundedPool, PoolSaturated
 
 LOOK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
-VERY_LATE_SECONDS: Final = 0.04
+VERY_LATE_SECONDS: Final = 0.04  # each so much of a delay halves the share
 LATE_AGAIN_LOOKS: Final = 5  # one stall now and then is no overload
 AVERAGE_SECONDS: Final = 2.5
 REMEMBERED_LOOKS: Final = 200  # not seconds: a node that was frozen wakes up to the callers that it had
@@ -39,13 +41,12 @@ REMEMBERED_LOOKS: Final = 200  # not seconds: a node that was frozen wakes up to
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
 HALF: Final = 0.5
 SHARE_MIN: Final = 0.05
+SHARE_OF_REFUSALS: Final = 0.04  # about what it costs the loop to read and refuse a flood; less than SHARE_MIN
 SHARE_REGAINED: Final = 0.002  # with each look that is on time
 FLOOD_WAITING: Final = 64  # requests, here and for a thread; a busy client with a pool of connections has fewer
-BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up
+BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up, but not by a caller far beyond it
 COST_SECONDS_MIN: Final = 0.001
 PAUSE_SECONDS_MAX: Final = 5.0
-REQUEST_POOLS: Final = frozenset({"orbit-api", "orbit-nodes"})
-CLAIM_POOLS: Final = frozenset({"orbit-claim", "orbit-control", "orbit-renewal"})
 
 Work = Callable[[], object]
 
@@ -63,11 +64,13 @@ class Kind(Enum):
 class _Account:
     """What one caller has used lately (the figures decay with each look), and what of it waits."""
 
-    is_tenant: bool = False
+    caller: str
+    is_tenant: bool
     seconds: float = 0.0
     admitted: float = 0.0
     done: float = 0.0  # units of work in threads
     idle_looks: int = 0
+    flooding_looks: int = 0  # for so many more it counts as flooding
     next_at: float = -math.inf
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
     timer: asyncio.TimerHandle | None = None
@@ -78,8 +81,11 @@ class _Account:
 
     def spend(self, share: float, now: float) -> None:
         """Pays in advance: by the time the real cost is known, a flood would have been let in."""
+        if self.caller in overload.flooding:
+            share -= SHARE_OF_REFUSALS
         cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
-        self.next_at = max(self.next_at, now - BURST_SECONDS) + min(cost / share, PAUSE_SECONDS_MAX)
+        saved = BURST_SECONDS if self.seconds < 2 * share * AVERAGE_SECONDS else 0
+        self.next_at = max(self.next_at, now - saved) + min(cost / share, PAUSE_SECONDS_MAX)
         self.admitted += 1
         self.idle_looks = 0
 
@@ -98,7 +104,7 @@ class Throttle:
 
     def __init__(self) -> None:
         self.share = math.inf
-        self._accounts: dict[tuple[Hashable, bool], _Account] = {}  # by caller, and whether it is for claims
+        self._accounts: dict[tuple[Hashable, Use], _Account] = {}
         self._looks_on_time = LATE_AGAIN_LOOKS
 
     def admit(
@@ -108,8 +114,8 @@ class Throttle:
 
         Raises PoolSaturated if too many new requests or handshakes of the caller wait already.
         """
-        name = caller, kind is Kind.CLAIM
-        account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(is_tenant))
+        name = caller, Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
+        account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(caller, is_tenant))
         now = time.monotonic()
         if account.timer is None and account.next_at <= now:
             account.spend(self.share, now)
@@ -119,6 +125,7 @@ class Throttle:
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
             len(line) >= server_limits.THROTTLED_MAX or sum(line.values()) > server_limits.THROTTLED_BYTES_MAX
         ):
+            account.flooding_looks = REMEMBERED_LOOKS
             raise PoolSaturated("the caller is throttled")
         line[work] = body_bytes
         telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
@@ -150,7 +157,7 @@ class Throttle:
                 self.look(time.monotonic() - began, queued=api_pool.figures().waiting)
         finally:
             self.share = math.inf
-            others_wait.clear()
+            self._publish()
 
     def look(self, seconds: float, *, queued: int = 0) -> None:
         """Books the `seconds` since the last look, and sets the share. `queued` requests wait for a thread."""
@@ -166,14 +173,17 @@ class Throttle:
         elif waiting >= FLOOD_WAITING:
             share = equal
         else:
-            share = min(self.share, HALF) / (2 if seconds > LOOK_SECONDS + VERY_LATE_SECONDS else 1)
+            share = min(self.share, HALF) * 0.5 ** ((seconds - LOOK_SECONDS) // VERY_LATE_SECONDS)
         busy = {caller for (caller, _), account in self._accounts.items() if not account.is_within(equal)}
         is_of_use = bool(tenants - busy) and len(tenants | busy) > 1
         self.share = max(share, equal) if is_of_use and share < 1 else math.inf
-        if self.share < HALF:
-            others_wait.set()
-        else:
-            others_wait.clear()
+        self._publish()
+
+    def _publish(self) -> None:
+        overload.is_heavy = self.share < HALF
+        accounts = list(self._accounts.values()) if overload.is_heavy else []
+        overload.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
+        overload.flooding = frozenset(account.caller for account in accounts if account.flooding_looks)
 
     def _book(self, *, decay: float) -> None:
         for name, account in list(self._accounts.items()):
@@ -181,12 +191,12 @@ class Throttle:
             account.admitted *= decay
             account.done *= decay
             account.idle_looks += 1
+            account.flooding_looks = max(0, account.flooding_looks - 1)
             account.is_reported &= self.share < math.inf
             if account.idle_looks > REMEMBERED_LOOKS and account.timer is None:
                 del self._accounts[name]
-        while processor_times:
-            pool, key, seconds = processor_times.popleft()
-            payer = self._accounts.get((key, pool in CLAIM_POOLS))
-            if payer is not None and (pool in CLAIM_POOLS or pool in REQUEST_POOLS):
+        while overload.processor_times:
+            caller, use, seconds = overload.processor_times.popleft()
+            if payer := self._accounts.get((caller, use)):
                 payer.seconds += seconds
                 payer.done += 1

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from django.db import connection
 
-from tasks_app import telemetry
+from tasks_app import overload, telemetry
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
@@ -302,36 +303,33 @@ def test_a_node_that_comes_second_to_a_firing_has_nothing_to_complain_about(
     assert len(tasks_of(plan)) == 1 and statuses(tenant, plan) == ["ACCEPTED"]
 
 
-def test_a_crash_between_acceptance_and_the_next_time_fires_nothing_twice(tenant: Tenant, points: Any) -> None:
-    class Crash(BaseException):
-        pass
-
-    def crash() -> None:
-        raise Crash
-
-    plan = make(tenant, misfire="FIRE_ONCE")
-    come_due(plan)
-    points.once("plan.fired", crash)
-    with pytest.raises(Crash):
+def crash_after_firing(points: Any, point: str = "plan.fired") -> None:
+    points.once(point, sys.exit)
+    with pytest.raises(SystemExit):
         fire_due()
+
+
+def test_a_plan_that_is_on_time_moves_on_with_the_commit_of_its_task(tenant: Tenant, points: Any) -> None:
+    plan = make(tenant)
+    come_due(plan)
+    crash_after_firing(points, "accept.committed")
+    assert (len(tasks_of(plan)), fire_due()) == (1, 0)
+
+
+def test_a_crash_between_acceptance_and_the_next_time_fires_nothing_twice(tenant: Tenant, points: Any) -> None:
+    plan = make(tenant, misfire="FIRE_ONCE")
+    come_due(plan, ago_us=MINUTE + 30 * SECOND)
+    crash_after_firing(points)
     assert len(tasks_of(plan)) == 1
     assert fire_due() == 1
-    assert len(tasks_of(plan)) == 1 and statuses(tenant, plan) == ["ACCEPTED"]
+    assert len(tasks_of(plan)) == 1 and statuses(tenant, plan) == ["MISSED", "ACCEPTED"]
     assert fire_due() == 0
 
 
 def test_what_was_fired_before_a_crash_is_not_counted_as_missed(tenant: Tenant, points: Any) -> None:
-    class Crash(BaseException):
-        pass
-
-    def crash() -> None:
-        raise Crash
-
     plan = make(tenant, misfire="SKIP")
     at = come_due(plan)
-    points.once("plan.fired", crash)
-    with pytest.raises(Crash):
-        fire_due()
+    fire_due()
     earlier = 2 * MINUTE + 30 * SECOND  # the node comes back minutes later: the accepted time is a misfire by now
     with connection.cursor() as cursor:
         for table, column in (("orbit_plan_firing", "fire_time"), ("orbit_plan", "next_fire_at")):
@@ -447,19 +445,19 @@ def test_a_plan_that_changed_since_it_was_read_fires_nothing(
     plan = make(tenant)
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, task={"payload": "two"}), actor=SYSTEM)
     at = come_due(plan)
-    real = plan_firing._fire
+    real = plan_firing._fire_one
 
-    def late(read: Any) -> None:
-        monkeypatch.setattr(plan_firing, "_fire", real)
+    def late(*arguments: Any, **more: Any) -> Any:
+        monkeypatch.setattr(plan_firing, "_fire_one", real)
         if change == "pause":
             plans.pause(tenant.principal, plan.plan_id, note=None, actor=SYSTEM)
         elif change == "activate":
             plans.activate(tenant.principal, plan.plan_id, version=2, revision=2, actor=SYSTEM)
         else:
             come_due(plan, ago_us=-MINUTE)
-        real(read)
+        return real(*arguments, **more)
 
-    monkeypatch.setattr(plan_firing, "_fire", late)
+    monkeypatch.setattr(plan_firing, "_fire_one", late)
     fire_due()
     assert tasks_of(plan) == [] and fire_times(tenant, plan) == []
     assert at not in get(tenant, plan).next_fire_times
@@ -487,6 +485,16 @@ def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(
     while fire_due():
         pass
     assert len(tasks_of(behind)) == 5
+
+
+def test_an_application_that_floods_the_node_fires_once_in_a_pass(tenant: Tenant, monkeypatch) -> None:
+    monkeypatch.setattr(overload, "flooding", {tenant.application_id})
+    monkeypatch.setattr(plan_firing, "TURN_SECONDS", 60)
+    owners = [[make(one, name, misfire="CATCH_UP") for name in "abc"] for one in (tenant, make_tenant())]
+    for plan in owners[0] + owners[1]:
+        come_due(plan, ago_us=MINUTE + 30 * SECOND)
+    assert [fire_due(), fire_due()] == [3, 0]
+    assert [sum(len(tasks_of(plan)) for plan in own) for own in owners] == [2, 6]
 
 
 @pytest.mark.mariadb_only("SQLite has no row locks")

@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app import telemetry
+from tasks_app import overload, telemetry
 from tasks_app.attempt_items import Answer
 from tasks_app.domain.tasks import sweeps
 from tasks_app.endings import Report
@@ -204,6 +204,14 @@ def test_the_backlog_of_one_application_does_not_keep_another_waiting(tenant: Te
     assert f.state(last) is S.READY
     f.sweep()
     assert {f.state(task_id) for task_id in crowd} == {S.READY}
+
+
+def test_an_application_that_floods_the_node_has_a_smaller_part_of_each_batch(tenant: Tenant, monkeypatch):
+    monkeypatch.setattr(overload, "flooding", {tenant.application_id})
+    monkeypatch.setattr(sweeps, "FLOODING_SHARE_MAX", 1)
+    for one in [tenant, make_tenant()] * 3:
+        f.due(f.submit(one, delay_ms=60_000), seconds_ago=1)
+    assert [sweeps.sweep_due().changed for _ in range(3)] == [1 + 3, 1, 1]
 
 
 def test_every_application_has_its_turn_where_there_are_more_than_fit_a_batch(database: None, monkeypatch):

@@ -40,6 +40,17 @@ def test_each_event_is_told_once_however_often_it_is_read(tail: EventTail, tenan
     assert news(tail) == []
 
 
+@pytest.mark.parametrize("is_overloaded", [False, True])
+def test_an_overloaded_node_still_sees_an_event_that_was_committed_late(tenant: Tenant, monkeypatch, is_overloaded):
+    factories.submit(tenant)
+    (event,) = factories.rows_of("orbit_event")
+    monkeypatch.setattr("tasks_app.overload.is_heavy", is_overloaded)
+    monkeypatch.setattr("tasks_app.transactions.Tx.now_us", event.created_at + 500_000)
+    tail = EventTail()
+    tail.read()
+    assert bool(news(tail)) is is_overloaded
+
+
 def test_what_happened_before_the_first_look_is_not_told(tenant: Tenant) -> None:
     factories.submit(tenant)
     tail = EventTail()

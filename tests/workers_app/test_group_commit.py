@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from tasks_app import group_commit
+from tasks_app import overload
 from tasks_app.group_commit import Gatherer, in_thread
 from tasks_app.threads import BoundedPool
 
@@ -101,7 +101,7 @@ async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: U
 async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(
     unit: Unit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group_commit.others_wait, "is_set", lambda: True)
+    monkeypatch.setattr(overload, "is_heavy", True)
     lane = gatherer(unit, threads=3, patience_seconds=0.3)
     unit.gate.clear()
     asked = asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a"))

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from django.db import OperationalError
 
-from tasks_app import periodic
+from tasks_app import overload, periodic
 from tasks_app.periodic import Loop
 from tests.support.waiting import eventually
 from workers_app.maintenance import Maintenance
@@ -104,17 +104,14 @@ def test_pause_grows_with_every_failure_up_to_its_bound_and_has_jitter() -> None
         assert seconds * 0.8 <= min(pauses) < max(pauses) <= seconds * 1.2
 
 
-def test_a_loop_with_much_to_do_pauses_between_its_parts_while_others_wait(
+def test_a_loop_with_much_to_do_pauses_between_its_parts_in_overload(
     run, work: Work, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
     work.batches = 3
     loop = Loop("test", 0.01, work)
     monkeypatch.setattr(loop._stopping, "wait", pauses.append)
-    periodic.others_wait.set()
-    try:
-        run(loop)
-        eventually(lambda: work.calls > 3)
-    finally:
-        periodic.others_wait.clear()
+    monkeypatch.setattr(overload, "is_heavy", True)
+    run(loop)
+    eventually(lambda: work.calls > 3)
     assert len(pauses) == 2, "after the last part there is nothing to pause for"

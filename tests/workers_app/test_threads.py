@@ -8,6 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tasks_app import overload
+from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool, PoolSaturated
 from tests.support.waiting import eventually
 
@@ -118,6 +120,17 @@ def test_closing_does_not_wait_for_a_unit_that_hangs(gate: threading.Event) -> N
     pool = BoundedPool("p", threads=1, waiting_max=5)
     pool.submit(lambda: gate.wait(30))
     assert not pool.close(wait_seconds=0.05)
+
+
+@pytest.mark.parametrize(("use", "threads"), [(Use.REQUESTS, 2), (Use.RUNNING_TASKS, 6)])
+def test_a_throttled_caller_has_fewer_threads_for_requests_only(gate: threading.Event, monkeypatch, use, threads):
+    monkeypatch.setattr(overload, "throttled", {"a"})
+    pool = BoundedPool("p", threads=8, waiting_max=20, billed_as=use)
+    units = [pool.submit(lambda: gate.wait(30), key="a") for _ in range(10)]
+    assert pool.figures().running == threads
+    gate.set()
+    assert all(unit.result(10) for unit in units)
+    eventually(lambda: ("a", use) in [one[:2] for one in list(overload.processor_times)])
 
 
 def test_units_of_one_key_that_hang_leave_a_thread_to_others(gate: threading.Event) -> None:

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from django.conf import settings
 
+from tasks_app import overload
 from tasks_app.attempt_items import Answer, FinishItem, Held, RenewItem, Result, Starter, StartItem, StepItem
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.endings import Report
@@ -59,6 +60,7 @@ class AttemptMessages:
     ) -> None:
         self._connection_id = connection_id
         self._held = held
+        self._held_back = 0  # answers to `renew`
         self._queues = queues
         self._clock = clock
         self._namespace_id = principal.namespace_id
@@ -100,6 +102,7 @@ class AttemptMessages:
                 self._name(item),
                 None if item.progress is None else item.progress.percent,
                 None if item.progress is None else item.progress.message,
+                with_event=self._application_id not in overload.flooding,
             )
             for item in message.items
             if not item.lost
@@ -107,7 +110,7 @@ class AttemptMessages:
         results = await self._commit(self._queues.renew, items)
         answers: list[server_messages.RenewAnswer] = []
         asked_to_stop: list[str] = []
-        early_us = settings.ORBIT.lease_ms * US_PER_MS // 4
+        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # more than any answer is held back
         is_flood = False
         for item in message.items:
             result = None if item.lost else next(results)
@@ -129,8 +132,21 @@ class AttemptMessages:
                 )
             )
         if is_flood:
-            await asyncio.sleep(settings.ORBIT.lease_ms / 10_000)  # who is told at once asks again at once
+            await self._hold_back()
         return server_messages.renewed(re=message.seq, items=answers), asked_to_stop
+
+    async def _hold_back(self) -> None:
+        """Delays the answer to a needless renewal: a worker that is answered at once asks again at once.
+
+        Only one answer waits longer: many would take the connection's room for other messages. A worker counts its
+        lease from when it asked, so two delays in a row must fit into one lease with time to spare.
+        """
+        is_longer = self._application_id in overload.flooding and not self._held_back
+        self._held_back += 1
+        try:
+            await asyncio.sleep(settings.ORBIT.lease_ms / 1000 / (4 if is_longer else 10))
+        finally:
+            self._held_back -= 1
 
     async def step(self, message: client_messages.Step) -> str:
         items = [

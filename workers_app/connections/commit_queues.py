@@ -24,6 +24,7 @@ from tasks_app.domain.tasks import attempts, releases, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.group_commit import Gatherer, Unit, in_thread
+from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool, PoolFigures
 from tasks_app.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 
@@ -79,8 +80,10 @@ class CommitQueues:
 
     def __init__(self, *, threads: int, claim_beside: ClaimBeside = lambda ended: None) -> None:
         self._claim_beside = claim_beside
-        self.pool = BoundedPool("orbit-control", threads=threads, waiting_max=WAITING_MAX)
-        self.renewal_pool = BoundedPool("orbit-renewal", threads=1, waiting_max=WAITING_MAX)
+        self.pool = BoundedPool("orbit-control", threads=threads, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS)
+        self.renewal_pool = BoundedPool(
+            "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS
+        )
         self.start: CommitQueue[StartItem] = CommitQueue(_located(partial(attempts.start, wait=False)), self.pool)
         self.renew: CommitQueue[RenewItem] = CommitQueue(
             _located(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from django.db import IntegrityError
 
-from tasks_app import dialect, faults, telemetry
+from tasks_app import dialect, faults, overload, telemetry
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
@@ -72,34 +72,40 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
     """Fires plans whose time has come, the applications in turns, each with its most overdue first; how many it were:
     at most `limit`, and fewer where they take long. If there were any, call it again at once.
 
+    An application that floods the node fires one plan, which is not counted: its next one waits for the next call.
+
     One plan that fails does not hold the others up: it is reported, not counted, and tried again, after a pause if it
     fails again. Safe to run on any number of nodes at once.
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS
+    flooding = overload.flooding
     passed = _failing.resting()
     stuck: set[str] = set()  # namespaces that somebody holds a lock of: each further plan would wait for it too
     while fired < limit:
         now, rows = _next_due(passed, limit - fired)
         if not rows:
             break
-        for place, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
+        for place, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
             if place > 1 and fired and time.monotonic() > end:
                 return fired
             passed.add(plan_id)
-            if namespace_id in stuck:
+            is_flooding = application_id in flooding
+            if namespace_id in stuck or (is_flooding and place > 1):
                 continue
             try:
-                definition = stored_definition(raw)
+                plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
                 with short_patience():
-                    _fire(_DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, definition, now))
+                    _fire(plan, seconds=0 if is_flooding else TURN_SECONDS)
             except Exception as error:
                 _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
                 if is_lock(error):
                     stuck.add(namespace_id)
             else:
                 _failing.worked(plan_id)
-                fired += 1
+                fired += not is_flooding
+        if flooding:
+            break
     return fired
 
 
@@ -109,8 +115,8 @@ def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[
     with reading() as tx:
         now = tx.now_us
         rows = tx.rows(
-            "SELECT place, p.plan_id, p.namespace_id, p.active_version, p.activated_at, p.next_fire_at, v.definition"
-            " FROM (SELECT place, plan_id FROM (SELECT p.plan_id, p.next_fire_at, ROW_NUMBER() OVER"
+            "SELECT place, application_id, p.plan_id, p.namespace_id, p.active_version, p.activated_at, p.next_fire_at,"
+            " v.definition FROM (SELECT * FROM (SELECT n.application_id, p.plan_id, p.next_fire_at, ROW_NUMBER() OVER"
             " (PARTITION BY n.application_id ORDER BY p.next_fire_at, p.plan_id) AS place FROM orbit_plan p"
             f" JOIN orbit_namespace n ON n.namespace_id = p.namespace_id WHERE p.next_fire_at <= %s{beside}) due"
             f" ORDER BY place, next_fire_at, plan_id LIMIT {limit}) chosen"
@@ -120,7 +126,7 @@ def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[
             [now, *sorted(passed)],
         )
     # Nodes that took the applications in the same order would wait for each other at every plan.
-    return now, sorted(rows, key=lambda row: (row[0], random.random()))  # noqa: S311
+    return now, sorted(rows, key=lambda row: (row[0], row[1] in overload.flooding, random.random()))  # noqa: S311
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,29 +138,39 @@ class _NotFired:
     error: OrbitError | None = None
 
 
-def _fire(plan: _DuePlan) -> None:
+def _fire(plan: _DuePlan, *, seconds: float) -> None:
+    """Fires what is due. After `seconds`, times that can be caught up with later are left for the next turn."""
+    with reading() as tx:
+        if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
+            return  # another node was first; to learn that under the lock would cost two transactions
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
     may_wait = timing.catch_up_limit if timing.misfire is Misfire.CATCH_UP else 0
-    end = time.monotonic() + TURN_SECONDS
+    end = time.monotonic() + seconds
+    is_only_one = len(found.fire) == 1 and not found.missed  # the usual case, for which one commit is enough
     not_fired: list[_NotFired] = []
     try:
         for number, at in enumerate(found.fire):
             if 0 < number >= len(found.fire) - may_wait and time.monotonic() > end:
                 found = replace(found, next_fire_at=at)  # the rest has its turn when others had theirs
                 break
-            result = _fire_one(principal, plan, at)
-            if result is not None:
+            result = _fire_one(principal, plan, at, then=found if is_only_one else None)
+            if isinstance(result, _NotFired):
                 not_fired.append(result)
+            elif result is not None and is_only_one:
+                return
     except _Superseded:
         return
     faults.point("plan.fired")
     unit(lambda tx: _move_on(tx, plan, found, not_fired))
 
 
-def _fire_one(principal: Principal, plan: _DuePlan, at: int) -> _NotFired | None:
-    """None when the task is there, whoever accepted it. Raises _Superseded, and Unavailable for an unknown outcome."""
+def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> AcceptedTask | _NotFired | None:
+    """The new task; None if it was there already. The unit that accepts it also sets the next fire time of `then`.
+
+    Raises _Superseded, and Unavailable for an unknown outcome.
+    """
     request = plan.definition.task
     submission = Submission(
         key=f"{plan.plan_id}:{format_rfc3339(at)}",
@@ -162,10 +178,10 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int) -> _NotFired | None
         digest=digest(request, principal.policy),
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
-        before_rows=lambda tx, task: _record_fired(tx, plan, at, task),
+        before_rows=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
-        accept(principal, submission, actor=SYSTEM)
+        return accept(principal, submission, actor=SYSTEM).task
     except _Overlapping:
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
@@ -181,17 +197,19 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int) -> _NotFired | None
     return None
 
 
-def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask) -> None:
+def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask, then: Due | None) -> None:
     version, next_fire_at = _lock(tx, plan.plan_id)
     if version != plan.version or next_fire_at is None or next_fire_at > at:
         raise _Superseded
     if plan.definition.overlap == Overlap.SKIP.value and unfinished_task(tx, plan.plan_id) is not None:
         raise _Overlapping
     _insert_fired(tx, plan.plan_id, plan.version, at, task)
+    if then is not None and next_fire_at == plan.next_fire_at:
+        _set_next(tx, plan, then, missed=0)
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """The active version and the next fire time of a plan, locked. Plain SQL: it is asked twice for every firing."""
+    """The active version and the next fire time of a plan, locked. Plain SQL: it is asked for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{dialect.for_update(tx.connection)}"
     return tx.row(sql, [plan_id]) or (None, None)
 
@@ -215,11 +233,15 @@ def _move_on(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired])
     counts = Counter({FiringStatus.MISSED: max(0, len(found.missed) - MISSED_ROWS_MAX)})
     for status in {firing.status for firing in recorded}:
         counts[status] += _record_not_fired(tx, plan, [firing for firing in recorded if firing.status is status])
+    _set_next(tx, plan, found, missed=counts[FiringStatus.MISSED])
+    tx.after_commit(lambda: telemetry.plan_fired({status.value: count for status, count in counts.items()}))
+
+
+def _set_next(tx: Tx, plan: _DuePlan, found: Due, *, missed: int) -> None:
     tx.execute(
         "UPDATE orbit_plan SET next_fire_at = %s, missed = missed + %s, updated_at = %s WHERE plan_id = %s",
-        [found.next_fire_at, counts[FiringStatus.MISSED], tx.now_us, plan.plan_id],
+        [found.next_fire_at, missed, tx.now_us, plan.plan_id],
     )
-    tx.after_commit(lambda: telemetry.plan_fired({status.value: count for status, count in counts.items()}))
 
 
 def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> int:

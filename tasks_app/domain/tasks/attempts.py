@@ -318,7 +318,8 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
     ledger = Ledger(tx)
     results: list[Result] = []
     renewed: set[str] = set()
-    told_enough = _told_enough(tx, rows, {item.held.task_id for item in items if item.percent is not None})
+    to_tell = {item.held.task_id for item in items if item.percent is not None and item.with_event}
+    to_tell -= _told_enough(tx, rows, to_tell)
     for item in items:
         row = running_row(tx, rows, item.held)
         if row is None:
@@ -327,7 +328,7 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
             continue
         lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)
         progress = item.percent is not None
-        is_news = progress and row.task_id not in told_enough
+        is_news = progress and row.task_id in to_tell
         ledger.note(
             row,
             event=EventType.PROGRESS if is_news else None,
@@ -337,7 +338,7 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
         )
         renewed.add(item.held.attempt_id)
         if progress:
-            told_enough.add(row.task_id)  # once in this unit
+            to_tell.discard(row.task_id)  # once in this unit
             ledger.note_attempt(item.held.attempt_id, progress_percent=item.percent, progress_message=item.message)
         results.append(
             Result(

@@ -21,7 +21,7 @@ from functools import partial
 
 from django.conf import settings
 
-from tasks_app import dialect, faults, telemetry
+from tasks_app import dialect, faults, overload, telemetry
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.set_aside import SetAside, is_lock, is_of_a_row, short_patience
 from tasks_app.domain.tasks.attempts import apply_ending
@@ -30,12 +30,12 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.endings import Report, ending_of
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.periodic import others_wait
 from tasks_app.states import AttemptState, EventType, Lane, Policy, RetryPriority, TaskState
 from tasks_app.transactions import Tx, reading, unit
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
+FLOODING_SHARE_MAX = 10  # and of one that floods it
 APPLICATIONS_PER_BATCH = 50
 RECHECK_BATCH = 50
 AHEAD_US = US_PER_SECOND  # more than lies between two sweeps
@@ -110,21 +110,27 @@ def _next_due() -> tuple[list[_Due], bool]:
         turn = _line.turn(waiting)
         if not turn:
             return [], False
-        share = min(max(1, BATCH // len(turn)), OVERLOAD_SHARE_MAX if others_wait.is_set() else BATCH)
+        share = {one: min(max(1, BATCH // len(turn)), _share_max(one)) for one in turn}
         arm = (
             f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
             " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
         )
-        params = [value for one in turn for value in (one, now_us, share + beside[one])]
+        params = [value for one in turn for value in (one, now_us, share[one] + beside[one])]
         rows = tx.rows(dialect.union_all(tx.connection, [arm] * len(turn)), params)
     read = Counter(application_id for application_id, _ in rows)
-    left = Counter(dict.fromkeys(turn, share))
+    left = Counter(share)
     due = []
     for one in rows:
         if one not in past and left[one[0]]:
             left[one[0]] -= 1
             due.append(one)
-    return due, len(turn) < len(waiting) or any(read[one] == share + beside[one] for one in turn)
+    return due, len(turn) < len(waiting) or any(read[one] == share[one] + beside[one] for one in turn)
+
+
+def _share_max(application_id: str) -> int:
+    if application_id in overload.flooding:
+        return FLOODING_SHARE_MAX
+    return OVERLOAD_SHARE_MAX if overload.is_heavy else BATCH
 
 
 def _sweep(due: Sequence[_Due]) -> int:

@@ -13,8 +13,9 @@ from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
 from orbit_project.serving.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
-from tasks_app.periodic import others_wait
-from tasks_app.threads import PoolSaturated, processor_times
+from tasks_app import overload
+from tasks_app.overload import Use, processor_times
+from tasks_app.threads import PoolSaturated
 from tests.orbit_project.serving.conftest import TinyNode
 from tests.support.waiting import eventually
 
@@ -24,14 +25,14 @@ LATE = LOOK_SECONDS + 0.02
 @pytest.fixture
 def throttle() -> Iterator[Throttle]:
     yield Throttle()
-    others_wait.clear()
+    Throttle().look(LOOK_SECONDS)  # ends the overload for the tests that follow
 
 
-def overload(throttle: Throttle, *, pool: str = "orbit-api", **seconds_used: float) -> None:
+def run_late(throttle: Throttle, *, use: Use = Use.REQUESTS, **seconds_used: float) -> None:
     """Those callers have used so much, and the loop is late again and again. `address` is no tenant."""
     for caller, seconds in seconds_used.items():
         throttle.admit(caller, Kind.REQUEST, lambda: None, is_tenant=caller != "address")
-        processor_times.append((pool, caller, seconds))
+        processor_times.append((caller, use, seconds))
     for _ in range(2):
         throttle.look(LATE)
 
@@ -56,23 +57,40 @@ def flood(throttle: Throttle, work: Callable[[], object], count: int, size: int 
 async def test_the_share_falls_if_a_quiet_tenant_gains_by_it_and_below_half_in_a_flood(
     throttle: Throttle, others: dict[str, Any], requests: int, share: float
 ) -> None:
-    overload(throttle, busy=1, **others)
+    run_late(throttle, busy=1, **others)
     flood(throttle, lambda: None, requests)
-    overload(throttle)
-    assert (throttle.share, others_wait.is_set()) == (share, share < 0.5)
+    run_late(throttle)
+    assert (throttle.share, overload.is_heavy) == (share, share < 0.5)
 
 
 def test_the_share_falls_below_half_while_the_loop_is_very_late(throttle: Throttle) -> None:
     """The flood may still be in the sockets. That looks come seldom must not make a quiet tenant seem busy."""
-    overload(throttle, busy=1, quiet=0)
+    run_late(throttle, busy=1, quiet=0)
     for _ in range(100):
-        processor_times.extend([("orbit-api", "busy", 0.9), ("orbit-api", "quiet", 0.05)])
+        processor_times.extend([("busy", Use.REQUESTS, 0.9), ("quiet", Use.REQUESTS, 0.05)])
         throttle.look(1.0)
     assert throttle.share == 0.25
 
 
+def test_one_long_delay_lowers_the_share_as_much_as_several_short_ones(throttle: Throttle) -> None:
+    run_late(throttle, busy=1, **{f"quiet {n}": 0 for n in range(9)})
+    throttle.look(0.3)
+    assert (throttle.share, overload.throttled, overload.flooding) == (0.05, {"busy"}, set())
+
+
+async def test_a_caller_floods_from_its_first_refusal_until_a_while_after_its_last(throttle: Throttle) -> None:
+    run_late(throttle, busy=2, quiet=0)
+    with pytest.raises(PoolSaturated):
+        flood(throttle, lambda: None, 2 * server_limits.THROTTLED_MAX)
+    run_late(throttle)
+    assert overload.flooding == {"busy"}
+    for _ in range(REMEMBERED_LOOKS // 2):
+        run_late(throttle, quiet=0)
+    assert (overload.throttled, overload.flooding) == ({"busy"}, set())
+
+
 def test_a_flood_that_was_admitted_and_waits_for_threads_is_one_too(throttle: Throttle) -> None:
-    overload(throttle, busy=1, quiet=0)
+    run_late(throttle, busy=1, quiet=0)
     throttle.look(LATE, queued=100)
     assert throttle.share == 0.25
 
@@ -81,7 +99,7 @@ def test_a_flood_that_was_admitted_and_waits_for_threads_is_one_too(throttle: Th
 def test_the_limit_ends_when_the_loop_is_seldom_late_or_the_quiet_tenant_has_left(
     throttle: Throttle, callers: tuple[str, ...], late_every: int
 ) -> None:
-    overload(throttle, busy=2, quiet=0)
+    run_late(throttle, busy=2, quiet=0)
     for look in range(2 * REMEMBERED_LOOKS):
         for caller in callers if look % 100 == 0 else ():
             throttle.admit_claim(caller, lambda: None)
@@ -91,7 +109,7 @@ def test_the_limit_ends_when_the_loop_is_seldom_late_or_the_quiet_tenant_has_lef
 
 @pytest.mark.parametrize(("count", "size"), [(2 * server_limits.THROTTLED_MAX, 0), (50, 512 * 1024)])
 async def test_a_flood_waits_up_to_a_bound_and_a_quiet_tenant_does_not(throttle: Throttle, count: int, size: int):
-    overload(throttle, busy=2, quiet=0.005)
+    run_late(throttle, busy=2, quiet=0.005)
     with pytest.raises(PoolSaturated):
         flood(throttle, lambda: None, count, size)
     done: list[Kind] = []
@@ -103,18 +121,16 @@ async def test_a_flood_waits_up_to_a_bound_and_a_quiet_tenant_does_not(throttle:
 async def test_what_running_work_costs_delays_claims_and_no_requests(throttle: Throttle) -> None:
     """Handlers submit their children by requests."""
     throttle.admit_claim("busy", lambda: None)
-    overload(throttle, pool="orbit-control", busy=5, quiet=0)
+    run_late(throttle, use=Use.RUNNING_TASKS, busy=5, quiet=0)
     claims: list[int] = []
     for number in range(3):
         throttle.admit_claim("busy", partial(claims.append, number))
     assert claims == [0]
-    processor_times.append(("orbit-webhooks", "busy", 5))
-    throttle.look(LATE)
     assert flood(throttle, lambda: None, 20) == []
 
 
 async def test_a_flood_of_requests_does_not_lock_out_the_workers_of_its_own_tenant(throttle: Throttle) -> None:
-    overload(throttle, busy=0.1, quiet=0)
+    run_late(throttle, busy=0.1, quiet=0)
     done: list[str] = []
     flood(throttle, partial(done.append, "request"), 100)
     done.clear()
@@ -126,7 +142,7 @@ async def test_a_flood_of_requests_does_not_lock_out_the_workers_of_its_own_tena
 
 
 async def test_work_that_was_taken_back_is_never_done(throttle: Throttle) -> None:
-    overload(throttle, busy=0.1, quiet=0)
+    run_late(throttle, busy=0.1, quiet=0)
     done: list[str] = []
     for take_back in flood(throttle, partial(done.append, "request"), 100):
         take_back()

@@ -24,5 +24,5 @@ processor_times: deque[tuple[Hashable, Use, float]] = deque(maxlen=10_000)  # ca
 is_heavy = False
 
 # Callers, named only in heavy overload. Each set is replaced as a whole, so that any thread may read it.
-throttled: frozenset[Hashable] = frozenset()  # beyond their share
+throttled: frozenset[Hashable] = frozenset()  # with requests beyond their share
 flooding: frozenset[Hashable] = frozenset()  # sending more than can wait: they get the least that keeps work moving

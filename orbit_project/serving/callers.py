@@ -2,12 +2,15 @@
 
 An application is known by the bearer token, before Django runs. A token that is new to the node is looked up once, on
 its address's share and however many requests came with it; so an invented token takes nothing from anybody who has a
-real one, and the first request of a tenant does not stand behind the flood of another.
+real one, and the first request of a tenant does not stand behind the flood of another. A token in use is looked up
+again now and then, without a request waiting for it, so that a revoked one soon counts as a stranger's.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
@@ -15,7 +18,7 @@ from hashlib import sha256
 
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http_exchange import Head
-from tasks_app.threads import BoundedPool
+from tasks_app.threads import BoundedPool, PoolSaturated
 
 
 class Callers:
@@ -27,7 +30,8 @@ class Callers:
     def __init__(self, pool: BoundedPool, application_of: Callable[[str], str | None]) -> None:
         self._pool = pool
         self._application_of = application_of
-        self._known: OrderedDict[bytes, str] = OrderedDict()  # by the token's digest, used longest ago first
+        # The application and when to look it up again, by the token's digest, used longest ago first.
+        self._known: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._asked: dict[bytes, list[Callable[[str], None]]] = {}
 
     def tell(self, head: Head, then: Callable[[str], None]) -> None:
@@ -43,21 +47,29 @@ class Callers:
         digest = sha256(token.encode("latin-1")).digest()
         if digest in self._known:
             self._known.move_to_end(digest)
-            then(self._known[digest])
-        elif digest in self._asked:
-            self._asked[digest].append(then)
+            application, stale_at = self._known[digest]
+            if stale_at <= time.monotonic() and digest not in self._asked:
+                with contextlib.suppress(PoolSaturated):  # the next request tries again
+                    self._look_up(token, digest, address)
+            then(application)
         else:
-            future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=address))
-            self._asked[digest] = [then]
-            future.add_done_callback(partial(self._found, digest, address))
+            if digest not in self._asked:
+                self._look_up(token, digest, address)
+            self._asked[digest].append(then)
+
+    def _look_up(self, token: str, digest: bytes, address: str) -> None:
+        future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=address))
+        self._asked[digest] = []
+        future.add_done_callback(partial(self._found, digest, address))
 
     def _found(self, digest: bytes, address: str, future: asyncio.Future[str | None]) -> None:
-        error = future.exception()
-        if error is not None:
+        application, _ = self._known.pop(digest, (None, 0))
+        if (error := future.exception()) is None:
+            application = future.result()
+        else:
             telemetry.caller_unknown(error)  # the request itself will hear what is wrong with the database
-        application = None if error is not None else future.result()
         if application is not None:
-            self._known[digest] = application
+            self._known[digest] = application, time.monotonic() + server_limits.CALLER_KNOWN_SECONDS
             if len(self._known) > server_limits.CALLERS_KNOWN_MAX:
                 self._known.popitem(last=False)
         for then in self._asked.pop(digest):

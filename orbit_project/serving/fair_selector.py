@@ -7,7 +7,7 @@ came here), everybody else's next request would wait until each of those was rea
 from __future__ import annotations
 
 import selectors
-from collections import defaultdict, deque
+from collections import deque
 
 from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
 from tasks_app import overload
@@ -23,6 +23,7 @@ class FairSelector(selectors.DefaultSelector):
         self.callers: dict[int, str] = {}  # by descriptor; what is no caller's has turns of its own, such as the door
         self._turn = 0
         self._served_in: dict[int, int] = {}  # descriptor -> the last full turn that it had
+        self._waiting: list[str | int] = []  # callers that had sockets ready in that turn, the next one first
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
@@ -31,21 +32,21 @@ class FairSelector(selectors.DefaultSelector):
         if len(ready) > count:
             # A socket that is always ready hides none of its caller's others.
             ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))
-            ready = _in_turns(ready, self.callers, count)
+            ready = self._in_turns(ready, count)
             self._turn += 1
             self._served_in.update((key.fd, self._turn) for key, _events in ready)
         return ready
 
-
-def _in_turns(ready: list[Ready], callers: dict[int, str], count: int) -> list[Ready]:
-    lines: defaultdict[str | int, deque[Ready]] = defaultdict(deque)
-    for one in ready:
-        lines[callers.get(one[0].fd, one[0].fd)].append(one)
-    turns = deque(lines.values())
-    chosen: list[Ready] = []
-    while len(chosen) < count:
-        line = turns.popleft()
-        chosen.append(line.popleft())
-        if line:
-            turns.append(line)
-    return chosen
+    def _in_turns(self, ready: list[Ready], count: int) -> list[Ready]:
+        """`count` of the sockets, one of each caller in turn. The round goes on where the last turn left it."""
+        lines: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
+        for one in ready:
+            lines.setdefault(self.callers.get(one[0].fd, one[0].fd), deque()).append(one)
+        turns = deque(caller for caller, line in lines.items() if line)
+        chosen: list[Ready] = []
+        while len(chosen) < count:
+            if line := lines[turns[0]]:
+                chosen.append(line.popleft())
+            turns.rotate(-1)
+        self._waiting = list(turns)
+        return chosen

@@ -32,6 +32,7 @@ ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32
 PAGE_THREADS = 4  # for all that is not the API: the operators' site, readiness, metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
+CALLER_KNOWN_SECONDS = 10  # until one that is in use is looked up again
 REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of his refusals wait, the longer they do
 LONG_POLLS_MAX = 1000
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes

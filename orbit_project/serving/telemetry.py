@@ -58,6 +58,12 @@ def throttled(caller: str, kind: str, *, is_first: bool) -> None:
         _log.warning("a caller overloads the node and is slowed down", caller=caller)
 
 
+def flooding(caller: str) -> None:
+    _log.warning(
+        "a caller floods the node; its frequent plans, due tasks and progress events are cut back", caller=caller
+    )
+
+
 def front_failed(error: BaseException) -> None:
     _log.error("a request could not be answered", exc_info=error)
 

@@ -125,7 +125,10 @@ class Throttle:
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
             len(line) >= server_limits.THROTTLED_MAX or sum(line.values()) > server_limits.THROTTLED_BYTES_MAX
         ):
-            account.flooding_looks = REMEMBERED_LOOKS
+            if overload.is_heavy:
+                if not account.flooding_looks:
+                    telemetry.flooding(caller)
+                account.flooding_looks = REMEMBERED_LOOKS
             raise PoolSaturated("the caller is throttled")
         line[work] = body_bytes
         telemetry.throttled(caller, kind.value, is_first=not account.is_reported)
@@ -181,7 +184,7 @@ class Throttle:
 
     def _publish(self) -> None:
         overload.is_heavy = self.share < HALF
-        accounts = list(self._accounts.values()) if overload.is_heavy else []
+        accounts = [one for (_, use), one in self._accounts.items() if use is Use.REQUESTS and overload.is_heavy]
         overload.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
         overload.flooding = frozenset(account.caller for account in accounts if account.flooding_looks)
 

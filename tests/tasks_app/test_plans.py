@@ -487,14 +487,17 @@ def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(
     assert len(tasks_of(behind)) == 5
 
 
-def test_an_application_that_floods_the_node_fires_once_in_a_pass(tenant: Tenant, monkeypatch) -> None:
+def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(tenant: Tenant, monkeypatch) -> None:
     monkeypatch.setattr(overload, "flooding", {tenant.application_id})
     monkeypatch.setattr(plan_firing, "TURN_SECONDS", 60)
-    owners = [[make(one, name, misfire="CATCH_UP") for name in "abc"] for one in (tenant, make_tenant())]
-    for plan in owners[0] + owners[1]:
+    groups = [
+        [make(owner, f"{name} {ms}", misfire="CATCH_UP", schedule={"interval_ms": ms}) for name in "abc"]
+        for owner, ms in ((tenant, 59_000), (tenant, 60_000), (make_tenant(), 59_000))
+    ]
+    for plan in (plan for group in groups for plan in group):
         come_due(plan, ago_us=MINUTE + 30 * SECOND)
-    assert [fire_due(), fire_due()] == [3, 0]
-    assert [sum(len(tasks_of(plan)) for plan in own) for own in owners] == [2, 6]
+    assert [fire_due(), fire_due()] == [6, 0]
+    assert [sum(len(tasks_of(plan)) for plan in group) for group in groups] == [2, 6, 6]
 
 
 @pytest.mark.mariadb_only("SQLite has no row locks")

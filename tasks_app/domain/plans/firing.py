@@ -38,6 +38,7 @@ PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # then it is the others' turn, who may have come due meanwhile
 MISSED_ROWS_MAX: Final = 1000  # of one look that are recorded one by one; all of them are counted
 _TRIES_MAX: Final = 5
+_MINUTE_MS: Final = 60_000
 _TRIGGER_FORM: Final = b"orbit trigger 1\n"
 
 
@@ -72,7 +73,8 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
     """Fires plans whose time has come, the applications in turns, each with its most overdue first; how many it were:
     at most `limit`, and fewer where they take long. If there were any, call it again at once.
 
-    An application that floods the node fires one plan, which is not counted: its next one waits for the next call.
+    An application that floods the node fires only its first plan of those that fire more than once a minute. That one
+    is not counted, so that it is no reason to call again at once.
 
     One plan that fails does not hold the others up: it is reported, not counted, and tried again, after a pause if it
     fails again. Safe to run on any number of nodes at once.
@@ -90,23 +92,28 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
             if place > 1 and fired and time.monotonic() > end:
                 return fired
             passed.add(plan_id)
-            is_flooding = application_id in flooding
-            if namespace_id in stuck or (is_flooding and place > 1):
-                continue
             try:
+                is_limited = application_id in flooding and _is_frequent(raw)
+                if namespace_id in stuck or (is_limited and place > 1):
+                    continue
                 plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
                 with short_patience():
-                    _fire(plan, seconds=0 if is_flooding else TURN_SECONDS)
+                    _fire(plan, seconds=0 if is_limited else TURN_SECONDS)
             except Exception as error:
                 _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
                 if is_lock(error):
                     stuck.add(namespace_id)
             else:
                 _failing.worked(plan_id)
-                fired += not is_flooding
+                fired += not is_limited
         if flooding:
             break
     return fired
+
+
+def _is_frequent(definition: str) -> bool:
+    """Read without the whole parser: it is asked of every plan that is then passed over."""
+    return int(json.loads(definition)["schedule"].get("interval_ms") or _MINUTE_MS) < _MINUTE_MS
 
 
 def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[Any, ...]]]:

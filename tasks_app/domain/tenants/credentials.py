@@ -98,14 +98,14 @@ def authenticate(token: str) -> Principal:
 
 
 def application_of(token: str) -> str | None:
-    """The application that a token belongs to, whether the credential is still valid or not; None if there is none."""
-    with reading() as tx:  # plain SQL: every invented token comes here
-        row = tx.row(
-            "SELECT n.application_id FROM orbit_credential c JOIN orbit_namespace n ON n.namespace_id = c.namespace_id"
-            " WHERE c.token_digest = %s",
-            [token_digest(token)],
-        )
-    return None if row is None else str(row[0])
+    """The application of a valid token, else None: what is sent with a revoked one must not count against it."""
+    with reading() as tx:
+        try:
+            return principal_of(
+                tx, tx.rows(*_principal_query(tx, "c.token_digest", token_digest(token)))
+            ).application_id
+        except Unauthenticated:
+            return None
 
 
 _record_again_at = 0.0

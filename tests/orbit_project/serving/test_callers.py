@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 import select
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from types import SimpleNamespace
 
 import pytest
 
+from orbit_project.serving.callers import Callers
+from tasks_app.domain.tenants.credentials import application_of
+from tasks_app.threads import BoundedPool
 from tests.orbit_project.serving.conftest import RawConnection, TinyNode
 from tests.orbit_project.serving.test_http_doors import assert_envelope
 from tests.support.api import Api, task_request
 from tests.support.databases import connect
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually
+from tests.tasks_app.factories import Tenant, revoke
 
 FLOOD = 300  # more than a node with the default settings lets wait
 
@@ -148,3 +154,22 @@ def test_a_lock_on_rows_of_one_tenant_stops_nobody_else(orbit_server: RunningOrb
             assert orbit_server.server.readiness() == 200
     finally:
         locker.close()
+
+
+def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenant: Tenant, monkeypatch) -> None:
+    """Else whoever stole a token could have its application throttled for ever."""
+    monkeypatch.setattr("orbit_project.serving.server_limits.CALLER_KNOWN_SECONDS", 0)
+    pool = BoundedPool("p", threads=1, waiting_max=4)
+    callers = Callers(pool, application_of)
+    head = SimpleNamespace(caller=SimpleNamespace(address="address"), header=lambda name: f"Bearer {tenant.token}")
+
+    async def caller() -> str:
+        told = asyncio.get_running_loop().create_future()
+        callers.tell(head, told.set_result)
+        return await told
+
+    with asyncio.Runner() as loop:
+        assert loop.run(caller()) == tenant.application_id
+        revoke(tenant)
+        eventually(lambda: loop.run(caller()) == "address", 10)
+    pool.close(wait_seconds=10)

@@ -78,12 +78,13 @@ def test_one_long_delay_lowers_the_share_as_much_as_several_short_ones(throttle:
     assert (throttle.share, overload.throttled, overload.flooding) == (0.05, {"busy"}, set())
 
 
-async def test_a_caller_floods_from_its_first_refusal_until_a_while_after_its_last(throttle: Throttle) -> None:
+async def test_a_caller_floods_from_a_refusal_in_overload_until_a_while_after_its_last(throttle: Throttle) -> None:
     run_late(throttle, busy=2, quiet=0)
-    with pytest.raises(PoolSaturated):
-        flood(throttle, lambda: None, 2 * server_limits.THROTTLED_MAX)
-    run_late(throttle)
-    assert overload.flooding == {"busy"}
+    for flooding in (set(), {"busy"}):  # the first refusal comes before the overload is heavy
+        with pytest.raises(PoolSaturated):
+            flood(throttle, lambda: None, 2 * server_limits.THROTTLED_MAX)
+        run_late(throttle)
+        assert overload.flooding == flooding
     for _ in range(REMEMBERED_LOOKS // 2):
         run_late(throttle, quiet=0)
     assert (overload.throttled, overload.flooding) == ({"busy"}, set())
@@ -126,6 +127,8 @@ async def test_what_running_work_costs_delays_claims_and_no_requests(throttle: T
     for number in range(3):
         throttle.admit_claim("busy", partial(claims.append, number))
     assert claims == [0]
+    throttle.look(0.3)
+    assert overload.is_heavy and not overload.throttled
     assert flood(throttle, lambda: None, 20) == []
 
 

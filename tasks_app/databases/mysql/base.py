@@ -45,6 +45,26 @@ class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
         yield from comments
 
 
+def _with_plain_values(query: str, args: list[Any]) -> tuple[str, list[Any]]:
+    """The query with the values that need no escaping written into it, and the values that are left to the driver.
+
+    Nearly all are NULL, integers, ids and names of states. The driver takes four times as long for them.
+    """
+    written: list[object] = []
+    left = []
+    for value in args:
+        if type(value) is int:
+            written.append(value)
+        elif value is None:
+            written.append("NULL")
+        elif type(value) is str and value.isascii() and value.encode().isalnum():
+            written.append(f"'{value}'")
+        else:
+            written.append("%s")
+            left.append(value)
+    return query % tuple(written), left
+
+
 class CursorWrapper(mysql_base.CursorWrapper):
     """Sends what the session must be told ahead of a statement, in the same packet, and leaves a lost connection."""
 
@@ -64,7 +84,10 @@ class CursorWrapper(mysql_base.CursorWrapper):
 
     def _execute(self, query: Any, args: Any) -> Any:
         ahead = self._connection.take_preamble()
-        self._ask(self.cursor.execute, "; ".join([*ahead, query]) if ahead else query, args)
+        packet = "; ".join([*ahead, query]) if ahead else query
+        if type(args) is list and packet.count("%") == packet.count("%s") == len(args):
+            packet, args = _with_plain_values(packet, args)
+        self._ask(self.cursor.execute, packet, args)
         for _ in ahead:
             self.nextset()
         return self.cursor.rowcount

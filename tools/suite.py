@@ -24,6 +24,7 @@ from tools.steps import ROOT, StepFailed, Steps, relative, run_main
 
 ENGINES = ("sqlite", "mysql")
 PARALLEL = "2"
+PARALLEL_WITH_SERVERS = "4"  # these tests spend much of their time waiting for leases and time-outs
 NOTHING_COLLECTED = 5  # pytest's word for a selection without a test
 
 
@@ -44,13 +45,13 @@ WHOLE = (
     Part(
         "parallel",
         "not serial and not browser and (not one_engine or sqlite_only)",
-        PARALLEL,
+        PARALLEL_WITH_SERVERS,
         engines=("sqlite",),
     ),
     Part(
         "parallel",
         "not serial and not browser and (database or processes or mariadb_only)",
-        PARALLEL,
+        PARALLEL_WITH_SERVERS,
         engines=("mysql",),
     ),
     Part("one by one", "serial", "0", ("tests/faults",), engines=("mysql",)),
@@ -149,8 +150,10 @@ def _pytest(engine: str, url: str, part: Part, arguments: list[str], shared: dic
     environ["PYTHONDONTWRITEBYTECODE"] = ""
     if engine == "mysql":
         environ["ORBIT_TEST_MYSQL_URL"] = url
-    # Neighbours share their fixtures; whoever is done first takes from the others.
-    shared_out = ("-n", part.processes, "--dist", "worksteal")
+    # The tests of a file may share a server and what is on it, so they stay together and in order. Elsewhere whoever
+    # is done first takes from the others.
+    how = ("loadfile", "--no-loadscope-reorder") if part.processes == PARALLEL_WITH_SERVERS else ("worksteal",)
+    shared_out = ("-n", part.processes, "--dist", *how)
     # What a person names is run, and nothing beside it.
     is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
     paths = () if is_named else part.paths

@@ -62,11 +62,14 @@ LOOKS = (
 
 
 @pytest.mark.parametrize(("language", "width", "dark"), LOOKS)
+@pytest.mark.parametrize("half", [0, 1])  # so that two processes share the work
 @pytest.mark.timeout(900)
-def test_no_page_has_a_serious_fault(world: World, log_in: Callable[..., Any], language: str, width: str, dark: bool):
+def test_no_page_has_a_serious_fault(
+    world: World, log_in: Callable[..., Any], language: str, width: str, dark: bool, half: int
+):
     page = log_in("admin", language=language, width=width, dark=dark)
     found: dict[str, list[str]] = {}
-    for place in _addresses(world, with_tables=LONG or language == "en"):
+    for place in list(_addresses(world, with_tables=LONG or language == "en"))[half::2]:
         page.goto(place)
         seen = faults(page)
         if seen:

@@ -1,7 +1,6 @@
 """Measures how long a claim takes at a backlog: `python -m bench.claims SAMPLES` prints JSON.
 
-Each sample claims 8 tasks through `domain.claims.claim` and hands them back, beside the bare index read of the same
-ids.
+Each sample claims 8 tasks through `claims.claim` and hands them back.
 """
 
 from __future__ import annotations

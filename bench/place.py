@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -63,8 +64,36 @@ class Place:
         connection.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         return connection
 
-    def node(self) -> Node:
-        return Node(self.environ(), log_name="bench-node.txt")
+    def node(self, *, processes: int = 1) -> Node:
+        return Node(self.environ(), "--processes", str(processes), log_name=f"bench-node-{processes}.txt")
+
+    @contextmanager
+    def metering(self, node: Node, *, tasks: int) -> Iterator[dict[str, float]]:
+        """Gives a dict that holds, once the block has ended, what it cost the database and the node for each task."""
+
+        def totals() -> dict[str, float]:
+            with closing(self.connect()) as connection:
+                cursor = connection.cursor()
+                cursor.execute("SHOW GLOBAL STATUS")
+                status = dict(cursor.fetchall())
+            return {
+                "statements": int(status["Questions"]),
+                "commits": int(status["Com_commit"]),
+                "flushes": int(status["Innodb_data_fsyncs"]),
+                "CPU ms of the node": cpu_ms(node.process.pid),
+                "CPU ms of the database": cpu_ms(self.server.process.pid),
+            }
+
+        cost: dict[str, float] = {}
+        before = totals()
+        yield cost
+        cost.update((name, (total - before[name]) / tasks) for name, total in totals().items())
+
+
+def cpu_ms(pid: int) -> float:
+    """The user and system time of a process so far."""
+    words = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
+    return (int(words[11]) + int(words[12])) * 1000 / os.sysconf("SC_CLK_TCK")
 
 
 @contextmanager

@@ -114,15 +114,6 @@ class RawTasks:
         run("COMMIT")
         return len(task_ids)
 
-    def claim_ids(self, limit: int) -> int:
-        """The bare look of a claim: ids from the index, no lock."""
-        self.cursor.execute(
-            "SELECT task_id FROM orbit_task FORCE INDEX (task_to_claim) WHERE queue_id = %s AND state = 'READY'"
-            " AND lane = 0 AND handler_ref = %s ORDER BY tier, dispatch_at, available_at, task_id LIMIT %s",
-            (self.queue_id, self.handler_ref, limit),
-        )
-        return len(self.cursor.fetchall())
-
     def _events(self, task_ids: list[str], kind: str, state: str, revision: int, now: int) -> None:
         self._insert_many(
             "orbit_event", EVENT_COLUMNS,

@@ -7,12 +7,25 @@ import platform
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from bench import workloads
-from bench.place import place
+from bench.place import Place, place
 from bench.workloads import FULL, QUICK, Figure, Scale, cores
+from tools.node import Node
+
+WITH_A_NODE: dict[str, Callable[[Place, Node, Scale], Iterator[Figure]]] = {
+    "accept": partial(workloads.accept, batch=1),
+    "batch": partial(workloads.accept, batch=32),
+    "processes": workloads.processes,
+    "drain": workloads.drain,
+    "key": workloads.busy_key,
+    "pickup": workloads.pick_up,
+    "children": workloads.children,
+    "memory": workloads.memory,
+}
 
 
 def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], None]) -> list[Figure]:
@@ -22,17 +35,9 @@ def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], 
     with place() as found:
         server = f"MariaDB {found.server.version}"
         say(f"MariaDB {found.server.version} on port {found.server.port}, {cores()} cores")
-        if set(names) - {"claim"}:
-            with found.node() as node:
-                for figure in _with_node(names, scale, found, node.url):
-                    figures.append(figure)
-                    say(_line(figure))
-                figures.append(workloads.memory(node.process.pid))
-                say(_line(figures[-1]))
-        if "claim" in names:
-            for figure in workloads.claim(found, scale):
-                figures.append(figure)
-                say(_line(figure))
+        for figure in _measure(names, scale, found):
+            figures.append(figure)
+            say(_line(figure))
     directory.mkdir(parents=True, exist_ok=True)
     data, table = directory / "results.json", directory / "results.md"
     data.write_text(json.dumps(_as_json(figures, server=server), indent=1) + "\n")
@@ -41,25 +46,18 @@ def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], 
     return figures
 
 
-def _with_node(names: list[str], scale: Scale, found: workloads.Place, url: str) -> Iterator[Figure]:
-    if "accept" in names:
-        yield from workloads.accept(found, url, scale, batch=1)
-    if "batch" in names:
-        yield from workloads.accept(found, url, scale, batch=32)
-    if "drain" in names:
-        for prefetch in (10, 64):
-            yield workloads.drain(found, url, scale, prefetch=prefetch)
-    if "key" in names:
-        yield from workloads.busy_key(found, url, scale)
-    if "pickup" in names:
-        yield from workloads.pick_up(found, url, scale)
-    if "children" in names:
-        yield from workloads.children(found, url, scale)
+def _measure(names: list[str], scale: Scale, found: Place) -> Iterator[Figure]:
+    with found.node() as node:
+        for name, workload in WITH_A_NODE.items():
+            if name in names:
+                yield from workload(found, node, scale)
+    if "claim" in names:
+        yield from workloads.claim(found, scale)
 
 
 def _line(figure: Figure) -> str:
     ratio = "" if figure.ratio is None else f"  = {figure.ratio:.2f} x raw"
-    return f"{figure.name}: {statistics.median(figure.orbit):,.1f} {figure.unit}{ratio}"
+    return f"{figure.name}: {_number(statistics.median(figure.orbit))} {figure.unit}{ratio}"
 
 
 def _as_json(figures: list[Figure], *, server: str) -> dict[str, Any]:

@@ -11,22 +11,27 @@ import signal
 import statistics
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 from bench import backlog
-from bench.place import Place
+from bench.place import Place, cpu_ms
 from bench.raw import PAYLOAD, RawTasks
 from tests.support.waiting import eventually
+from tests.support.worker_sockets import WorkerSocket, held
+from tools.node import Node
 from tools.steps import ROOT
 
 SEED = 20261130
+WARM_UP = 320  # tasks
+CONNECTIONS = 128
+RETRIES = {"NEVER": {"mode": "NEVER", "max_attempts": 1}, "SAFE": {"mode": "SAFE", "max_attempts": 3}}
 
 
 @dataclass
@@ -38,6 +43,11 @@ class Figure:
     orbit: list[float]
     raw: list[float] = field(default_factory=list)
     note: str = ""
+
+    def add(self, orbit: float, raw: float) -> None:
+        """One more round."""
+        self.orbit.append(orbit)
+        self.raw.append(raw)
 
     @property
     def ratio(self) -> float | None:
@@ -59,16 +69,21 @@ class Scale:
     clients: tuple[int, ...]
 
 
-QUICK = Scale(rounds=3, accepts=320, drain=2_000, pickups=60, claim_samples=100, backlogs=(10_000,), clients=(1, 8))
+QUICK = Scale(rounds=3, accepts=320, drain=2_000, pickups=60, claim_samples=100, backlogs=(50_000,), clients=(1, 8))
 FULL = Scale(
-    rounds=5,
-    accepts=1_600,
+    rounds=3,
+    accepts=3_200,
     drain=10_000,
-    pickups=200,
+    pickups=1_000,
     claim_samples=300,
-    backlogs=(10_000, 1_000_000),
-    clients=(1, 8, 32),
+    backlogs=(1_000_000, 5_000_000),
+    clients=(1, 4, 8),
 )
+
+
+def _figures(name: str, rounds: list[dict[str, float]]) -> Iterator[Figure]:
+    """One line for each thing that was metered in the rounds."""
+    return (Figure(name, f"{what} a task", [one[what] for one in rounds]) for what in rounds[0])
 
 
 class Tenant:
@@ -95,6 +110,9 @@ class Tenant:
         assert self.url is not None
         return Client(self.url, self.credentials["token"])
 
+    def fill(self, count: int, *, handler_ref: int = 0, **how: Any) -> None:
+        backlog.fill(self.connection, self.credentials, self.queue_id, handler_ref or self.handler_ref, count, **how)
+
     def unfinished(self) -> int:
         cursor = self.connection.cursor()
         cursor.execute("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", (self.queue_id,))
@@ -118,64 +136,63 @@ class Client:
         return answer
 
 
-def accept(place: Place, url: str, scale: Scale, *, batch: int) -> Iterator[Figure]:
-    """Tasks accepted a second, one a request or `batch` a request, by 1 … n clients at once."""
+def accept(place: Place, node: Node, scale: Scale, *, batch: int) -> Iterator[Figure]:
+    """Tasks accepted a second, one a request or `batch` a request, by 1 … n clients at once, and what they cost."""
     for clients in scale.clients:
-        tenant = Tenant(place, f"accept-{batch}-{clients}", url=url)
-        figure = Figure(f"accept, {batch} a request, {clients} client{'s' * (clients > 1)}", "tasks/s", [])
-        for round_number in range(-1, scale.rounds):  # the round -1 warms up
-            mine = scale.accepts / _seconds(_senders(tenant, scale.accepts, clients, batch, round_number))
-            theirs = scale.accepts / _seconds([partial(_raw_accepts, tenant, scale.accepts, round_number)])
-            if round_number >= 0:
-                figure.orbit.append(mine)
-                figure.raw.append(theirs)
-        figure.note = "raw: one connection, a transaction a task"
-        yield figure
+        tenant = Tenant(place, f"accept-{batch}-{clients}", url=node.url)
+        name = f"accept, {batch} a request, {clients} client{'s' * (clients > 1)}"
+        note = "raw: one connection, a transaction a task"
+        rate, latency = Figure(name, "tasks/s", [], note=note), Figure(name, "ms a request, p50", [], note=note)
+        costs = []
+        _accept_rate(tenant, WARM_UP, clients, batch)
+        for _ in range(scale.rounds):
+            with place.metering(node, tasks=scale.accepts) as cost:
+                per_second, median_ms = _accept_rate(tenant, scale.accepts, clients, batch)
+            raw_ms = [_ms(tenant.raw.accept, uuid4().hex) for _ in range(scale.accepts)]
+            rate.add(per_second, 1000 / statistics.mean(raw_ms))
+            latency.add(median_ms, statistics.median(raw_ms))
+            costs.append(cost)
+        yield from (rate, latency, *_figures(name, costs))
 
 
-def _senders(tenant: Tenant, count: int, clients: int, batch: int, round_number: int) -> list[Callable[[], None]]:
-    payload = json.loads(PAYLOAD)
-    task = tenant.task(payload)
+def processes(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
+    """Single submits of eight clients to a node with a process for each core, in turns with a node of one process."""
+    figure = Figure(f"accept, 8 clients, {cores()} processes", "tasks/s", [], note="raw: one process")
+    with place.node(processes=cores()) as several:
+        tenants = [Tenant(place, f"processes-{one.port}", url=one.url) for one in (several, node)]
+        for tenant in tenants:
+            _accept_rate(tenant, WARM_UP, clients=8, batch=1)
+        for _ in range(scale.rounds):
+            figure.add(*(_accept_rate(tenant, scale.accepts, clients=8, batch=1)[0] for tenant in tenants))
+    yield figure
 
-    def send(number: int) -> None:
+
+def _accept_rate(tenant: Tenant, count: int, clients: int, batch: int) -> tuple[float, float]:
+    """Submits `count` tasks; how many a second, and the median milliseconds of a request."""
+    task = tenant.task(json.loads(PAYLOAD))
+
+    def request(client: Client) -> None:
+        if batch == 1:
+            client.post("/v1/tasks", json.dumps(task).encode(), key=uuid4().hex, expect=201)
+        else:
+            items = [{"idempotency_key": uuid4().hex, "task": task} for _ in range(batch)]
+            answer = client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)
+            assert json.loads(answer)["data"]["summary"]["accepted"] == batch
+
+    def send(number: int) -> list[float]:
         client = tenant.client()
-        for first in range(number * batch, count, clients * batch):
-            keys = [f"{round_number}-{index}" for index in range(first, min(first + batch, count))]
-            if batch == 1:
-                client.post("/v1/tasks", json.dumps(task).encode(), key=keys[0], expect=201)
-            else:
-                items = [{"idempotency_key": key, "task": task} for key in keys]
-                answer = client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)
-                assert json.loads(answer)["data"]["summary"]["accepted"] == len(keys)
+        return [_ms(request, client) for _ in range(number, count // batch, clients)]
 
-    return [partial(send, number) for number in range(clients)]
-
-
-def _raw_accepts(tenant: Tenant, count: int, round_number: int) -> None:
-    for index in range(count):
-        tenant.raw.accept(f"raw-{round_number}-{index}")
-
-
-def _seconds(jobs: list[Callable[[], None]]) -> float:
-    """From the start of all jobs, each in a thread, to the end of the last."""
-    errors: list[BaseException] = []
-
-    def guarded(job: Callable[[], None]) -> None:
-        try:
-            job()
-        except BaseException as error:
-            errors.append(error)
-
-    threads = [threading.Thread(target=guarded, args=(job,)) for job in jobs]
     begin = time.perf_counter()
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    elapsed = time.perf_counter() - begin
-    if errors:
-        raise errors[0]
-    return elapsed
+    with ThreadPoolExecutor(clients) as pool:
+        times = [ms for sent in pool.map(send, range(clients)) for ms in sent]
+    return len(times) * batch / (time.perf_counter() - begin), statistics.median(times)
+
+
+def _ms(call: Callable[..., object], *arguments: Any) -> float:
+    begin = time.perf_counter()
+    call(*arguments)
+    return (time.perf_counter() - begin) * 1000
 
 
 @contextmanager
@@ -196,80 +213,82 @@ def _worker(
         process.wait(60)
 
 
-def drain(place: Place, url: str, scale: Scale, *, prefetch: int) -> Figure:
+def drain(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """No-op tasks a second by one SDK worker at concurrency 10: start of the first to start of the last."""
-    figure = Figure(f"drain, 1 worker, concurrency 10, prefetch {prefetch}", "tasks/s", [])
-    figure.note = "raw: one connection, 32 a transaction"
-    for round_number in range(scale.rounds):
-        tenant = Tenant(place, f"drain-{prefetch}-{round_number}", url=url)
-        figure.orbit.append(_drain_rate(tenant, scale.drain, prefetch=prefetch))
-        by_hand = Tenant(place, f"drain-raw-{prefetch}-{round_number}")
-        backlog.fill(by_hand.connection, by_hand.credentials, by_hand.queue_id, by_hand.handler_ref, scale.drain)
-        begin, done = time.perf_counter(), 0
-        while count := by_hand.raw.execute(32):
-            done += count
-        figure.raw.append(done / (time.perf_counter() - begin))
-    return figure
+    for prefetch, mode in ((10, "NEVER"), (10, "SAFE"), (64, "NEVER")):
+        name = f"drain, prefetch {prefetch}, retry {mode}"
+        figure, costs = Figure(name, "tasks/s", [], note="raw: one connection, 32 a transaction"), []
+        tenant = Tenant(place, f"drain-{prefetch}-{mode}", url=node.url)
+        by_hand = Tenant(place, f"drain-raw-{prefetch}-{mode}")
+        for _ in range(scale.rounds):
+            rate, cost = _drain(tenant, node, scale.drain, prefetch=prefetch, retry=RETRIES[mode])
+            by_hand.fill(scale.drain)
+            begin, done = time.perf_counter(), 0
+            while count := by_hand.raw.execute(32):
+                done += count
+            figure.add(rate, done / (time.perf_counter() - begin))
+            costs.append(cost)
+        yield from (figure, *_figures(name, costs))
 
 
-def busy_key(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
+def busy_key(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """Tasks of 5 ms that share one resource key, and so run one at a time: no system can do more than 200 a second."""
-    for mode, attempts in (("NEVER", 1), ("SAFE", 3)):
-        task = {"resource_key": "busy", "payload": {"sent": 0, "seconds": 0.005},
-                "retry": {"mode": mode, "max_attempts": attempts}}  # fmt: skip
-        tenants = (Tenant(place, f"key-{mode}-{number}", url=url) for number in range(scale.rounds))
-        rates = [_drain_rate(tenant, scale.drain // 10, prefetch=10, **task) for tenant in tenants]
-        yield Figure(f"one resource key, tasks of 5 ms, retry {mode}", "tasks/s", rates)
+    for mode, retry in RETRIES.items():
+        task = {"resource_key": "busy", "payload": {"sent": 0, "seconds": 0.005}, "retry": retry}
+        tenant, name = Tenant(place, f"key-{mode}", url=node.url), f"one resource key, tasks of 5 ms, retry {mode}"
+        rounds = [_drain(tenant, node, scale.drain // 20, prefetch=10, **task) for _ in range(scale.rounds)]
+        yield Figure(name, "tasks/s", [rate for rate, _ in rounds])
+        yield from _figures(name, [cost for _, cost in rounds])
 
 
-def _drain_rate(tenant: Tenant, count: int, *, prefetch: int, **task: Any) -> float:
+def _drain(tenant: Tenant, node: Node, count: int, *, prefetch: int, **task: Any) -> tuple[float, dict[str, float]]:
+    """Submits tasks, then starts a worker for them; how many it ran a second, and what each cost."""
     _submit(tenant, count, **task)
-    record = tenant.place.directory / tenant.name
-    with _worker(tenant, record, concurrency=10, prefetch=prefetch):
+    record = tenant.place.directory / uuid4().hex
+    with (
+        _worker(tenant, record, concurrency=10, prefetch=prefetch) as worker,
+        tenant.place.metering(node, tasks=count) as cost,
+    ):
         eventually(lambda: tenant.unfinished() == 0, timeout=300)
+        cost["CPU ms of the worker, with its start,"] = cpu_ms(worker.pid) / count
     starts = sorted(int(line.split()[1]) for line in record.read_text().splitlines())
     assert len(starts) == count, f"{len(starts)} starts of {count} tasks"
-    return (len(starts) - 1) / ((starts[-1] - starts[0]) / 1e9)
+    return (len(starts) - 1) / ((starts[-1] - starts[0]) / 1e9), cost
 
 
 def _submit(tenant: Tenant, count: int, **task: Any) -> None:
     client = tenant.client()
     for first in range(0, count, 32):
         items = [
-            {"idempotency_key": str(index), "task": tenant.task({"sent": 0}) | task}
-            for index in range(first, min(first + 32, count))
+            {"idempotency_key": uuid4().hex, "task": tenant.task({"sent": 0}) | task}
+            for _ in range(first, min(first + 32, count))
         ]
         client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)
 
 
-def children(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
+def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """One task that waits for its children: what each of them costs beside a task without a parent, and how soon the
     parent goes on after the last one. Two workers: one has the parent, the other one runs the children."""
-    tenant = Tenant(place, "children", url=url)
+    tenant = Tenant(place, "children", url=node.url)
     cursor = tenant.connection.cursor()
 
     def asked(sql: str, *values: Any) -> int:
         cursor.execute(sql, values)
         return int(cursor.fetchone()[0] or 0)
 
-    def spent() -> list[int]:
-        names = ("Questions", "Com_commit", "Innodb_data_fsyncs")
-        sql = "SELECT variable_value FROM information_schema.global_status WHERE variable_name = %s"
-        return [asked(sql, name) for name in names]
-
-    def run() -> list[float]:
+    def run() -> dict[str, float]:
         """What it takes to run what waits in the queue, a task."""
-        before = spent()
-        with _worker(tenant, place.directory / "children", concurrency=10, prefetch=64):
+        worker = _worker(tenant, place.directory / "children", concurrency=10, prefetch=64)
+        with place.metering(node, tasks=scale.drain) as cost, worker:
             eventually(lambda: tenant.unfinished() == 0, timeout=600)
-        return [(after - first) / scale.drain for first, after in zip(before, spent(), strict=True)]
+        return cost
 
     _submit(tenant, scale.drain)
     alone = run()
     with _worker(tenant, place.directory / "parents", concurrency=1, prefetch=1, queue="parents"):
         task = tenant.task({"queue": tenant.queue_id, "children": scale.drain})
         task |= {"queue_id": tenant.credentials["queues"]["parents"], "handler": "bench.parent",
-                 "retry": {"mode": "SAFE", "max_attempts": 3}}  # fmt: skip
+                 "retry": RETRIES["SAFE"]}  # fmt: skip
         answer = tenant.client().post("/v1/tasks", json.dumps(task).encode(), key="parent", expect=201)
         parent_id = json.loads(answer)["data"]["receipt"]["task_id"]
         begun = "SELECT COUNT(*) FROM orbit_wait WHERE task_id = %s"
@@ -278,8 +297,8 @@ def children(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
         with_parent = run()
         ended = "SELECT finished_at FROM orbit_task WHERE task_id = %s"
         eventually(lambda: asked(ended, parent_id), timeout=60)
-    for name, mine, theirs in zip(("statements", "commits", "flushes"), with_parent, alone, strict=True):
-        yield Figure(f"{name} a task, children of one parent", "", [mine], [theirs], "raw: tasks without a parent")
+    for what, mine in with_parent.items():
+        yield Figure("children of one parent", f"{what} a task", [mine], [alone[what]], "raw: tasks without a parent")
     last = asked("SELECT MAX(finished_at) FROM orbit_task WHERE parent_task_id = %s", parent_id)
     back = asked("SELECT started_at FROM orbit_attempt WHERE task_id = %s AND number = 2", parent_id)
     assert asked("SELECT attempts FROM orbit_task WHERE task_id = %s", parent_id) == 2, "it comes back once"
@@ -288,79 +307,79 @@ def children(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
     yield Figure("and has read their results and ended", "ms", [took / 1000])
 
 
-def pick_up(place: Place, url: str, scale: Scale) -> Iterator[Figure]:
+def pick_up(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """From just before a submit to the start of its task, on an idle node; beside the raw statements alone."""
-    tenant = Tenant(place, "pickup", url=url)
-    record = place.directory / "pickup"
-    random_gap = random.Random(SEED)
-    client = tenant.client()
-    latencies: list[float] = []
-    with _worker(tenant, record, concurrency=10, prefetch=10):
-        for number in range(scale.pickups + 10):
-            sent = time.monotonic_ns()
-            client.post("/v1/tasks", json.dumps(tenant.task({"sent": sent})).encode(), key=f"p{number}", expect=201)
-            eventually(lambda: record.exists() and len(record.read_text().splitlines()) > number, timeout=30)  # noqa: B023
-            begun = int(record.read_text().splitlines()[number].split()[1])
-            if number >= 10:  # connecting and warming up
-                latencies.append((begun - sent) / 1e6)
-            time.sleep(random_gap.uniform(0.02, 0.12))
-    by_hand = Tenant(place, "pickup-raw")
-    raw: list[float] = []
-    for number in range(scale.pickups):
-        begin = time.perf_counter()
-        by_hand.raw.accept(f"r{number}")
-        by_hand.raw.execute(1)
-        raw.append((time.perf_counter() - begin) * 1000)
-    latencies.sort()
-    raw.sort()
-    for name, share in (("p50", 0.5), ("p95", 0.95), ("p99", 0.99)):
-        mine, theirs = latencies[int(len(latencies) * share)], raw[int(len(raw) * share)]
-        yield Figure(
-            f"pick-up on an idle node, {name}", "ms", [mine], [theirs], "raw: accept, claim, start and finish of one"
-        )
+    tenant, by_hand = Tenant(place, "pickup", url=node.url), Tenant(place, "pickup-raw")
+    record, client, gaps = place.directory / "pickup", tenant.client(), random.Random(SEED)
+    record.touch()
+
+    def sample(next_line: Callable[[], str]) -> tuple[float, float]:
+        time.sleep(gaps.uniform(0.005, 0.015))
+        task = tenant.task({"sent": time.monotonic_ns()})
+        client.post("/v1/tasks", json.dumps(task).encode(), key=uuid4().hex, expect=201)
+        time.sleep(gaps.uniform(0.02, 0.04))  # for the task's end too
+        sent, begun = map(int, eventually(next_line, timeout=30).split())
+        return (begun - sent) / 1e6, _ms(by_hand.raw.accept, uuid4().hex) + _ms(by_hand.raw.execute, 1)
+
+    with _worker(tenant, record, concurrency=10, prefetch=10), record.open() as lines:
+        for _ in range(10):  # connecting and warming up
+            sample(lines.readline)
+        rounds = [[sample(lines.readline) for _ in range(scale.pickups)] for _ in range(scale.rounds)]
+    for name, rank in (("p50", scale.pickups // 2), ("p99", scale.pickups * 99 // 100), ("slowest", -1)):
+        figure = Figure(f"pick-up, {name} of {scale.pickups:,}", "ms", [], note="raw: accept, claim, start and finish")
+        for samples in rounds:
+            figure.add(*(sorted(column)[rank] for column in zip(*samples, strict=True)))
+        yield figure
+
+
+def memory(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
+    """Resident memory of the node after all that came before, while 128 connections hold eight running tasks each."""
+    tenant = Tenant(place, "memory", url=node.url)
+    figure = Figure(f"memory of the node at {CONNECTIONS} connections", "MiB", [])
+    for _ in range(scale.rounds):
+        _submit(tenant, CONNECTIONS * 8)
+        with ExitStack() as stack:
+            for _ in range(CONNECTIONS):
+                worker = stack.enter_context(WorkerSocket(f"ws://127.0.0.1:{node.port}", tenant.credentials["token"]))
+                worker.hello([tenant.queue_id], handlers=[("bench.noop", "v1")], capacity=8)
+                worker.request("start", items=[held(offer) for offer in worker.offers(8)])
+            status = Path(f"/proc/{node.process.pid}/status").read_text()
+            figure.orbit.append(int(status.partition("VmRSS:")[2].split()[0]) / 1024)
+    yield figure
 
 
 def claim(place: Place, scale: Scale) -> Iterator[Figure]:
-    """Time of one claim of 8, at growing backlogs; beside the bare read of the same ids from the index."""
+    """Median time of one claim of 8 at growing backlogs, in turns with claims from a queue of 10,000."""
+    small, large, keyed, foreign = (Tenant(place, f"claim-{name}") for name in ("small", "large", "keyed", "foreign"))
+
+    def measured(tenant: Tenant, what: str) -> Figure:
+        figure = Figure(f"claim of 8, {what}", "ms", [], note="raw: from 10,000 ready in the same table")
+        for _ in range(scale.rounds):
+            figure.add(_claim_ms(tenant, scale), _claim_ms(small, scale))
+        return figure
+
+    small.fill(10_000)
+    yield Figure("claim of 8, 10,000 ready", "ms", [_claim_ms(small, scale) for _ in range(scale.rounds)])
     for ready in scale.backlogs:
-        tenant = Tenant(place, f"claim-{ready}")
-        backlog.fill(tenant.connection, tenant.credentials, tenant.queue_id, tenant.handler_ref, ready)
-        yield from _claim_figures(tenant, scale, f"{ready:,} ready")
-        if ready == scale.backlogs[-1]:
-            backlog.fill(
-                tenant.connection, tenant.credentials, tenant.queue_id, tenant.handler_ref, ready,
-                state="SCHEDULED", priority="9",
-            )  # fmt: skip
-            yield from _claim_figures(tenant, scale, f"{ready:,} ready + {ready:,} not due, priority 9")
-            held = Tenant(place, f"claim-held-{ready}")
-            _fill_held(held, ready // 10)
-            yield from _claim_figures(held, scale, f"1,000 ready behind {ready // 10:,} of a busy key")
-            foreign = Tenant(place, f"claim-foreign-{ready}")
-            backlog.fill(
-                foreign.connection, foreign.credentials, foreign.queue_id, foreign.handler_ref + 1_000_000, ready // 10
-            )
-            backlog.fill(foreign.connection, foreign.credentials, foreign.queue_id, foreign.handler_ref, 1_000)
-            yield from _claim_figures(foreign, scale, f"1,000 ready beside {ready // 10:,} of a foreign handler")
-
-
-def _fill_held(tenant: Tenant, count: int) -> None:
-    cursor = tenant.connection.cursor()
+        large.fill(ready - large.unfinished())
+        yield measured(large, f"{ready:,} ready")
+    later, others = scale.backlogs[0], scale.backlogs[0] // 10
+    large.fill(later, state="SCHEDULED", priority="9")
+    yield measured(large, f"the same and {later:,} not due, priority 9")
+    cursor = keyed.connection.cursor()
     cursor.execute(
         "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, 'busy', 1)",
-        (tenant.credentials["namespace_id"],),
+        (keyed.credentials["namespace_id"],),
     )
-    resource_ref = int(cursor.lastrowid)
-    arguments = (tenant.connection, tenant.credentials, tenant.queue_id, tenant.handler_ref)
-    backlog.fill(*arguments, count, lane=2, resource_ref=resource_ref)
-    backlog.fill(*arguments, 1_000)
+    keyed.fill(others, lane=2, resource_ref=int(cursor.lastrowid))
+    keyed.fill(1_000)
+    yield measured(keyed, f"1,000 ready behind {others:,} of a busy key")
+    foreign.fill(others, handler_ref=foreign.handler_ref + 1_000_000)
+    foreign.fill(1_000)
+    yield measured(foreign, f"1,000 ready beside {others:,} of a foreign handler")
 
 
-def _claim_figures(tenant: Tenant, scale: Scale, what: str) -> Iterator[Figure]:
-    raw: list[float] = []
-    for _ in range(scale.claim_samples):
-        begin = time.perf_counter()
-        tenant.raw.claim_ids(8)
-        raw.append((time.perf_counter() - begin) * 1000)
+def _claim_ms(tenant: Tenant, scale: Scale) -> float:
     order = {
         "application_id": tenant.credentials["application_id"],
         "namespace_id": tenant.credentials["namespace_id"],
@@ -374,20 +393,7 @@ def _claim_figures(tenant: Tenant, scale: Scale, what: str) -> Iterator[Figure]:
     )  # fmt: skip
     answer = json.loads(done.stdout)
     assert answer["claimed"] == 8 * scale.claim_samples, answer["claimed"]
-    mine = sorted(answer["ms"])
-    raw.sort()
-    for name, share in (("p50", 0.5), ("p99", 0.99)):
-        yield Figure(
-            f"claim of 8, {what}, {name}", "ms", [mine[int(len(mine) * share)]], [raw[int(len(raw) * share)]],
-            "raw: the index read alone",
-        )  # fmt: skip
-
-
-def memory(pid: int) -> Figure:
-    """Resident memory of the node's process after all that."""
-    text = Path(f"/proc/{pid}/status").read_text()
-    kib = next(int(line.split()[1]) for line in text.splitlines() if line.startswith("VmRSS"))
-    return Figure("memory of the node (resident)", "MiB", [kib / 1024])
+    return float(statistics.median(answer["ms"]))
 
 
 def cores() -> int:

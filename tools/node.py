@@ -46,20 +46,24 @@ class Node:
     process: subprocess.Popen[bytes]
 
     def __init__(
-        self, environ: dict[str, str], *, log_name: str = "server.txt", port: int = 0, command: Command = CHECKOUT
+        self,
+        environ: dict[str, str],
+        *options: str,
+        log_name: str = "server.txt",
+        port: int = 0,
+        command: Command = CHECKOUT,
     ) -> None:
         self.port = free_port(port)
         self.url = f"http://127.0.0.1:{self.port}"
         self.log = LOGS / log_name
-        self._command = command
+        self._command = [*command, "orbit_serve", "--bind", f"127.0.0.1:{self.port}", *options]
         self._environ = clean_environ(**environ)
 
     def __enter__(self) -> Node:
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        command = [*self._command, "orbit_serve", "--bind", f"127.0.0.1:{self.port}"]
         with self.log.open("wb") as log:
             self.process = subprocess.Popen(
-                command, env=self._environ, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self._command, env=self._environ, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         deadline = time.monotonic() + READY_SECONDS_MAX
         try:

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand
 
-WORKLOADS = ("accept", "batch", "drain", "key", "pickup", "children", "claim")
+WORKLOADS = ("accept", "batch", "processes", "drain", "key", "pickup", "children", "memory", "claim")
 
 
 class Command(BaseCommand):
@@ -25,7 +25,7 @@ class Command(BaseCommand):
             metavar="WORKLOAD",
             help=f"{', '.join(WORKLOADS)}; default: all",
         )
-        parser.add_argument("--quick", action="store_true", help="a minute's look instead of the published run")
+        parser.add_argument("--quick", action="store_true", help="a short look instead of the published run")
         parser.add_argument("--output", default="var/bench", help="directory of results.json and results.md")
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -17,7 +17,7 @@ VALUES = st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.binary() 
 @given(values=st.lists(VALUES, min_size=1), first=st.sampled_from(["1", "'%%'", "'%%s'"]))
 @example(values=["a'b", "%s", "a\\", "", "READY", "٣", True, None, -1], first="1")
 def test_a_statement_is_sent_as_the_driver_would_write_it(database: None, values: list[Any], first: str) -> None:
-    sql = f"SELECT {first}{', %s' * len(values)}"
+    sql = f"DO {first}{', %s' * len(values)}"
     with connection.cursor() as cursor:
         cursor.execute(sql, values)
         assert cursor._executed.endswith(cursor._mogrify(sql, values))

@@ -32,7 +32,8 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A checkout of the previous version."""
     folder = tmp_path_factory.mktemp("previous")
     with tarfile.open(HERE / "previous_version.tar.xz") as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters
+        archive.extractall(folder)  # noqa: S202 - our own archive
     return folder / "previous"
 
 

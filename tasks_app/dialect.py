@@ -64,6 +64,13 @@ def union_all(connection: BaseDatabaseWrapper, selects: Sequence[str]) -> str:
     return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
 
 
+def min_and_max(connection: BaseDatabaseWrapper, column: str, rows: str, params: list[Any]) -> tuple[str, list[Any]]:
+    """Both ends of an index range, by two seeks. SQLite would read the whole range for two aggregates in one SELECT."""
+    if is_mysql(connection):
+        return f"SELECT MIN({column}), MAX({column}) FROM {rows}", params
+    return f"SELECT (SELECT MIN({column}) FROM {rows}), (SELECT MAX({column}) FROM {rows})", params * 2
+
+
 def case_by_id(column: str, keyed: Sequence[tuple[str, Any]]) -> tuple[str, list[Any]]:
     """`CASE column WHEN id THEN value …`: a different value for each row of one UPDATE."""
     arms = " ".join(["WHEN %s THEN %s"] * len(keyed))

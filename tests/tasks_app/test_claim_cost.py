@@ -134,6 +134,22 @@ def test_many_handlers_cost_a_claim_no_row_of_theirs(tenant: Tenant):
     assert loaded < (200 if connection.vendor == "mysql" else 20_000)
 
 
+@pytest.mark.parametrize("with_work", ["", "a", "e", "x", "cx", "ae", "bd", "axe", "abcde", "abxcyde"])
+def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(tenant: Tenant, with_work: str):
+    for name in "abxcyde":  # x and y are foreign, and stand between the worker's own in the index
+        f.submit(tenant, handler=name, delay_ms=60_000)
+    tasks = {name: f.submit(tenant, handler=name) for name in with_work}
+    if "x" in tasks:
+        f.backlog(tasks["x"], BACKLOG)
+    order = f.order(tenant, handlers="edcba", limit=10)
+    offers: list[claims.Offer] = []
+    with statements() as seen:
+        work = work_of(lambda: offers.extend(claims.claim(order).offers))
+    assert [offer.task.task_id for offer in offers] == [tasks[name] for name in with_work if name not in "xy"]
+    assert sum(sql.count("SELECT tier, dispatch_at") for sql, _ in seen) == len(offers)
+    assert work < (200 if connection.vendor == "mysql" else 7_000)
+
+
 # -- the other verbs beside a long line of waiters
 
 

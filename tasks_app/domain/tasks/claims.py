@@ -10,7 +10,6 @@ guarded update decides.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -32,7 +31,7 @@ from tasks_app.states import EventType, Lane, RetryMode, TaskState
 from tasks_app.transactions import Query, Tx, unit
 
 _ORDER = "tier, dispatch_at, available_at, task_id"
-_DIRECT_SEEKS_MAX = 16  # up to so many seeks run without asking first which of them have rows
+_DIRECT_SEEKS_MAX = 4  # up to so many seeks run without asking first which of them have rows
 _ROUNDS_MAX = 64  # looks at the line in one claim: each starts behind tasks that expired or that others are taking
 _RETRIES_MAX = 4  # claims that lost the race for the last permit and look again
 
@@ -65,6 +64,7 @@ class Candidate:
 
 
 _IndexSeek = tuple[str, int, int]  # queue, lane, handler: one seek in the index
+_Unasked = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there
 _Line = Sequence[tuple[Any, ...]]  # rows of `_line_query`
 # (candidates, limit, weights by queue, how many of `limit` may have a priority above 0)
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
@@ -212,10 +212,10 @@ def claim_in(ledger: Ledger, order: ClaimOrder, reserved: list[Offer], *, wait: 
     passed: set[str] = set()
     for _ in range(_ROUNDS_MAX):
         wanted = limit - len(reserved)
-        if line is None:
+        if passed:
             candidates = _candidates(tx, order, room, wanted, urgent_left, passed)
         else:
-            candidates, line = _in_line(line, room.open_queues, wanted, urgent_left, passed), None
+            candidates = _in_line(line, room.open_queues, wanted, urgent_left, passed)
         chosen = order.allocate(candidates, wanted, room.weights, urgent_left)
         if not chosen:
             break
@@ -319,16 +319,17 @@ def _reserved(tx: Tx, order: ClaimOrder) -> dict[str, int]:
     )
 
 
-def _first_look(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Room, int, _Line | None]:
-    """The gates and, in the same packet, the head of the line as if all gates stood open; None: the line was too wide
-    to be looked at blindly.
-    """
+def _first_look(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Room, int, _Line]:
+    """The gates and the head of the line. The first look at the index travels with the gates, as if all stood open."""
     tx, seeks = ledger.tx, _seeks(order, order.queue_ids)
-    if len(seeks) > _DIRECT_SEEKS_MAX:
-        gates = tx.rows(*_gates_query(tx, order))
-        return *_room(ledger, order, gates), None
-    gates, line = tx.queries(_gates_query(tx, order), _line_query(tx, seeks, order.limit, urgent_left, 0))
-    return *_room(ledger, order, gates), line
+    if len(seeks) <= _DIRECT_SEEKS_MAX:
+        gates, line = tx.queries(_gates_query(tx, order), _line_query(tx, seeks, order.limit, urgent_left, 0))
+        return *_room(ledger, order, gates), line
+    unasked = _unasked(order, order.queue_ids)
+    gates, *bounds = tx.queries(_gates_query(tx, order), *_bounds_queries(tx, unasked))
+    room, limit = _room(ledger, order, gates)
+    seeks = [seek for seek in _seeks_with_work(tx, unasked, bounds) if seek[0] in room.by_queue] if limit > 0 else []
+    return room, limit, tx.rows(*_line_query(tx, seeks, limit, urgent_left, 0)) if seeks else []
 
 
 def _candidates(
@@ -340,7 +341,8 @@ def _candidates(
     open_queues = room.open_queues
     seeks = _seeks(order, open_queues)
     if len(seeks) > _DIRECT_SEEKS_MAX:
-        seeks = _seeks_with_work(tx, open_queues, _lanes(order), order.handler_refs)
+        unasked = _unasked(order, open_queues)
+        seeks = _seeks_with_work(tx, unasked, tx.queries(*_bounds_queries(tx, unasked)))
     if not seeks:
         return []
     line = tx.rows(*_line_query(tx, seeks, wanted, urgent_left, len(passed)))
@@ -398,34 +400,36 @@ def _in_line(
     return found
 
 
-def _seeks_with_work(
-    tx: Tx, queue_ids: Sequence[str], lanes: Sequence[int], handler_refs: Sequence[int]
-) -> list[_IndexSeek]:
-    """Those (queue, lane, handler) that have READY rows, found by skipping through the index.
+def _unasked(order: ClaimOrder, queue_ids: Sequence[str]) -> _Unasked:
+    return {(queue_id, lane): order.handler_refs for queue_id in queue_ids for lane in _lanes(order)}
 
-    Each step asks for the smallest handler at or above the next announced one: as many seeks as the shorter of
-    "announced" and "present" is long, however many rows there are. All queues and lanes take a step in one round trip.
+
+def _bounds_queries(tx: Tx, unasked: _Unasked) -> list[Query]:
+    """For each queue and lane: the lowest and the highest handler with READY rows, within the range of the unasked."""
+    rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
+    return [
+        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, min(handler_refs), max(handler_refs)])
+        for place, handler_refs in unasked.items()
+    ]
+
+
+def _seeks_with_work(tx: Tx, unasked: _Unasked, bounds: Sequence[Sequence[tuple[Any, ...]]]) -> list[_IndexSeek]:
+    """Those (queue, lane, handler) that have READY rows. `bounds` are the answers to `_bounds_queries(unasked)`.
+
+    It skips through the index from both ends, all queues and lanes in one round trip a step, however many rows there
+    are. Where at most one handler has work, the first answer is enough.
     """
-    sql = (
-        "SELECT MIN(handler_ref) FROM orbit_task"
-        " WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref >= %s"
-    )
-    announced = frozenset(handler_refs)
-    wanted = sorted(announced)
     seeks: list[_IndexSeek] = []
-    positions = {(queue_id, lane): 0 for queue_id in queue_ids for lane in lanes}
-    while positions:
-        steps = list(positions.items())
-        found = tx.queries(*((sql, [*place, wanted[position]]) for place, position in steps))
-        for (place, _), ((present,),) in zip(steps, found, strict=True):
-            if present in announced:
-                seeks.append((*place, present))
-            following = len(wanted) if present is None else bisect_right(wanted, present)
-            if following < len(wanted):
-                positions[place] = following
-            else:
-                del positions[place]
-    return seeks
+    while True:
+        left: _Unasked = {}
+        for (place, handler_refs), ((lowest, highest),) in zip(unasked.items(), bounds, strict=True):
+            if lowest is not None:
+                seeks += [(*place, ref) for ref in handler_refs if ref in (lowest, highest)]
+                if between := [ref for ref in handler_refs if lowest < ref < highest]:
+                    left[place] = between
+        if not left:
+            return seeks
+        unasked, bounds = left, tx.queries(*_bounds_queries(tx, left))
 
 
 def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[Offer], Callable[[str], bool]]:

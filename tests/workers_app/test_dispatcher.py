@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
+from tasks_app import overload
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
 from tasks_app.hints import Hint, HintKind
 from tasks_app.states import Policy
@@ -185,6 +186,18 @@ async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_
     await connection.came.wait()
     assert looked == [{"q4", "q5", "q6", "q7", "q8"}]
     assert database.orders[-1].queue_ids == ("q7",)
+
+
+@pytest.mark.parametrize(("flooding", "limits"), [("a", [2, 2, 1]), ("b", [5])])
+async def test_an_application_that_floods_the_node_claims_two_tasks_at_a_time(
+    dispatcher: Dispatcher, database: Database, monkeypatch: pytest.MonkeyPatch, flooding: str, limits: list[int]
+) -> None:
+    monkeypatch.setattr(overload, "flooding", frozenset({flooding}))
+    database.tasks = 9
+    connection = connect(dispatcher, application="a")
+    dispatcher.want("c1", 5)
+    await until(lambda: len(connection.offers) == 5)
+    assert [order.limit for order in database.orders] == limits
 
 
 async def test_freed_permit_wakes_a_line_that_a_limit_closed(dispatcher: Dispatcher, database: Database) -> None:

@@ -12,11 +12,11 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Protocol
 
-from tasks_app import tracing
+from tasks_app import overload, tracing
 from tasks_app.attempt_items import Starter
 from tasks_app.domain.tasks import claims, queues_with_work
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
@@ -27,6 +27,10 @@ from tasks_app.threads import BoundedPool
 from workers_app import telemetry
 from workers_app.claiming.scheduler import Claimant, ClaimScheduler, ClaimTurn
 from workers_app.claiming.strict_allocation import Allocation, StrictShares
+
+# Each task brings a start, renewals and a result, none of which may be delayed. The throttle can only space out claims,
+# so those of an application that floods the node must be small.
+FLOODING_CLAIM_MAX = 2
 
 # (application, then): calls `then` once the application may make another claim, usually at once.
 Admit = Callable[[str, Callable[[], None]], object]
@@ -211,6 +215,8 @@ class Dispatcher:
 
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimOrder], Awaitable[ClaimOutcome | None]]) -> ClaimOrder:
         claimer = self._claimers[str(turn.connection_id)]
+        if turn.application_id in overload.flooding:
+            turn = replace(turn, limit=min(turn.limit, FLOODING_CLAIM_MAX))
         allocation = self._shares.allocation(turn.namespace_id) if turn.policy is Policy.STRICT else None
         order = ClaimOrder(
             application_id=turn.application_id,

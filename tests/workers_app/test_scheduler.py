@@ -75,6 +75,19 @@ def test_whoever_waits_goes_before_a_connection_whose_slots_are_about_to_be_free
 # -- waiting + running claim requests: 128 per node; past that a request waits unqueued for the next cycle
 
 
+def test_a_throttled_application_gives_up_its_places_to_others() -> None:
+    node = Node()
+    for number in range(200):
+        node.connect(number, claimant("throttled"), capacity=1)
+    node.scheduler.pause("throttled", paused=True)
+    node.connect("quiet", claimant("quiet"), capacity=1)
+    for _ in range(3):
+        node.now += 1
+        (turn,) = node.next()
+        assert turn.connection_id == "quiet"
+        node.finish(turn, 0)
+
+
 def test_a_node_holds_128_requests_and_the_next_waits_unqueued_for_the_next_cycle() -> None:
     node = Node()
     for number in range(130):

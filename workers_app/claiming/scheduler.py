@@ -415,7 +415,7 @@ class ClaimScheduler:
         if connection.standing is Standing.RUNNING:
             return False
         paced = connection.standing is Standing.PACED
-        return not any(line.serves(paced=paced) for line in connection.lines)
+        return connection.application.paused or not any(line.serves(paced=paced) for line in connection.lines)
 
     def _leave_unqueued(self, connection: Connection) -> None:
         connection.standing = Standing.UNQUEUED

@@ -49,16 +49,17 @@ class Callers:
             self._known.move_to_end(digest)
             application, stale_at = self._known[digest]
             if stale_at <= time.monotonic() and digest not in self._asked:
+                # As the node's own work: a thief could keep the share of its address full.
                 with contextlib.suppress(PoolSaturated):  # the next request tries again
-                    self._look_up(token, digest, address)
+                    self._look_up(token, digest, address, key=None)
             then(application)
         else:
             if digest not in self._asked:
-                self._look_up(token, digest, address)
+                self._look_up(token, digest, address, key=address)
             self._asked[digest].append(then)
 
-    def _look_up(self, token: str, digest: bytes, address: str) -> None:
-        future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=address))
+    def _look_up(self, token: str, digest: bytes, address: str, *, key: str | None) -> None:
+        future = asyncio.wrap_future(self._pool.submit(partial(self._application_of, token.strip()), key=key))
         self._asked[digest] = []
         future.add_done_callback(partial(self._found, digest, address))
 

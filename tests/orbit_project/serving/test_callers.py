@@ -6,15 +6,16 @@ import asyncio
 import json
 import secrets
 import select
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from types import SimpleNamespace
 
 import pytest
 
 from orbit_project.serving.callers import Callers
 from tasks_app.domain.tenants.credentials import application_of
-from tasks_app.threads import BoundedPool
+from tasks_app.threads import BoundedPool, PoolSaturated
 from tests.orbit_project.serving.conftest import RawConnection, TinyNode
 from tests.orbit_project.serving.test_http_doors import assert_envelope
 from tests.support.api import Api, task_request
@@ -159,17 +160,25 @@ def test_a_lock_on_rows_of_one_tenant_stops_nobody_else(orbit_server: RunningOrb
 def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenant: Tenant, monkeypatch) -> None:
     """Else whoever stole a token could have its application throttled for ever."""
     monkeypatch.setattr("orbit_project.serving.server_limits.CALLER_KNOWN_SECONDS", 0)
-    pool = BoundedPool("p", threads=1, waiting_max=4)
+    pool = BoundedPool("p", threads=2, waiting_max=4)
     callers = Callers(pool, application_of)
     head = SimpleNamespace(caller=SimpleNamespace(address="address"), header=lambda name: f"Bearer {tenant.token}")
 
     async def caller() -> str:
         told = asyncio.get_running_loop().create_future()
-        callers.tell(head, told.set_result)
+        try:
+            callers.tell(head, told.set_result)
+        except PoolSaturated:  # as for any stranger
+            return "address"
         return await told
 
     with asyncio.Runner() as loop:
         assert loop.run(caller()) == tenant.application_id
         revoke(tenant)
+        ended = threading.Event()
+        with suppress(PoolSaturated):  # the thief keeps the share of its address full
+            while True:
+                pool.submit(lambda: ended.wait(20), key="address")
         eventually(lambda: loop.run(caller()) == "address", 10)
+        ended.set()
     pool.close(wait_seconds=10)

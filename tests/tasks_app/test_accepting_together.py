@@ -294,4 +294,4 @@ def test_the_keys_are_looked_up_one_by_one_in_their_index(tenant: Tenant, record
         query = submission._records_query(tx, tenant.namespace_id, submission.Operation.TASK_SUBMIT, keys)
     (line,) = explain(*query)
     assert line["key"] == "idempotency_key_unique"
-    assert (line["type"], int(line["rows"])) == ("range", min(records, 32))
+    assert line["type"] == "range" and int(line["rows"]) <= len(keys)

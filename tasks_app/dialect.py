@@ -9,6 +9,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 # NOW(6) is fixed for the statement; UNIX_TIMESTAMP of it is exact because the session's zone is +00:00.
 MYSQL_NOW_US = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)"
+_SQLITE_ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
 
 
 def is_mysql(connection: BaseDatabaseWrapper) -> bool:
@@ -61,6 +62,9 @@ def union_all(connection: BaseDatabaseWrapper, selects: Sequence[str]) -> str:
     """Arms that each have their own ORDER BY and LIMIT."""
     if is_mysql(connection):
         return " UNION ALL ".join(f"({select})" for select in selects)
+    if len(selects) > _SQLITE_ARMS_MAX:
+        middle = len(selects) // 2
+        selects = [union_all(connection, selects[:middle]), union_all(connection, selects[middle:])]
     return " UNION ALL ".join(f"SELECT * FROM ({select})" for select in selects)
 
 

@@ -150,6 +150,25 @@ def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(te
     assert work < (200 if connection.vendor == "mysql" else 7_000)
 
 
+def test_the_handlers_of_a_paused_queue_are_not_gone_through(strict_tenant: Tenant):
+    paused, names = strict_tenant.queue(), [f"h{number}" for number in range(30)]
+    f.submit_together(strict_tenant, *({"queue_id": paused, "handler": name} for name in names))
+    f.pause(strict_tenant, paused)
+    task_id = f.submit(strict_tenant, handler="h0")
+    order = f.order(strict_tenant, queue_ids=[paused, strict_tenant.queue_id], handlers=names)
+    with statements() as seen:
+        claim_of(order, task_id)
+    assert sum("MIN(handler_ref)" in sql for sql, _ in seen) == 4, "one for each queue and lane"
+
+
+def test_a_claim_may_have_more_seeks_than_sqlite_takes_in_one_union(strict_tenant: Tenant):
+    queues, names = [strict_tenant.queue() for _ in range(16)], [f"h{number}" for number in range(32)]
+    for queue_id in queues:
+        f.submit_together(strict_tenant, *({"queue_id": queue_id, "handler": name} for name in names))
+    urgent = f.submit(strict_tenant, queue_id=queues[-1], handler=names[16], priority=9)  # found by the last seek
+    claim_of(f.order(strict_tenant, queue_ids=queues, handlers=names), urgent)
+
+
 # -- the other verbs beside a long line of waiters
 
 

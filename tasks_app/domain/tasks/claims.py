@@ -328,7 +328,7 @@ def _first_look(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_R
     unasked = _unasked(order, order.queue_ids)
     gates, *bounds = tx.queries(_gates_query(tx, order), *_bounds_queries(tx, unasked))
     room, limit = _room(ledger, order, gates)
-    seeks = [seek for seek in _seeks_with_work(tx, unasked, bounds) if seek[0] in room.by_queue] if limit > 0 else []
+    seeks = _seeks_with_work(tx, room, unasked, bounds)
     return room, limit, tx.rows(*_line_query(tx, seeks, limit, urgent_left, 0)) if seeks else []
 
 
@@ -342,7 +342,7 @@ def _candidates(
     seeks = _seeks(order, open_queues)
     if len(seeks) > _DIRECT_SEEKS_MAX:
         unasked = _unasked(order, open_queues)
-        seeks = _seeks_with_work(tx, unasked, tx.queries(*_bounds_queries(tx, unasked)))
+        seeks = _seeks_with_work(tx, room, unasked, tx.queries(*_bounds_queries(tx, unasked)))
     if not seeks:
         return []
     line = tx.rows(*_line_query(tx, seeks, wanted, urgent_left, len(passed)))
@@ -413,8 +413,10 @@ def _bounds_queries(tx: Tx, unasked: _Unasked) -> list[Query]:
     ]
 
 
-def _seeks_with_work(tx: Tx, unasked: _Unasked, bounds: Sequence[Sequence[tuple[Any, ...]]]) -> list[_IndexSeek]:
-    """Those (queue, lane, handler) that have READY rows. `bounds` are the answers to `_bounds_queries(unasked)`.
+def _seeks_with_work(
+    tx: Tx, room: _Room, unasked: _Unasked, bounds: Sequence[Sequence[tuple[Any, ...]]]
+) -> list[_IndexSeek]:
+    """Those (open queue, lane, handler) that have READY rows. `bounds` answer `_bounds_queries(unasked)`.
 
     It skips through the index from both ends, all queues and lanes in one round trip a step, however many rows there
     are. Where at most one handler has work, the first answer is enough.
@@ -423,7 +425,7 @@ def _seeks_with_work(tx: Tx, unasked: _Unasked, bounds: Sequence[Sequence[tuple[
     while True:
         left: _Unasked = {}
         for (place, handler_refs), ((lowest, highest),) in zip(unasked.items(), bounds, strict=True):
-            if lowest is not None:
+            if lowest is not None and place[0] in room.by_queue:
                 seeks += [(*place, ref) for ref in handler_refs if ref in (lowest, highest)]
                 if between := [ref for ref in handler_refs if lowest < ref < highest]:
                     left[place] = between

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tasks_app import hints
+from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
@@ -72,3 +73,17 @@ def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant):
     assert [(hint.queue_id, hint.namespace_id) for hint in freed] == [(tenant.queue_id, tenant.namespace_id)]
     changed = [hint for hint in heard if hint.kind is HintKind.TASK_CHANGED]
     assert [hint.task_id for hint in changed] == [offer.task.task_id]
+
+
+@pytest.mark.parametrize(("next_key", "is_told"), [("k", False), ("another", True), (None, True)])
+def test_a_permit_that_the_same_transaction_takes_again_is_not_told(
+    tenant: Tenant, next_key: str | None, is_told: bool
+):
+    heard: list[Hint] = []
+    f.submit(tenant, resource_key="k")
+    report = f.report_of(f.run_one(tenant))
+    f.submit(tenant, resource_key=next_key)
+    subscribe(heard.append)
+    _, outcome = finish_and_claim([report], f.order(tenant))
+    assert outcome is not None and len(outcome.offers) == 1
+    assert any(hint.kind is HintKind.PERMIT_FREED for hint in heard) is is_told

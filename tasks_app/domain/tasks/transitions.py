@@ -13,7 +13,7 @@ refused.
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -63,6 +63,7 @@ class Ledger:
         self._queues: dict[str, list[int]] = defaultdict(lambda: [0, 0])
         self._applications: dict[str, list[int]] = defaultdict(lambda: [0, 0])
         self._resources = resource_keys.Changes()
+        self._freed: Counter[tuple[str, str, int | None]] = Counter()  # namespace, queue, resource key -> permits
         self._hints: list[Hint] = []
         self._ended: list[TaskState] = []
         self._counted: list[tuple[EventType, str, int]] = []
@@ -205,15 +206,18 @@ class Ledger:
             counts = self.tx.script([*script, *rest, *counters])
             _expect(counts[: len(expected)], expected)
             check(counts[len(expected) + len(rest) :])
+        if is_last:
+            # A permit that the unit took again is no news: whoever woke up for it would claim nothing.
+            self._hints += [_permit_freed(*permit) for permit, count in self._freed.items() if count > 0]
+            self._freed.clear()
+            self._queues.clear()
+            self._applications.clear()
         self._announce()
         self._moves.clear()
         self._attempts.clear()
         self._statements, self._begun, self._events = [], [], []
         self._hints, self._ended, self._counted = [], [], []
         self._resources = resource_keys.Changes()
-        if is_last:
-            self._queues.clear()
-            self._applications.clear()
 
     def _write(
         self, task: TaskRow, columns: dict[str, Any], event: EventType | None, data: dict[str, Any] | None
@@ -291,15 +295,11 @@ class Ledger:
                 held=held,
                 group=(task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None,
             )
-        if running < 0 or unfinished:
-            self._hints.append(
-                Hint(
-                    HintKind.PERMIT_FREED,
-                    namespace_id=task.namespace_id,
-                    queue_id=task.queue_id,
-                    resource_key=task.resource_ref is not None,
-                )
-            )
+        permit = (task.namespace_id, task.queue_id, task.resource_ref)
+        if running:
+            self._freed[permit] -= running
+        elif unfinished:
+            self._hints.append(_permit_freed(*permit))
         if to is TaskState.READY:
             self._hints.append(self._work_added(task))
 
@@ -325,6 +325,11 @@ class Ledger:
 
         if hints or ended or counted:
             self.tx.after_commit(tell)
+
+
+def _permit_freed(namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:
+    has_key = resource_ref is not None
+    return Hint(HintKind.PERMIT_FREED, namespace_id=namespace_id, queue_id=queue_id, resource_key=has_key)
 
 
 def _update_attempts(names: Sequence[str], rows: dict[str, Sequence[Any]]) -> tuple[str, list[Any]]:

@@ -294,4 +294,5 @@ def test_the_keys_are_looked_up_one_by_one_in_their_index(tenant: Tenant, record
         query = submission._records_query(tx, tenant.namespace_id, submission.Operation.TASK_SUBMIT, keys)
     (line,) = explain(*query)
     assert line["key"] == "idempotency_key_unique"
-    assert line["type"] == "range" and int(line["rows"]) <= len(keys)
+    rows = min(records, 32) if tx.connection.mysql_is_mariadb else 32  # MySQL estimates one for each key
+    assert (line["type"], int(line["rows"])) == ("range", rows)

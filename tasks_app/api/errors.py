@@ -82,6 +82,8 @@ def refusal_response(request: HttpRequest, error: OrbitError, headers: Mapping[s
     response._has_been_logged = True  # type: ignore[attr-defined]  # a refusal is an answer, not a warning of ours
     if error.retry_after_ms is not None and status in (429, 503):
         response["Retry-After"] = str(-(-error.retry_after_ms // 1000))
+    if status == 401:
+        response["WWW-Authenticate"] = 'Bearer error="invalid_token"'
     if status == 415:
         response["Accept"] = JSON
     for name, value in (headers or {}).items():

@@ -251,6 +251,13 @@ def test_a_credential_that_just_submitted_is_401_at_once_when_it_is_revoked(call
         assert answer.headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
 
 
+def test_a_credential_that_ends_during_its_request_is_401_with_a_challenge(caller: Caller, tenant: Tenant, monkeypatch):
+    factories.revoke(tenant)
+    monkeypatch.setattr(credentials, "authenticate", lambda token: tenant.principal)  # as it was a moment ago
+    answer = caller.post("/v1/queues", {"name": "late"}).expect(401, "UNAUTHENTICATED")
+    assert answer.headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
+
+
 def expire(caller: Caller) -> None:
     credential = credentials.authenticate(str(caller.token)).credential_id
     sql = "UPDATE orbit_credential SET created_at = 1, expires_at = 2 WHERE credential_id = %s"

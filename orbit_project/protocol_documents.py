@@ -12,7 +12,7 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import condition
 
 from lifecycle_app.node_protocol.schema import node_asyncapi
-from tasks_app.api.safe import safe_only
+from tasks_app.api.errors import safe_only
 from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 

@@ -47,7 +47,7 @@ class Operations(Endpoint):
         refusals=[409, 502],
     )
     def post(self, request: Request) -> HttpResponse:
-        wanted = _create_request(self.fields(required=("gid", "name", "requester")))
+        wanted = _create_request(self.fields())
         namespace_id = self.principal.namespace_id
         created = creation.create(
             namespace_id, wanted, upstream=configured_upstream(), owner=current_owner(), actor=self.actor
@@ -141,7 +141,7 @@ class OperationReconcile(Endpoint):
     )
     def post(self, request: Request, gid: str) -> HttpResponse:
         number = _gid_of(gid)
-        verdict = _verdict(self.fields(required=("operation_id", "state", "decision", "reason")))
+        verdict = _verdict(self.fields())
         namespace_id = self.principal.namespace_id
         looked_up = reconciliation.reconcile(
             namespace_id, number, verdict, upstream=configured_upstream(), actor=self.actor

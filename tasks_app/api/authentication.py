@@ -1,64 +1,84 @@
-"""Turns `Authorization: Bearer <token>` into a principal, or into 401 or 429."""
+"""Turns `Authorization: Bearer <token>` into a principal, or into 401 or 429.
+
+Only failures are counted, so a valid credential is never blocked. The count is kept in each node's memory: tokens have
+256 random bits, so it guards no secret; it keeps the log short and alerts a misconfigured client.
+"""
 
 from __future__ import annotations
 
 import functools
 import re
+import threading
 import time
-from collections.abc import Sequence
+from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final
 
 from django.conf import settings
 from django.http import HttpRequest
 
-from tasks_app.api.auth_failures import AuthFailures
-from tasks_app.api.context import header_values
-from tasks_app.api.errors import Challenge
+from tasks_app.api.context import header_once
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import RateLimited, Unauthenticated
 
+ADDRESSES_MAX: Final = 10_000
 _BEARER: Final = re.compile(r"bearer +([A-Za-z0-9\-._~+/]{1,512}=*)", re.ASCII | re.IGNORECASE)
-_LATELY_SECONDS: Final = 10.0
-_REMEMBERED_MAX: Final = 10_000
-_remembered: dict[bytes, tuple[Principal, float]] = {}  # by the token's digest: who it was, and until when that will do
-
-
-@functools.cache
-def failures() -> AuthFailures:
-    """This process's memory of who failed."""
-    return AuthFailures(per_minute=settings.ORBIT.auth_failures_per_minute, clock=time.monotonic)
+_CACHE_SECONDS: Final = 10.0
+_CACHE_SIZE_MAX: Final = 10_000
+_cache: dict[bytes, tuple[Principal, float]] = {}  # token digest: (principal, end of the entry)
 
 
 def authenticate(request: HttpRequest) -> Principal:
-    """Raises a Challenge with Unauthenticated, or RateLimited past so many failures from one address."""
-    values = header_values(request, "authorization")
-    token = _token(values)
+    """Raises Unauthenticated, or RateLimited after too many failures from one address."""
+    token = _token(request)
     try:
         if token is None:
             raise Unauthenticated()
         principal = credentials.authenticate(token)
-        if len(_remembered) >= _REMEMBERED_MAX:
-            _remembered.clear()
-        _remembered[credentials.token_digest(token)] = principal, time.monotonic() + _LATELY_SECONDS
-        return principal
-    except Unauthenticated as error:
+    except Unauthenticated:
         blocked_ms = failures().count(request.META.get("REMOTE_ADDR", ""))
         if blocked_ms is not None:
             raise RateLimited(retry_after_ms=blocked_ms) from None
-        # RFC 6750: no error code where no credential was given at all.
-        challenge = 'Bearer error="invalid_token"' if values else "Bearer"
-        raise Challenge(error, {"WWW-Authenticate": challenge}) from None
+        raise
+    if len(_cache) >= _CACHE_SIZE_MAX:
+        _cache.clear()
+    _cache[credentials.token_digest(token)] = principal, time.monotonic() + _CACHE_SECONDS
+    return principal
 
 
-def authenticated_lately(request: HttpRequest) -> Principal | None:
-    """Who the token belonged to a few seconds ago, if it was seen here: for a caller whose transaction reads the
-    credential again."""
-    token = _token(header_values(request, "authorization"))
-    principal, until = _remembered.get(credentials.token_digest(token or ""), (None, 0.0))
+def cached_principal(request: HttpRequest) -> Principal | None:
+    """The token's principal as of a few seconds ago; only for callers whose transaction reads the credential again."""
+    principal, until = _cache.get(credentials.token_digest(_token(request) or ""), (None, 0.0))
     return principal if time.monotonic() < until else None
 
 
-def _token(values: Sequence[str]) -> str | None:
-    match = _BEARER.fullmatch(values[0]) if len(values) == 1 else None
+def _token(request: HttpRequest) -> str | None:
+    match = _BEARER.fullmatch(header_once(request, "authorization") or "")
     return None if match is None else match[1]
+
+
+class AuthFailures:
+    """A bucket of `per_minute` failures for each address, refilled evenly. Forgets the least recent address."""
+
+    def __init__(self, *, per_minute: int, clock: Callable[[], float]) -> None:
+        self._per_minute = per_minute
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()  # address: (failures left, when)
+
+    def count(self, address: str) -> int | None:
+        """Counts one failure. None while the address is within its limit, else the milliseconds until it is."""
+        now, per_second = self._clock(), self._per_minute / 60
+        with self._lock:
+            left, at = self._buckets.pop(address, (self._per_minute, now))
+            left = min(self._per_minute, left + (now - at) * per_second)
+            self._buckets[address] = (left - 1 if left >= 1 else left, now)
+            if len(self._buckets) > ADDRESSES_MAX:
+                self._buckets.popitem(last=False)
+        return None if left >= 1 else int((1 - left) / per_second * 1000) + 1
+
+
+@functools.cache
+def failures() -> AuthFailures:
+    return AuthFailures(per_minute=settings.ORBIT.auth_failures_per_minute, clock=time.monotonic)

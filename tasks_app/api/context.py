@@ -1,59 +1,51 @@
-"""The context of a request: its id, its trace, the caller's address."""
+"""Gives each request an id and a W3C trace context, and reads its headers."""
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 from django.http import HttpRequest
 
-from tasks_app.api.trace_context import TraceContext, continued
-
-# The node names the headers that came more than once; WSGI joins their values with commas (PEP 3333).
+# The node lists the headers that came more than once; WSGI joins their values with commas (PEP 3333).
 REPEATED_HEADERS: Final = "orbit.repeated_headers"
-CLIENT_GONE: Final = "orbit.client_gone"  # of a node, too: a function that says whether the client has left
+CLIENT_GONE: Final = "orbit.client_gone"  # set by the node too: a function that says whether the client has left
 _ATTRIBUTE: Final = "orbit_context"
-_CLIENT_ID_LENGTH_MAX: Final = 128
+_TRACEPARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
 
 
 @dataclass(frozen=True)
 class RequestContext:
-    """`client_request_id` is what the caller sent as its own id: it is logged beside ours and never adopted."""
-
     request_id: str
-    trace: TraceContext | None
-    client_request_id: str | None
-    address: str
-
-    @property
-    def traceparent(self) -> str | None:
-        return None if self.trace is None else self.trace.traceparent
+    traceparent: str | None  # this request's own span in its caller's trace
 
 
-def context_of(request: HttpRequest, *, trace: TraceContext | None = None) -> RequestContext:
-    """The context of this request, made at the first call; in that of `trace`, if it has a span of its own already."""
-    known: RequestContext | None = getattr(request, _ATTRIBUTE, None)
-    if known is None:
-        known = RequestContext(
-            request_id=secrets.token_hex(16),
-            trace=trace or continued(header_once(request, "traceparent")),
-            client_request_id=_loggable(header_once(request, "x-request-id")),
-            address=request.META.get("REMOTE_ADDR", ""),
-        )
-        setattr(request, _ATTRIBUTE, known)
-    return known
+def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
+    """The request's context, created by the first call. `traceparent` names a span that it has already."""
+    context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
+    if context is None:
+        context = RequestContext(secrets.token_hex(16), traceparent or continued(header_once(request, "traceparent")))
+        setattr(request, _ATTRIBUTE, context)
+    return context
 
 
-def has_left(request: HttpRequest) -> bool:
-    """The client is gone: nobody will read the answer. Known on a node only."""
-    is_gone: Callable[[], bool] | None = request.META.get(CLIENT_GONE)
-    return is_gone is not None and is_gone()
+def continued(traceparent: str | None) -> str | None:
+    """The header of a new span in the same trace; None for a missing or invalid header."""
+    match = _TRACEPARENT.fullmatch(traceparent.strip(" \t")) if traceparent else None
+    if match is None:
+        return None
+    version, trace_id, parent_id, flags, rest = match.groups()
+    if version == "ff" or trace_id == "0" * 32 or parent_id == "0" * 16:
+        return None
+    if version == "00" and rest is not None:
+        return None  # only a later version may have more after its flags
+    return f"00-{trace_id}-{secrets.token_hex(8)}-{flags}"
 
 
 def header_values(request: HttpRequest, name: str) -> list[str]:
-    """The values of a header (lower-case name): none, one, or, where it came more than once, two that stand for all."""
+    """The values of a header (lower-case name): none, one, or two that stand for any number of repeats."""
     value: str | None = request.META.get("HTTP_" + name.upper().replace("-", "_"))
     if value is None:
         return []
@@ -64,7 +56,3 @@ def header_once(request: HttpRequest, name: str) -> str | None:
     """The value of a header that came exactly once, else None."""
     values = header_values(request, name)
     return values[0] if len(values) == 1 else None
-
-
-def _loggable(text: str | None) -> str | None:
-    return text if text and text.isascii() and text.isprintable() and len(text) <= _CLIENT_ID_LENGTH_MAX else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Sequence
@@ -12,31 +13,25 @@ from django.core.signing import BadSignature, Signer
 from tasks_app.errors import InvalidArgument
 
 _LENGTH_MAX: Final = 512
-_SALT: Final = "orbit.cursor"
-_NOT_OURS: Final = "is not a cursor of this list with these filters"
 
 
 def seal(binding: Sequence[Any], position: Any) -> str:
-    """A cursor for `position` (plain JSON) of the list that `binding` describes: its name, its namespace, its
-    filters."""
+    """A cursor for `position` (plain JSON) in the list that `binding` describes: its name, namespace and filters."""
     return _signer().sign_object([_fingerprint(binding), position])
 
 
 def unseal(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any:
     """The position that `seal` put into the cursor. Raises InvalidArgument naming the parameter `field`."""
-    if len(cursor) > _LENGTH_MAX:
-        raise InvalidArgument.field(field, _NOT_OURS)
-    try:
-        fingerprint, position = _signer().unsign_object(cursor)
-    except (BadSignature, ValueError):
-        raise InvalidArgument.field(field, _NOT_OURS) from None
-    if fingerprint != _fingerprint(binding):
-        raise InvalidArgument.field(field, _NOT_OURS)
-    return position
+    if len(cursor) <= _LENGTH_MAX:
+        with contextlib.suppress(BadSignature, ValueError):
+            fingerprint, position = _signer().unsign_object(cursor)
+            if fingerprint == _fingerprint(binding):
+                return position
+    raise InvalidArgument.field(field, "is not a cursor of this list with these filters")
 
 
 def _signer() -> Signer:
-    return Signer(salt=_SALT, sep=".")
+    return Signer(salt="orbit.cursor", sep=".")
 
 
 def _fingerprint(binding: Sequence[Any]) -> str:

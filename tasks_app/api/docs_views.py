@@ -13,10 +13,7 @@ from django.utils.http import parse_etags
 from drf_spectacular.generators import SchemaGenerator
 from drf_spectacular.views import SpectacularSwaggerSplitView
 
-from tasks_app.api.errors import STATUS
-from tasks_app.api.safe import safe_only
-
-OPENAPI_PATH: Final = "/v1/openapi.json"
+from tasks_app.api.errors import STATUS, safe_only
 
 # code: (what it means, what to do)
 _GUIDE: Final = {
@@ -58,7 +55,7 @@ _GUIDE: Final = {
 
 @functools.cache
 def openapi_document() -> bytes:
-    """The OpenAPI 3.1 document of this process; the addresses never change while it runs."""
+    """The OpenAPI 3.1 document of this process; its URLs never change while it runs."""
     document = SchemaGenerator().get_schema(request=None, public=True)
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
 
@@ -73,9 +70,9 @@ def openapi(request: HttpRequest) -> HttpResponse:
 
 
 class SwaggerPage(SpectacularSwaggerSplitView):
-    """Scripts and styles come from this server's own static files, none stands in the page itself."""
+    """Loads its scripts and styles from this server's static files; none is inline."""
 
-    url = OPENAPI_PATH
+    url = "/v1/openapi.json"
     template_name = "tasks_app/docs/swagger.html"
 
 

@@ -27,27 +27,18 @@ Document = dict[str, Any]
 
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
-    """A whole task. In an AGED namespace priority 0 is left out, in a STRICT one it is always shown."""
-    whole = _task(task, policy)
-    whole["payload"] = RawJson(task.payload or "null")
-    if task.result is not None:
-        whole["result"] = RawJson(task.result)
-    if task.error is not None:
-        whole["error"] = RawJson(task.error)
-    if waiting is not None:
-        whole["waiting"] = waiting_document(waiting)
-    return _present(whole)
+    """A whole task. Priority 0 is left out in an AGED namespace; a STRICT one always shows the priority."""
+    why = None if waiting is None else waiting_document(waiting)
+    return _task(task, policy, payload=RawJson(task.payload or "null"), error=_raw(task.error), waiting=why)
 
 
 def task_summary(task: TaskView, policy: Policy) -> Document:
-    """The same in a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
-    summary = _task(task, policy)
-    if task.result is not None:
-        summary["result"] = RawJson(task.result)
+    """A task in a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
+    error = None
     if task.error is not None:
-        error = parse_document(task.error).members()
-        summary["error"] = {name: RawJson(error[name].raw) for name in ("code", "message") if name in error}
-    return _present(summary)
+        members = parse_document(task.error).members()
+        error = {name: RawJson(members[name].raw) for name in ("code", "message") if name in members}
+    return _task(task, policy, payload=None, error=error, waiting=None)
 
 
 def receipt_document(receipt: Receipt) -> Document:
@@ -60,43 +51,39 @@ def receipt_document(receipt: Receipt) -> Document:
     }
 
 
-def batch_item_document(index: int, result: ItemResult, **named: str) -> Document:
-    """One result of a batch: members that do not belong to its status are absent. `named` says which item it was."""
-    item: Document = {"index": index, **named, "status": result.verdict.value}
-    if result.receipt is not None:
-        item["receipt"] = receipt_document(result.receipt)
-    elif result.error is not None:
-        item["error"] = result.error.as_json()
-    else:
-        item["error"] = {"code": batches.STOPPED_CODE, "message": batches.STOPPED_MESSAGE}
-    return item
-
-
-def batch_document(items: Sequence[Document], results: Sequence[ItemResult]) -> Document:
-    """The results with the count of each status: a plain 200 must not look as if everything had been accepted."""
+def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
+    """The results, each with its name under `member`, and their counts: 200 alone must not look like full success."""
+    items: list[Document] = []
+    for index, (name, result) in enumerate(zip(names, results, strict=True)):
+        item: Document = {"index": index, member: name, "status": result.verdict.value}
+        if result.receipt is not None:
+            item["receipt"] = receipt_document(result.receipt)
+        elif result.error is not None:
+            item["error"] = result.error.as_json()
+        else:
+            item["error"] = {"code": batches.STOPPED_CODE, "message": batches.STOPPED_MESSAGE}
+        items.append(item)
     summary = {verdict.value.lower(): sum(result.verdict is verdict for result in results) for verdict in Verdict}
-    return {"items": list(items), "summary": summary}
+    return {"items": items, "summary": summary}
 
 
 def waiting_document(waiting: Waiting) -> Document:
-    """Instants in the detail are shown as times."""
     detail = {name: format_rfc3339(value) if name.endswith("_at") else value for name, value in waiting.detail.items()}
     return {"reason": waiting.reason.value, "detail": detail}
 
 
 def step_document(step: Step) -> Document:
     """`result` is there once the step is done, `begun_at` for a step that must not run twice."""
-    return _present(
-        {
-            "name": step.name,
-            "state": "OPEN" if step.state == StepState.OPEN else "DONE",
-            "result": None if step.done_at is None else RawJson(step.result or "null"),
-            "begun_at": _instant(step.begun_at),
-            "done_at": _instant(step.done_at),
-            "attempt": step.attempt,
-            "decided_by": step.decided_by,
-        }
-    )
+    members = {
+        "name": step.name,
+        "state": "OPEN" if step.state == StepState.OPEN else "DONE",
+        "result": None if step.done_at is None else RawJson(step.result or "null"),
+        "begun_at": _instant(step.begun_at),
+        "done_at": _instant(step.done_at),
+        "attempt": step.attempt,
+        "decided_by": step.decided_by,
+    }
+    return _present(members)
 
 
 def event_document(event: Event, cursor: str) -> Document:
@@ -142,14 +129,14 @@ def queue_document(queue: Queue) -> Document:
 
 
 def plan_document(view: PlanView) -> Document:
-    """The definition is that of the active version, as it was sent; `blocked` is there only where something is."""
+    """The definition is that of the active version, as it was sent; `blocked` is present only for a blocked plan."""
     plan = view.plan
     document = {
         "plan_id": plan.plan_id,
         "name": plan.name,
         "active_version": plan.active_version,
         "versions": plan.versions,
-        "definition": {} if view.definition is None else RawJson(view.definition),
+        "definition": RawJson(view.definition or "{}"),
         "paused": plan.paused,
         "note": plan.note,
         "revision": str(plan.revision),
@@ -173,16 +160,14 @@ def plan_version_document(version: PlanVersion) -> Document:
 
 
 def firing_document(firing: PlanFiring) -> Document:
-    """`task_id` is there for an accepted firing, `error` for a refused one."""
-    return _present(
-        {
-            "fire_time": format_rfc3339(firing.fire_time),
-            "version": firing.version,
-            "status": firing.status,
-            "task_id": firing.task_id,
-            "error": None if firing.error is None else RawJson(firing.error),
-        }
-    )
+    members = {
+        "fire_time": format_rfc3339(firing.fire_time),
+        "version": firing.version,
+        "status": firing.status,
+        "task_id": firing.task_id,
+        "error": _raw(firing.error),
+    }
+    return _present(members)
 
 
 def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
@@ -201,15 +186,14 @@ def statistics_document(found: QueueStatistics, head: Waiting | None) -> Documen
     }
 
 
-def _task(task: TaskView, policy: Policy) -> Document:
-    """Every member in the order of the contract; None for what is absent or filled in by the caller."""
-    return {
+def _task(task: TaskView, policy: Policy, *, payload: Any, error: Any, waiting: Any) -> Document:
+    members = {
         "task_id": task.task_id,
         "queue_id": task.queue_id,
         "handler": task.handler,
         "handler_version": task.handler_version,
         "payload_version": task.payload_version,
-        "payload": None,
+        "payload": payload,
         "priority": task.priority if task.priority or policy == Policy.STRICT else None,
         "state": task.state,
         "revision": str(task.revision),
@@ -223,8 +207,8 @@ def _task(task: TaskView, policy: Policy) -> Document:
         "created_at": format_rfc3339(task.created_at),
         "updated_at": format_rfc3339(task.updated_at),
         "finished_at": _instant(task.finished_at),
-        "result": None,
-        "error": None,
+        "result": _raw(task.result),
+        "error": error,
         "cancel_requested": True if task.cancel_requested_at else None,
         "replayed_from": task.replayed_from,
         "replayed_as": task.replayed_as,
@@ -232,7 +216,9 @@ def _task(task: TaskView, policy: Policy) -> Document:
         "parent_task_id": task.parent_task_id,
         "yields": task.yields or None,
         "retry": _retry(task.retry),
+        "waiting": waiting,
     }
+    return _present(members)
 
 
 def _retry(retry: RetryPolicy) -> Document:
@@ -249,6 +235,10 @@ def _retry(retry: RetryPolicy) -> Document:
 
 def _present(document: Document) -> Document:
     return {name: value for name, value in document.items() if value is not None}
+
+
+def _raw(text: str | None) -> RawJson | None:
+    return None if text is None else RawJson(text)
 
 
 def _instant(at: int | datetime | None) -> str | None:

@@ -1,6 +1,6 @@
 """The envelope of every response below `/v1`: `{"request_id", "data"}` or `{"request_id", "error"}`.
 
-Documents of users go out exactly as they were stored: `RawJson` marks text that is JSON already.
+Users' documents go out exactly as they were stored: `RawJson` marks text that is JSON already.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any
 
 from tasks_app.errors import OrbitError
 
-# No text of an answer can begin with it: lone surrogates are refused at every door and by every database.
+# No string of a response can begin with it: every parser and every database refuses lone surrogates.
 _RAW_MARK = "\udfff"
 _RAW_PLACE = re.compile(f'"{_RAW_MARK}([0-9]+)"')
 

@@ -1,15 +1,17 @@
-"""Maps error codes to HTTP statuses, and exceptions of other libraries to error codes."""
+"""Turns exceptions into HTTP responses: error codes into statuses, errors of other libraries into error codes."""
 
 from __future__ import annotations
 
+import functools
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from django.core.exceptions import RequestDataTooBig, SuspiciousOperation
 from django.http import Http404, HttpRequest, HttpResponse
 from django.http.request import UnreadablePostError
 from django.views import defaults
+from django.views.decorators.csrf import csrf_exempt
 
 from tasks_app import telemetry
 from tasks_app.api.context import context_of
@@ -29,7 +31,7 @@ from tasks_app.transactions import CommitOutcomeUnknown, is_away
 logger = logging.getLogger("orbit.api")
 
 JSON: Final = "application/json"
-API_ROOT: Final = "/v1"
+View = Callable[[HttpRequest], HttpResponse]
 
 STATUS: Final[Mapping[str, int]] = {
     "INVALID_ARGUMENT": 400,
@@ -53,41 +55,29 @@ STATUS: Final[Mapping[str, int]] = {
 }
 
 
-class Challenge(Exception):
-    """Not a situation of its own: an error with the headers that HTTP wants beside it (`WWW-Authenticate`, `Allow`)."""
-
-    def __init__(self, error: OrbitError, headers: Mapping[str, str]) -> None:
-        super().__init__(error.message)
-        self.error = error
-        self.headers = headers
-
-
 def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """The answer to a request that ended in `exception`, whatever that is. Only INTERNAL is logged with a traceback."""
-    challenge = exception if isinstance(exception, Challenge) else None
-    error = _translated(exception) if challenge is None else challenge.error
+    """The response to a request that ended in any exception. Only INTERNAL is logged with a traceback."""
+    error = _translated(exception)
     if isinstance(error, Internal):
         logger.error("a request failed", exc_info=exception, extra={"request_id": context_of(request).request_id})
     if is_away(exception):
         telemetry.database_failed("request", exception)
     telemetry.api_refused(error.code)
-    return refusal_response(request, error, None if challenge is None else challenge.headers)
+    return refusal_response(request, error)
 
 
-def refusal_response(request: HttpRequest, error: OrbitError, headers: Mapping[str, str] | None = None) -> HttpResponse:
-    context = context_of(request)
+def refusal_response(request: HttpRequest, error: OrbitError) -> HttpResponse:
     status = STATUS[error.code]
-    response = HttpResponse(failure(context.request_id, error), status=status, content_type=JSON)
+    response = HttpResponse(failure(context_of(request).request_id, error), status=status, content_type=JSON)
     response["Cache-Control"] = "no-store"
-    response._has_been_logged = True  # type: ignore[attr-defined]  # a refusal is an answer, not a warning of ours
+    response._has_been_logged = True  # type: ignore[attr-defined]  # or Django logs a warning for each refusal
     if error.retry_after_ms is not None and status in (429, 503):
         response["Retry-After"] = str(-(-error.retry_after_ms // 1000))
-    if status == 401:
-        response["WWW-Authenticate"] = 'Bearer error="invalid_token"'
+    if status == 401:  # RFC 6750: no error code where no credential was given at all
+        has_credential = "HTTP_AUTHORIZATION" in request.META
+        response["WWW-Authenticate"] = 'Bearer error="invalid_token"' if has_credential else "Bearer"
     if status == 415:
         response["Accept"] = JSON
-    for name, value in (headers or {}).items():
-        response[name] = value
     return response
 
 
@@ -110,17 +100,29 @@ def _translated(exception: Exception) -> OrbitError:
 
 
 def is_api(request: HttpRequest) -> bool:
-    return request.path == API_ROOT or request.path.startswith(f"{API_ROOT}/")
+    return request.path == "/v1" or request.path.startswith("/v1/")
 
 
-def method_not_allowed(allowed: str) -> Challenge:
-    return Challenge(
-        MethodNotAllowed(details=[{"field": "", "reason": "unknown method", "allowed": allowed.split(", ")}]),
-        {"Allow": allowed},
-    )
+def safe_only(view: View) -> View:
+    """Lets GET and HEAD through. Other methods get the API's 405, not Django's demand for a CSRF token."""
+
+    @functools.wraps(view)
+    def guarded(request: HttpRequest) -> HttpResponse:
+        if request.method in ("GET", "HEAD"):
+            return view(request)
+        response = refusal_response(request, MethodNotAllowed())
+        response["Allow"] = "GET, HEAD"
+        return response
+
+    return csrf_exempt(guarded)
 
 
-# -- Django's own error pages, for what never reaches a view: `handler400` … `handler500` of the project's addresses
+@csrf_exempt
+def unknown_path(request: HttpRequest) -> HttpResponse:
+    return refusal_response(request, NotFound("no such path"))
+
+
+# -- Django's own error pages, for requests that never reach a view: `handler400` … `handler500` of the project
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
@@ -134,9 +136,7 @@ def permission_denied(request: HttpRequest, exception: Exception) -> HttpRespons
 
 
 def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
-    if is_api(request):
-        return refusal_response(request, NotFound("no such path"))
-    return defaults.page_not_found(request, exception)
+    return unknown_path(request) if is_api(request) else defaults.page_not_found(request, exception)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:

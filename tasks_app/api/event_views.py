@@ -12,7 +12,7 @@ from tasks_app.api.cursors import seal, unseal
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
-from tasks_app.api.schema_components import page, ref
+from tasks_app.api.schema_components import STRING, page, ref
 from tasks_app.domain.tasks import event_feed, logs
 from tasks_app.domain.tasks import events as event_reads
 from tasks_app.limits import WAIT_MS_MAX
@@ -23,17 +23,14 @@ TAG: Final = "events"
 
 
 class _Events(Endpoint):
-    def shown(self, event: Event) -> Document:
-        """With the cursor that `GET /v1/events?after=` goes on from: the place in the feed, or, for the moment in which
-        an event has none yet, the event itself."""
-        return event_document(event, self.feed_cursor(event.event_id if event.position is None else event.position))
-
-    def feed_cursor(self, place: int | str) -> str:
-        return seal(self._feed, place)
-
     @property
-    def _feed(self) -> list[str]:
+    def feed(self) -> list[str]:
+        """What the cursors of the feed are bound to."""
         return ["events", self.principal.namespace_id]
+
+    def shown(self, event: Event) -> Document:
+        """The event with its cursor for `GET /v1/events?after=`: its position, or its id while it has none yet."""
+        return event_document(event, seal(self.feed, event.event_id if event.position is None else event.position))
 
 
 class TaskEvents(_Events):
@@ -76,7 +73,7 @@ class Feed(_Events):
         description="At least once, in one order, and never past an event that commits late. `next_cursor` is never "
         "null: at the end of the feed it is where to go on.",
         parameters=[
-            Parameter("after", {"type": "string"}, "A cursor of an event or a page; missing: from the oldest kept."),
+            Parameter("after", STRING, "A cursor of an event or a page; missing: from the oldest kept."),
             LIMIT,
             WAIT_MS,
         ],
@@ -86,24 +83,16 @@ class Feed(_Events):
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
         found = event_feed.read_feed(self.principal, limit=limit, after=self._start())
-        response = self.answer(
-            {
-                "items": [self.shown(event) for event in found.events],
-                "next_cursor": self.feed_cursor(found.next_position),
-            }
-        )
-        if found.events:
-            return response
-        about = {
-            "kind": "events",
-            "namespace_id": self.principal.namespace_id,
-            "position": found.next_position,
-        }
-        return waits.hold(self._http, response, wait_ms=wait_ms, about=about)
+        position, items = found.next_position, [self.shown(event) for event in found.events]
+        response = self.answer({"items": items, "next_cursor": seal(self.feed, position)})
+        if not items:
+            namespace_id = self.principal.namespace_id
+            waits.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)
+        return response
 
     def _start(self) -> int:
         cursor = self.query.text("after")
         if cursor is None:
             return 0
-        place: int | str = unseal(cursor, self._feed, field="after")
+        place: int | str = unseal(cursor, self.feed, field="after")
         return place if isinstance(place, int) else event_reads.start_after(self.principal, place)

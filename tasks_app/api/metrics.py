@@ -1,14 +1,14 @@
 """Exports the latest observation of the whole system to `/metrics`, from one row.
 
-Every node shows the same numbers of it: take `max` over nodes, never `sum`. What a node counts itself (everything else)
-is summed. A scrape never counts tasks and never waits for a look; while the database is away these series are missing,
-`orbit_observation_readable` is 0 and everything else is still there.
+Every node shows the same values of these series: take `max` over nodes, never `sum`. Everything else is counted by each
+node and summed. A scrape never counts tasks and never waits for an observation. While the database is unreachable these
+series are missing and `orbit_observation_readable` is 0.
 """
 
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from django.conf import settings
 from django.db import Error, connections
@@ -32,29 +32,24 @@ _QUEUE = ("application", "namespace", "queue")
 
 
 class ObservationCollector(Collector):
-    """Read at scrape."""
-
     def describe(self) -> Iterable[Metric]:
         return []  # else the registry would collect once at import
 
     def collect(self) -> Iterable[Metric]:
-        yield _build()
-        readable = _gauge("orbit_observation_readable", "1: the last look was read from the database")
+        build = _gauge("orbit_build_info", "1; the labels say what runs", ("version", "python", "database"))
+        build.add_metric([VERSION, platform.python_version(), connections[DATABASE].vendor], 1)
+        yield build
         try:
-            found = observation.latest()
+            found, is_readable = observation.latest(), True
         except Error as error:
             telemetry.look_unreadable(error)
-            readable.add_metric([], 0)
-            yield readable
-            return
-        readable.add_metric([], 1)
-        yield readable
+            found, is_readable = None, False
+        yield _one("orbit_observation_readable", "1: the last look was read from the database", int(is_readable))
         if found is not None:
-            yield from shown(found)
+            yield from _gauges(found)
 
 
-def shown(found: Observation) -> Iterable[Metric]:
-    """The look as gauges."""
+def _gauges(found: Observation) -> Iterable[Metric]:
     yield _one("orbit_observation_timestamp_seconds", "When the last look was taken", found.taken_at / US_PER_SECOND)
     yield _one("orbit_observation_seconds", "How long the last look took", found.seconds)
     yield _one("orbit_observation_queues_left_out", "Queues with work not looked into", found.left_out)
@@ -103,49 +98,30 @@ def shown(found: Observation) -> Iterable[Metric]:
         yield _one("orbit_check_timestamp_seconds", "When it ran", found.check_at / US_PER_SECOND)
 
 
-def _build() -> Metric:
-    build = _gauge("orbit_build_info", "1; the labels say what runs", ("version", "python", "database"))
-    vendor = connections[DATABASE].vendor
-    build.add_metric([VERSION, platform.python_version(), vendor], 1)
-    return build
-
-
-def _gauge(name: str, text: str, labels: Iterable[str] = ()) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, text, labels=list(labels))
+def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, text, labels=labels)
 
 
 def _one(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=value)
 
 
-def _known_labels() -> None:
-    """Series of closed sets are there from the start, at 0: the first increase of a missing one cannot be seen."""
-    for result in ("claimed", *(reason.value for reason in EmptyReason)):
-        telemetry.CLAIMS.labels(result=result)
-    for state in (*ENDS, TaskState.UNKNOWN):
-        telemetry.ENDED.labels(state=state.value)
-    for deduplicated in ("true", "false"):
-        telemetry.ACCEPTED.labels(deduplicated=deduplicated)
-    for code in STATUS:
-        telemetry.REJECTED.labels(code=code)
-        telemetry.API_REFUSALS.labels(code=code)
-    for number in sorted(ROLLED_BACK_CODES):
-        telemetry.DATABASE_RETRIES.labels(code=str(number))
-    for kind in ("task", "application", "resource_key", "plan"):
-        telemetry.SET_ASIDE.labels(kind=kind)
-    for status in FiringStatus.values:
-        telemetry.PLAN_FIRINGS.labels(status=status)
+# Series of closed sets exist from the start, at 0: Prometheus cannot see the first increase of a missing one.
+for _counter, _values in (
+    (telemetry.CLAIMS, ["claimed", *(reason.value for reason in EmptyReason)]),
+    (telemetry.ENDED, [state.value for state in (*ENDS, TaskState.UNKNOWN)]),
+    (telemetry.ACCEPTED, ["true", "false"]),
+    (telemetry.REJECTED, list(STATUS)),
+    (telemetry.API_REFUSALS, list(STATUS)),
+    (telemetry.DATABASE_RETRIES, [str(code) for code in sorted(ROLLED_BACK_CODES)]),
+    (telemetry.SET_ASIDE, ["task", "application", "resource_key", "plan"]),
+    (telemetry.PLAN_FIRINGS, FiringStatus.values),
+):
+    for _value in _values:
+        _counter.labels(_value)
 
-
-def _registry() -> CollectorRegistry:
-    """What a scrape shows: of this process, or of all that keep their metrics in one directory."""
-    registry = REGISTRY
-    if settings.METRICS_ARE_SHARED:
-        registry = CollectorRegistry()
-        MultiProcessCollector(registry)  # registers itself
-    registry.register(ObservationCollector())
-    return registry
-
-
-_known_labels()
-SHOWN = _registry()
+# What a scrape shows: the metrics of this process, or of all that keep theirs in one directory.
+SHOWN = CollectorRegistry() if settings.METRICS_ARE_SHARED else REGISTRY
+if settings.METRICS_ARE_SHARED:
+    MultiProcessCollector(SHOWN)  # registers itself
+SHOWN.register(ObservationCollector())

@@ -11,13 +11,12 @@ from django.http import HttpRequest, HttpResponse
 from tasks_app import tracing
 from tasks_app.api.context import context_of, header_once
 from tasks_app.api.errors import is_api, refusal_response
-from tasks_app.api.trace_context import TraceContext
 from tasks_app.errors import InvalidArgument
+
+_CLIENT_ID_LENGTH_MAX = 128
 
 
 class RequestContextMiddleware:
-    """Stands first in MIDDLEWARE."""
-
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response
 
@@ -25,7 +24,7 @@ class RequestContextMiddleware:
         with tracing.request(request.method or "", header_once(request, "traceparent")) as span:
             if span is None:
                 return self._in_context(request)
-            context = context_of(request, trace=TraceContext(*tracing.ids_of(span)))
+            context = context_of(request, traceparent="-".join(("00", *tracing.ids_of(span))))
             response = self._in_context(request)
             route = request.resolver_match.route if request.resolver_match else "no such path"
             tracing.answered(
@@ -35,12 +34,13 @@ class RequestContextMiddleware:
 
     def _in_context(self, request: HttpRequest) -> HttpResponse:
         context = context_of(request)
-        logged = {
-            "request_id": context.request_id,
-            "trace_id": context.trace and context.trace.trace_id,
-            "client_request_id": context.client_request_id,
-        }
-        with structlog.contextvars.bound_contextvars(**{name: value for name, value in logged.items() if value}):
+        logged = {"request_id": context.request_id}
+        if context.traceparent is not None:
+            logged["trace_id"] = context.traceparent.split("-")[1]
+        client_id = header_once(request, "x-request-id")  # logged beside ours, never adopted
+        if client_id and client_id.isascii() and client_id.isprintable() and len(client_id) <= _CLIENT_ID_LENGTH_MAX:
+            logged["client_request_id"] = client_id
+        with structlog.contextvars.bound_contextvars(**logged):
             response = self._answer(request)
         response["X-Request-Id"] = context.request_id
         if context.traceparent is not None:

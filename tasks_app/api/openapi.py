@@ -1,30 +1,28 @@
-"""`@operation`: what one method of the API is, said once: what it needs (checked before its view runs) and how the
-OpenAPI 3.1 document describes it, with every status that it can answer.
+"""`@operation` declares a method of the API once, for the checks before its view and for the OpenAPI 3.1 document.
 
-drf-spectacular finds the operations by the project's addresses; `complete` adds what they share. Other apps describe
-theirs in the same way and name their shapes by `add_components`.
+drf-spectacular finds the operations through the project's URLs; `complete` adds what they share. Other apps declare
+theirs in the same way and register their schemas with `add_components`.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
+from typing import Any, Final, TypeVar
 
 from drf_spectacular.utils import extend_schema
 
 from tasks_app import limits
-from tasks_app.api.bodies import Body
-from tasks_app.api.endpoints import Contract, Handler, declare
-from tasks_app.api.schema_components import COMPONENTS, Schema, envelope, integer, ref
+from tasks_app.api.schema_components import COMPONENTS, KEY, STRING, Schema, integer, listed, ref, shown
 from tasks_app.states import Action
 
+Handler = TypeVar("Handler", bound=Callable[..., Any])
+
 BEARER: Final = "bearer"
-# Whatever a method does: a request may be malformed, unknown, forbidden, too large, of the wrong type, too slow, too
-# early.
-_ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)
-_REFUSAL_WORDS: Final[Mapping[int, str]] = {
+_ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the refusals that any request can meet
+_REFUSALS: Final[Mapping[int, str]] = {
     400: "INVALID_ARGUMENT: `details` name the field and the rule.",
     401: "UNAUTHENTICATED: no credential, or one that is unknown, expired or revoked.",
     403: "PERMISSION_DENIED: the credential lacks the action, or the queue is outside its scope.",
@@ -52,19 +50,14 @@ class Parameter:
     place: str = "query"
 
     def document(self) -> Schema:
-        schema = {"type": "array", "items": self.schema} if self.repeats else self.schema
-        return {
-            "name": self.name,
-            "in": self.place,
-            "required": self.required,
-            "schema": schema,
-            **({"description": self.description} if self.description else {}),
-        }
+        schema = listed(self.schema) if self.repeats else self.schema
+        document = {"name": self.name, "in": self.place, "required": self.required, "schema": schema}
+        return {**document, "description": self.description} if self.description else document
 
 
 @dataclass(frozen=True)
 class Returns:
-    """One successful answer: the schema of its `data` (None: no body), and what else it carries."""
+    """One successful response: the schema of its `data` (None: no body), and descriptions of its headers."""
 
     data: Schema | None
     description: str
@@ -73,11 +66,9 @@ class Returns:
     def document(self) -> Schema:
         document: Schema = {"description": self.description}
         if self.headers:
-            document["headers"] = {
-                name: {"description": words, "schema": {"type": "string"}} for name, words in self.headers.items()
-            }
+            document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
         if self.data is not None:
-            document["content"] = {"application/json": {"schema": envelope(self.data)}}
+            document["content"] = _content(shown(request_id=ref("Id"), data=self.data))
         return document
 
 
@@ -86,100 +77,98 @@ LIMIT: Final = Parameter(
     integer(limits.PAGE_LIMIT_MIN, limits.PAGE_LIMIT_MAX, default=limits.PAGE_LIMIT_DEFAULT),
     "How many items at most; anything outside the range is refused, never clamped.",
 )
-CURSOR: Final = Parameter("cursor", {"type": "string"}, "`next_cursor` of the page before, with the same filters.")
+CURSOR: Final = Parameter("cursor", STRING, "`next_cursor` of the page before, with the same filters.")
 WAIT_MS: Final = Parameter(
     "wait_ms", integer(0, limits.WAIT_MS_MAX), "How long the answer may be kept back until there is something new."
 )
 IDEMPOTENCY_KEY: Final = Parameter(
     "Idempotency-Key",
-    {"type": "string", "minLength": 1, "maxLength": limits.REQUEST_HEADER_KEY_LENGTH_MAX, "pattern": "^[!-~]+$"},
+    KEY,
     "The caller's own identity of this request, stored before it is sent; kept 90 days. Quotes are part of the key.",
     required=True,
     place="header",
 )
 
 
-def operation(
-    operation_id: str,
-    *,
-    action: Action,
-    summary: str,
-    answers: Mapping[int, Returns],
-    description: str = "",
-    tag: str | None = None,
-    body: str | None = None,
-    optional_body: str | None = None,
-    body_bytes_max: int = limits.BODY_BYTES_MAX,
-    parameters: Sequence[Parameter] = (),
-    refusals: Sequence[int] = (),
-    reads_credential: bool = False,
-) -> Callable[[Handler], Handler]:
-    """Declares a method of an `Endpoint`. `tag` is the family of its action unless given; `body` names the schema of a
-    body that is required. The ids in its address are the arguments of the method; `refusals` adds to the common ones.
-    """
-    query = [parameter for parameter in parameters if parameter.place == "query"]
-    contract = Contract(
-        operation_id=operation_id,
-        action=action,
-        body=Body.REQUIRED if body else Body.OPTIONAL if optional_body else Body.NONE,
-        body_bytes_max=body_bytes_max,
-        query=frozenset(parameter.name for parameter in query),
-        repeatable=frozenset(parameter.name for parameter in query if parameter.repeats),
-        reads_credential=reads_credential,
-    )
+@dataclass(frozen=True)
+class operation:
+    """Decorates a method of an `Endpoint`. The ids in its path are the arguments of the method."""
 
-    def decorate(handler: Handler) -> Handler:
+    operation_id: str
+    _: KW_ONLY
+    action: Action
+    summary: str
+    answers: Mapping[int, Returns]
+    description: str = ""
+    tag: str = ""  # by default the family of the action
+    body: str = ""  # the name of the schema of a required body
+    optional_body: str = ""
+    body_bytes_max: int = limits.BODY_BYTES_MAX
+    parameters: Sequence[Parameter] = ()
+    refusals: Sequence[int] = ()  # statuses beyond those that any request can meet
+    reads_credential: bool = False  # the method's own transaction checks the credential, so a cached one will do
+
+    @property
+    def body_schema(self) -> str:
+        return self.body or self.optional_body
+
+    @cached_property
+    def query_parameters(self) -> dict[str, bool]:
+        """Name -> whether it may repeat."""
+        return {parameter.name: parameter.repeats for parameter in self.parameters if parameter.place == "query"}
+
+    def __call__(self, handler: Handler) -> Handler:
         ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
+        in_path = [Parameter(name, ref("Id"), required=True, place="path") for name in ids]
+        responses = {status: returns.document() for status, returns in self.answers.items()}
+        responses |= {status: _refusal(status) for status in (*_ALWAYS, *self.refusals, *([404] if ids else []))}
         document: Schema = {
-            "operationId": operation_id,
-            "tags": [tag or action.value.partition(":")[0]],
-            "summary": summary,
-            "description": f"{description}\n\nAction `{action.value}`.".strip(),
+            "operationId": self.operation_id,
+            "tags": [self.tag or self.action.value.partition(":")[0]],
+            "summary": self.summary,
+            "description": f"{self.description}\n\nAction `{self.action.value}`.".strip(),
             "security": [{BEARER: []}],
-            "parameters": [
-                *({"name": name, "in": "path", "required": True, "schema": ref("Id")} for name in ids),
-                *(parameter.document() for parameter in parameters),
-            ],
-            "responses": _responses(answers, [*refusals, 404] if ids else refusals),
+            "parameters": [parameter.document() for parameter in (*in_path, *self.parameters)],
+            "responses": {str(status): responses[status] for status in sorted(responses)},
         }
-        if schema := body or optional_body:
-            content = {"application/json": {"schema": ref(schema)}}
-            document["requestBody"] = {"required": body is not None, "content": content}
-        return extend_schema(operation=document)(declare(handler, contract))
-
-    return decorate
+        if self.body_schema:
+            document["requestBody"] = {"required": bool(self.body), "content": _content(ref(self.body_schema))}
+        handler.orbit_operation = self  # type: ignore[attr-defined]
+        return extend_schema(operation=document)(handler)
 
 
-def _responses(answers: Mapping[int, Returns], refusals: Sequence[int]) -> Schema:
-    failure = {"application/json": {"schema": ref("Failure")}}
-    responses = {status: returns.document() for status, returns in answers.items()}
-    for status in {*_ALWAYS, *refusals}:
-        responses[status] = {"description": _REFUSAL_WORDS[status], "content": failure}
-        if status in (429, 503):
-            responses[status]["headers"] = {
-                "Retry-After": {"description": "Whole seconds.", "schema": {"type": "string"}}
-            }
-    return {str(status): responses[status] for status in sorted(responses)}
+def operation_of(view: type, method: str) -> operation | None:
+    """The declaration of an HTTP method of a view, if it has one. HEAD has that of GET."""
+    name = "get" if method == "HEAD" else method.lower()
+    return getattr(getattr(view, name, None), "orbit_operation", None)
 
 
-_components: dict[str, Schema] = dict(COMPONENTS)
+def _refusal(status: int) -> Schema:
+    document: Schema = {"description": _REFUSALS[status], "content": _content(ref("Failure"))}
+    if status in (429, 503):
+        document["headers"] = {"Retry-After": {"description": "Whole seconds.", "schema": STRING}}
+    return document
+
+
+def _content(schema: Schema) -> Schema:
+    return {"application/json": {"schema": schema}}
 
 
 def add_components(components: Mapping[str, Schema]) -> None:
-    """Names further shapes, for operations of other apps. A name stands for one shape."""
+    """Registers the schemas of another app's operations."""
     for name, schema in components.items():
-        if _components.setdefault(name, schema) != schema:
+        if COMPONENTS.setdefault(name, schema) != schema:
             raise ValueError(f"the component {name} is defined already, differently")
 
 
-def complete(result: Schema, generator: Any = None, request: Any = None, public: bool = True) -> Schema:
-    """drf-spectacular's last step: the shapes, the credential, and the words above it all."""
+def complete(result: Schema, **hook_arguments: Any) -> Schema:
+    """drf-spectacular's post-processing hook: adds the schemas, the security scheme and the introduction."""
     result["info"]["description"] = (
         "Orbit accepts tasks and gives receipts that survive any crash. Every answer stands in one envelope: "
         "`request_id` with `data`, or with `error` (`code`, `message`, `retry_after_ms`, `details`)."
     )
     components = result.setdefault("components", {})
-    components["schemas"] = dict(_components)
+    components["schemas"] = dict(COMPONENTS)
     components["securitySchemes"] = {
         BEARER: {"type": "http", "scheme": "bearer", "description": "A credential of one namespace."}
     }

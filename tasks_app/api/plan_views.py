@@ -7,19 +7,16 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api.context import header_values
 from tasks_app.api.documents import firing_document, plan_document, plan_version_document
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.schema_components import page, ref, shown
-from tasks_app.api.shared_fields import revision_of
-from tasks_app.api.task_views import ACCEPTED_ANSWERS, AcceptingEndpoint
+from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.tasks import reads
 from tasks_app.states import Action
-from tasks_app.submission_request import check_idempotency_key
 
 _PLAN: Final = shown(plan=ref("Plan"))
 
@@ -35,7 +32,7 @@ class Plans(Endpoint):
         refusals=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields(required=("name", "definition"))
+        fields = self.fields()
         name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
         made = plans.create(self.principal, name, definition, actor=self.actor)
         address = f"/v1/plans/{made.plan.plan_id}"
@@ -79,7 +76,7 @@ class PlanVersions(Endpoint):
         answers={201: Returns(shown(version=ref("PlanVersion")), "Made.")},
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        definition = read_definition(self.fields(required=("definition",)).required_node("definition"))
+        definition = read_definition(self.fields().required_node("definition"))
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
         return self.answer({"version": plan_version_document(version)}, status=201)
 
@@ -127,7 +124,7 @@ class PlanActivate(Endpoint):
         refusals=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        fields = self.fields(required=("version", "revision"))
+        fields = self.fields()
         version, revision = fields.required_integer("version"), revision_of(fields)
         plan = plans.activate(self.principal, plan_id, version=version, revision=revision, actor=self.actor)
         return self.answer({"plan": plan_document(plan)})
@@ -143,8 +140,8 @@ class PlanPause(Endpoint):
         answers={200: Returns(_PLAN, "Paused.")},
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        note = self.fields(optional=("note",)).string("note")
-        return self.answer({"plan": plan_document(plans.pause(self.principal, plan_id, note=note, actor=self.actor))})
+        plan = plans.pause(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
+        return self.answer({"plan": plan_document(plan)})
 
 
 class PlanResume(Endpoint):
@@ -158,11 +155,11 @@ class PlanResume(Endpoint):
         refusals=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        note = self.fields(optional=("note",)).string("note")
-        return self.answer({"plan": plan_document(plans.resume(self.principal, plan_id, note=note, actor=self.actor))})
+        plan = plans.resume(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
+        return self.answer({"plan": plan_document(plan)})
 
 
-class PlanTrigger(AcceptingEndpoint):
+class PlanTrigger(TaskEndpoint):
     @operation(
         "trigger_plan",
         action=Action.PLANS_MANAGE,
@@ -175,7 +172,7 @@ class PlanTrigger(AcceptingEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
-        key = check_idempotency_key(header_values(self._http, "idempotency-key"))
+        key = self.idempotency_key()
         self.fields()
         accepted, submit = plan_firing.trigger(
             self.principal, plan_id, key=key, actor=self.actor, traceparent=self.context.traceparent

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qs
 
 from tasks_app.errors import InvalidArgument
 from tasks_app.ids import is_id
@@ -19,26 +19,18 @@ _VALUE_LENGTH_MAX: Final = 2048
 
 
 class Query:
-    """The parameters of one request. A reader of an absent parameter gives None (or its default)."""
+    """The parameters of one request. An absent parameter reads as None."""
 
     def __init__(self, values: dict[str, list[str]]) -> None:
         self._values = values
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._values
 
     def text(self, name: str) -> str | None:
         values = self._values.get(name)
         return values[0] if values else None
 
-    def texts(self, name: str) -> list[str]:
-        return list(self._values.get(name, ()))
-
     def identity(self, name: str) -> str | None:
         text = self.text(name)
-        if text is not None and not is_id(text):
-            raise InvalidArgument.field(name, "must be an id: 32 lower-case hex digits")
-        return text
+        return None if text is None else require_id(name, text)
 
     def instant(self, name: str) -> int | None:
         """Microseconds since the epoch."""
@@ -65,39 +57,32 @@ class Query:
         return None if text is None else text == "true"
 
     def choices(self, name: str, allowed: Sequence[str]) -> list[str]:
-        """The values of a parameter that may repeat, each one of `allowed`, without doubles and in their order."""
-        for text in self.texts(name):
-            if text not in allowed:
-                raise InvalidArgument.field(name, f"must be one of {', '.join(allowed)}", allowed=list(allowed))
-        chosen = self._values.get(name, ())
+        """The values of a repeatable parameter, without duplicates and in the order of `allowed`."""
+        chosen = set(self._values.get(name, ()))
+        if not chosen.issubset(allowed):
+            raise InvalidArgument.field(name, f"must be one of {', '.join(allowed)}", allowed=list(allowed))
         return [value for value in allowed if value in chosen]
 
     def page_limit(self) -> int:
-        limit = self.integer("limit", minimum=PAGE_LIMIT_MIN, maximum=PAGE_LIMIT_MAX)
-        return PAGE_LIMIT_DEFAULT if limit is None else limit
+        return self.integer("limit", minimum=PAGE_LIMIT_MIN, maximum=PAGE_LIMIT_MAX) or PAGE_LIMIT_DEFAULT
 
 
-def parse_query(query_string: str, *, known: Collection[str], repeatable: Collection[str] = ()) -> Query:
-    """The parameters of a query string as WSGI gives it (bytes as latin-1). Raises InvalidArgument."""
+def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
+    """Parses a query string as WSGI gives it (bytes as latin-1). `known` maps each name to whether it may repeat."""
     if not query_string:
         return Query({})
     try:
         text = query_string.encode("latin-1").decode("utf-8")
-        pairs = parse_qsl(
-            text, keep_blank_values=True, encoding="utf-8", errors="strict", max_num_fields=_PARAMETERS_MAX
-        )
+        values = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=_PARAMETERS_MAX)
     except UnicodeError:
         raise InvalidArgument("the query must be valid UTF-8") from None
     except ValueError:
         raise InvalidArgument(f"the query must have at most {_PARAMETERS_MAX} parameters") from None
-    values: dict[str, list[str]] = {}
-    for name, value in pairs:
-        values.setdefault(name, []).append(value)
-    faults = [{"field": _shown(name), "reason": "is not known here"} for name in values if name not in known]
+    faults = [{"field": ascii(name)[1:-1][:64], "reason": "is not known here"} for name in values if name not in known]
     faults += [
         {"field": name, "reason": "must be given once"}
         for name, given in values.items()
-        if name in known and len(given) > 1 and name not in repeatable
+        if name in known and len(given) > 1 and not known[name]
     ]
     faults += [
         {"field": name, "reason": f"must be at most {_VALUE_LENGTH_MAX} characters without U+0000"}
@@ -109,5 +94,7 @@ def parse_query(query_string: str, *, known: Collection[str], repeatable: Collec
     return Query(values)
 
 
-def _shown(name: str) -> str:
-    return ascii(name)[1:-1][:64]
+def require_id(name: str, text: str) -> str:
+    if not is_id(text):
+        raise InvalidArgument.field(name, "must be an id: 32 lower-case hex digits")
+    return text

@@ -8,15 +8,14 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app.api.documents import queue_document, statistics_document
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.schema_components import page, ref, shown
-from tasks_app.api.shared_fields import integer_or_null, reason_of, revision_of
 from tasks_app.domain.operations import statistics
 from tasks_app.domain.tasks import waiting
 from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.queues import QUEUE_SETTINGS, QueueSettings, StartRate
-from tasks_app.json_fields import Fields, read_integer, read_string
+from tasks_app.domain.tenants.queues import QueueSettings
+from tasks_app.json_fields import Fields
 from tasks_app.states import Action
 
 _QUEUE: Final = shown(queue=ref("Queue"))
@@ -34,12 +33,11 @@ class Queues(Endpoint):
         refusals=[409],
     )
     def post(self, request: Request) -> HttpResponse:
-        fields = self.fields(required=("name",), optional=QUEUE_SETTINGS)
+        fields = self.fields()
         settings = QueueSettings(name=fields.required_string("name"), **_settings(fields))
         queue = queues.create(self.principal, settings, actor=self.actor)
-        return self.answer(
-            {"queue": queue_document(queue)}, status=201, headers={"Location": f"/v1/queues/{queue.queue_id}"}
-        )
+        address = f"/v1/queues/{queue.queue_id}"
+        return self.answer({"queue": queue_document(queue)}, status=201, headers={"Location": address})
 
     @operation(
         "list_queues",
@@ -77,10 +75,9 @@ class Queue(Endpoint):
         refusals=[409],
     )
     def patch(self, request: Request, queue_id: str) -> HttpResponse:
-        fields = self.fields(required=("revision",), optional=QUEUE_SETTINGS)
-        queue = queues.change(
-            self.principal, queue_id, _settings(fields), revision=revision_of(fields), actor=self.actor
-        )
+        fields = self.fields()
+        changes, revision = _settings(fields), revision_of(fields)
+        queue = queues.change(self.principal, queue_id, changes, revision=revision, actor=self.actor)
         return self.answer({"queue": queue_document(queue)})
 
 
@@ -94,8 +91,7 @@ class QueuePause(Endpoint):
         answers={200: Returns(_QUEUE, "Paused.")},
     )
     def post(self, request: Request, queue_id: str) -> HttpResponse:
-        reason = reason_of(self.fields(optional=("reason",)))
-        queue = queues.pause(self.principal, queue_id, reason=reason, actor=self.actor)
+        queue = queues.pause(self.principal, queue_id, reason=self.fields().string("reason"), actor=self.actor)
         return self.answer({"queue": queue_document(queue)})
 
 
@@ -129,23 +125,17 @@ class QueueStats(Endpoint):
 
 
 def _settings(fields: Fields) -> dict[str, Any]:
-    """The settings that were sent, structurally sound; the domain judges their values."""
-    settings: dict[str, Any] = {
-        name: integer_or_null(fields, name)
-        for name in ("max_unfinished", "max_running", "default_priority")
-        if name in fields
-    }
-    if "start_rate" in fields:
-        settings["start_rate"] = _start_rate(fields)
-    if "weight" in fields:
-        settings["weight"] = read_integer(fields.required_node("weight"))
-    if "retry_priority" in fields:
-        settings["retry_priority"] = read_string(fields.required_node("retry_priority"))
-    return settings
-
-
-def _start_rate(fields: Fields) -> StartRate | None:
+    """The settings that were sent. Checks their structure; the domain checks their values."""
+    settings: dict[str, Any] = {}
+    for name in ("max_unfinished", "max_running", "default_priority"):
+        if name in fields:
+            settings[name] = None if fields.is_null(name) else fields.integer(name)
     if fields.is_null("start_rate"):
-        return None
-    rate = fields.object("start_rate", required=("starts", "per_ms"))
-    return None if rate is None else (rate.required_integer("starts"), rate.required_integer("per_ms"))
+        settings["start_rate"] = None
+    elif rate := fields.object("start_rate", required=("starts", "per_ms")):
+        settings["start_rate"] = rate.required_integer("starts"), rate.required_integer("per_ms")
+    if "weight" in fields:
+        settings["weight"] = fields.integer("weight")
+    if "retry_priority" in fields:
+        settings["retry_priority"] = fields.string("retry_priority")
+    return settings

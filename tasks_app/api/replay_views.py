@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import time
 from typing import Final
 
-from django.conf import settings
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api.context import has_left, header_values
-from tasks_app.api.documents import batch_document, batch_item_document
+from tasks_app.api.documents import batch_document
+from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
 from tasks_app.api.schema_components import ref, shown
-from tasks_app.api.shared_fields import reason_of, revision_of
-from tasks_app.api.task_views import ACCEPTED_ANSWERS, AcceptingEndpoint, SteeringEndpoint
+from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.replays import SelectionOrder
 from tasks_app.errors import InvalidArgument
 from tasks_app.json_fields import Fields, read_string
 from tasks_app.states import REPLAYABLE, Action, TaskState
-from tasks_app.submission_request import check_idempotency_key
-from tasks_app.transactions import give_up_at
 
 TAG: Final = "dead letters"
 _STATES: Final = sorted(state.value for state in REPLAYABLE)
 
 
-class TaskReplay(AcceptingEndpoint):
+class TaskReplay(TaskEndpoint):
     @operation(
         "replay_task",
         action=Action.TASKS_REPLAY,
@@ -42,8 +37,7 @@ class TaskReplay(AcceptingEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        key = check_idempotency_key(header_values(self._http, "idempotency-key"))
-        fields = self.fields(optional=("priority", "delay_ms", "steps"))
+        key, fields = self.idempotency_key(), self.fields()
         replayed = replays.replay(
             self.principal,
             task_id,
@@ -57,7 +51,7 @@ class TaskReplay(AcceptingEndpoint):
         return self.accepted(replayed.accepted.receipt, None)
 
 
-class TasksReplay(AcceptingEndpoint):
+class TasksReplay(TaskEndpoint):
     @operation(
         "replay_tasks",
         action=Action.TASKS_REPLAY,
@@ -71,25 +65,14 @@ class TasksReplay(AcceptingEndpoint):
         refusals=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
-        key = check_idempotency_key(header_values(self._http, "idempotency-key"))
-        order = _selection(self.fields(required=("queue_id", "limit"), optional=("states", "handler", "priority")))
-        ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
-        with give_up_at(ends_at):
-            items = replays.replay_many(
-                self.principal,
-                order,
-                key=key,
-                is_over=lambda: time.monotonic() >= ends_at or has_left(self._http),
-                actor=self.actor,
-            )
-        documents = [
-            batch_item_document(index, item.result, source_task_id=item.source_task_id)
-            for index, item in enumerate(items)
-        ]
-        return self.answer(batch_document(documents, [item.result for item in items]))
+        key, order = self.idempotency_key(), _selection(self.fields())
+        with self.batch_budget() as is_over:
+            items = replays.replay_many(self.principal, order, key=key, is_over=is_over, actor=self.actor)
+        sources = [item.source_task_id for item in items]
+        return self.answer(batch_document([item.result for item in items], "source_task_id", sources))
 
 
-class TaskDismiss(SteeringEndpoint):
+class TaskDismiss(TaskEndpoint):
     @operation(
         "dismiss_task",
         action=Action.TASKS_REPLAY,
@@ -101,7 +84,7 @@ class TaskDismiss(SteeringEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields(required=("revision", "reason"))
+        fields = self.fields()
         replays.dismiss(
             self.principal, task_id, revision=revision_of(fields), reason=reason_of(fields) or "", actor=self.actor
         )
@@ -109,17 +92,14 @@ class TaskDismiss(SteeringEndpoint):
 
 
 def _selection(fields: Fields) -> SelectionOrder:
-    """Structurally sound; the domain judges the values."""
+    """Checks the structure; the domain checks the values."""
     nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
-    states = frozenset({TaskState.FAILED})
-    if nodes is not None:
-        words = [read_string(node) for node in nodes]
-        if not set(words) <= set(_STATES):
-            raise InvalidArgument.field("states", f"must be some of {', '.join(_STATES)}", allowed=_STATES)
-        states = frozenset(TaskState(word) for word in words)
+    states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
+    if not set(states) <= set(_STATES):
+        raise InvalidArgument.field("states", f"must be some of {', '.join(_STATES)}", allowed=_STATES)
     return SelectionOrder(
         queue_id=fields.required_identity("queue_id"),
-        states=states,
+        states=frozenset(map(TaskState, states)),
         handler=fields.string("handler"),
         limit=fields.required_integer("limit"),
         priority=fields.integer("priority"),

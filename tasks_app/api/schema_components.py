@@ -1,11 +1,12 @@
 """JSON Schemas of the API's objects (2020-12, the dialect of OpenAPI 3.1).
 
-Written by hand: the answers are written by hand too (`documents.py`), and tests hold the two against each other.
+Responses are written by hand (`documents.py`), and tests check them against these schemas. The schema of a request
+also decides which members `Endpoint.fields` requires and allows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from tasks_app import limits
@@ -18,6 +19,10 @@ from tasks_app.models import FiringStatus
 from tasks_app.states import REPLAYABLE, EventType, RetryPriority, TaskState
 
 Schema = dict[str, Any]
+
+STRING: Final[Schema] = {"type": "string"}
+INTEGER: Final[Schema] = {"type": "integer"}
+BOOLEAN: Final[Schema] = {"type": "boolean"}
 
 
 def ref(name: str) -> Schema:
@@ -33,13 +38,13 @@ def text(minimum: int, maximum: int, **more: Any) -> Schema:
 
 
 def closed(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object of a request: other members are refused."""
+    """An object in a request: other members are refused."""
     schema: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
     return {**schema, "required": list(required)} if required else schema
 
 
 def shown(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object of an answer: every member is there but the optional ones. Later versions may add members."""
+    """An object in a response: all members but the optional ones are present. Later versions may add members."""
     required = [name for name in properties if name not in optional]
     return {"type": "object", "properties": properties, "required": required}
 
@@ -53,18 +58,26 @@ def listed(items: Schema) -> Schema:
 
 
 def page(items: Schema) -> Schema:
-    return shown(items=listed(items), next_cursor=nullable({"type": "string"}))
+    return shown(items=listed(items), next_cursor=nullable(STRING))
 
 
-def envelope(data: Schema) -> Schema:
-    return shown(request_id=ref("Id"), data=data)
+def one_of(values: Iterable[str], **more: Any) -> Schema:
+    return {"type": "string", "enum": list(values), **more}
+
+
+def described(schema: Schema, description: str) -> Schema:
+    return {**schema, "description": description}
 
 
 _ANY: Final[Schema] = {"description": "Any JSON value, kept digit for digit."}
-# Said, not left to the default: generators make a type without members of a bare "object".
+# Spelled out: generators turn a bare "object" into a type without members.
 _OBJECT: Final[Schema] = {"type": "object", "additionalProperties": True}
-_STATE: Final[Schema] = {"type": "string", "enum": TaskState.values}
-_KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-~]+$")
+STATE: Final[Schema] = one_of(TaskState.values)
+KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-~]+$")
+PRIORITY: Final[Schema] = integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
+_COUNT: Final[Schema] = {**INTEGER, "minimum": 0}
+_POSITIVE: Final[Schema] = {**INTEGER, "minimum": 1}
+_REASON: Final[Schema] = text(1, limits.REASON_LENGTH_MAX)
 _LIMIT: Final[Schema] = nullable(integer(0, limits.QUOTA_MAX))
 _START_RATE: Final[Schema] = closed(
     ["starts", "per_ms"],
@@ -79,8 +92,8 @@ _QUEUE_SETTINGS: Final[Mapping[str, Schema]] = {
     "max_running": _LIMIT,
     "start_rate": nullable(_START_RATE),
     "weight": integer(limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX),
-    "default_priority": nullable(integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)),
-    "retry_priority": {"type": "string", "enum": RetryPriority.values},
+    "default_priority": nullable(PRIORITY),
+    "retry_priority": one_of(RetryPriority.values),
 }
 
 _TASK_REQUEST: Final[Mapping[str, Schema]] = {
@@ -88,20 +101,18 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "handler": ref("Name"),
     "handler_version": ref("Name"),
     "payload_version": ref("Name"),
-    "payload": {**_ANY, "description": f"Any JSON value, at most {limits.PAYLOAD_BYTES_MAX} bytes as sent."},
-    "priority": integer(
-        limits.STRICT_PRIORITY_MIN,
-        limits.STRICT_PRIORITY_MAX,
-        description="Higher is more urgent. 0 to 9 in an AGED namespace, -9 to 9 in a STRICT one; never clamped.",
+    "payload": {"description": f"Any JSON value, at most {limits.PAYLOAD_BYTES_MAX} bytes as sent."},
+    "priority": described(
+        PRIORITY, "Higher is more urgent. 0 to 9 in an AGED namespace, -9 to 9 in a STRICT one; never clamped."
     ),
-    "available_at": {**ref("Instant"), "description": "Earliest start, at most 31 days ahead; a past time means now."},
+    "available_at": described(ref("Instant"), "Earliest start, at most 31 days ahead; a past time means now."),
     "delay_ms": integer(0, _HORIZON, description="Instead of `available_at`: counted from acceptance."),
     "expires_in_ms": integer(1, _HORIZON, description="Total deadline, counted from acceptance."),
     "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
     "retry": ref("Retry"),
     "resource_key": ref("Name"),
-    "parent_task_id": {**ref("Id"), "description": "Together with `parent_fencing_token`."},
-    "parent_fencing_token": {"type": "string"},
+    "parent_task_id": described(ref("Id"), "Together with `parent_fencing_token`."),
+    "parent_fencing_token": STRING,
 }
 
 # A plan says when, and has no parent.
@@ -115,27 +126,27 @@ _SHOWN_TASK: Final[Mapping[str, Schema]] = {
     "handler_version": ref("Name"),
     "payload_version": ref("Name"),
     "payload": _ANY,
-    "priority": integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
-    "state": _STATE,
+    "priority": PRIORITY,
+    "state": STATE,
     "revision": ref("Revision"),
-    "attempts": {"type": "integer", "minimum": 0},
-    "max_attempts": {"type": "integer", "minimum": 1},
-    "losses": {"type": "integer", "minimum": 1},
+    "attempts": _COUNT,
+    "max_attempts": _POSITIVE,
+    "losses": _POSITIVE,
     "available_at": ref("Instant"),
     "deadline_at": ref("Instant"),
-    "attempt_timeout_ms": {"type": "integer"},
+    "attempt_timeout_ms": INTEGER,
     "resource_key": ref("Name"),
     "created_at": ref("Instant"),
     "updated_at": ref("Instant"),
     "finished_at": ref("Instant"),
     "result": _ANY,
     "error": ref("TaskError"),
-    "cancel_requested": {"type": "boolean"},
+    "cancel_requested": BOOLEAN,
     "replayed_from": ref("Id"),
     "replayed_as": ref("Id"),
     "plan_id": ref("Id"),
     "parent_task_id": ref("Id"),
-    "yields": {"type": "integer", "minimum": 1},
+    "yields": _POSITIVE,
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
 }
@@ -145,21 +156,32 @@ _OPTIONAL_OF_TASK: Final = (
 ).split()
 
 _WAITING: Final[Mapping[str, Schema]] = {
-    "reason": {"type": "string", "enum": [reason.value for reason in Reason]},
-    "detail": {**_OBJECT, "description": "Who holds the permit, when the budget frees, how many are ahead, …"},
+    "reason": one_of(reason.value for reason in Reason),
+    "detail": described(_OBJECT, "Who holds the permit, when the budget frees, how many are ahead, …"),
 }
 _BATCH_STATUSES: Final = ("ACCEPTED", "REJECTED", "UNKNOWN", "NOT_ATTEMPTED")
 _BATCH_ITEM: Final[Mapping[str, Schema]] = {
-    "index": {"type": "integer", "minimum": 0},
-    "status": {"type": "string", "enum": list(_BATCH_STATUSES)},
+    "index": _COUNT,
+    "status": one_of(_BATCH_STATUSES),
     "receipt": ref("Receipt"),
     "error": ref("ApiError"),
 }
-_BATCH_SUMMARY: Final = shown(**{status.lower(): {"type": "integer"} for status in _BATCH_STATUSES})
+_BATCH_SUMMARY: Final = shown(**{status.lower(): INTEGER for status in _BATCH_STATUSES})
 _REPLAYABLE: Final = sorted(state.value for state in REPLAYABLE)
+_LOG: Final = shown(
+    attempt_id=ref("Id"), attempt=_POSITIVE, text=STRING, dropped_lines=_COUNT, written_at=ref("Instant")
+)
+_CRON: Final = closed(
+    ["cron", "timezone"],
+    cron=text(9, limits.CRON_LENGTH_MAX, description="Five fields, read in the time zone."),
+    timezone=text(1, 64, description="A name such as Europe/Berlin or UTC."),
+)
+_INTERVAL_MS: Final = integer(
+    limits.PLAN_INTERVAL_MS_MIN, limits.PLAN_INTERVAL_MS_MAX, description="Counted from the activation of the version."
+)
 
-# In the order of the published document: tasks first, what all use last.
-COMPONENTS: Final[Mapping[str, Schema]] = {
+# In the order of the published document: tasks first, shared schemas last.
+COMPONENTS: Final[dict[str, Schema]] = {
     "TaskRequest": closed(_TASK_REQUIRED, **_TASK_REQUEST),
     "Task": shown(_OPTIONAL_OF_TASK, **_SHOWN_TASK),
     "Receipt": shown(
@@ -167,18 +189,18 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         queue_id=ref("Id"),
         revision=ref("Revision"),
         created_at=ref("Instant"),
-        deduplicated={"type": "boolean"},
+        deduplicated=BOOLEAN,
     ),
     "Accepted": shown(task=nullable(ref("Task")), receipt=ref("Receipt")),
     "Retry": closed(
         ["mode"],
-        mode={"type": "string", "enum": ["NEVER", "SAFE"]},
+        mode=one_of(["NEVER", "SAFE"]),
         max_attempts=integer(1, limits.RETRY_ATTEMPTS_MAX),
         initial_backoff_ms=_BACKOFF,
         max_backoff_ms=_BACKOFF,
         multiplier=integer(limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
     ),
-    "TaskError": shown(["details"], code={"type": "string"}, message={"type": "string"}, details=_ANY),
+    "TaskError": shown(["details"], code=STRING, message=STRING, details=_ANY),
     "Waiting": shown(**_WAITING),
     "TaskSummary": shown(
         _OPTIONAL_OF_TASK,
@@ -187,69 +209,57 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     "BatchRequest": closed(
         ["items"],
         items={
-            **listed(closed(["idempotency_key", "task"], idempotency_key=_KEY, task=ref("TaskRequest"))),
+            **listed(closed(["idempotency_key", "task"], idempotency_key=KEY, task=ref("TaskRequest"))),
             "minItems": limits.BATCH_ITEMS_MIN,
             "maxItems": limits.BATCH_ITEMS_MAX,
         },
     ),
-    "BatchItem": shown(["receipt", "error"], **_BATCH_ITEM, idempotency_key=_KEY),
+    "BatchItem": shown(["receipt", "error"], **_BATCH_ITEM, idempotency_key=KEY),
     "BatchResult": shown(items=listed(ref("BatchItem")), summary=_BATCH_SUMMARY),
     "ReplayRequest": closed(
-        priority=integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
+        priority=PRIORITY,
         delay_ms=integer(0, _HORIZON),
-        steps={"type": "boolean", "description": "Take over the steps that are done (true)."},
+        steps=described(BOOLEAN, "Take over the steps that are done (true)."),
     ),
     "ReplaySelection": closed(
         ["queue_id", "limit"],
         queue_id=ref("Id"),
-        states={**listed({"type": "string", "enum": _REPLAYABLE}), "minItems": 1, "maxItems": len(_REPLAYABLE)},
-        handler={"type": "string"},
+        states={**listed(one_of(_REPLAYABLE)), "minItems": 1, "maxItems": len(_REPLAYABLE)},
+        handler=STRING,
         limit=integer(limits.REPLAY_LIMIT_MIN, limits.REPLAY_LIMIT_MAX),
-        priority=integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
+        priority=PRIORITY,
     ),
     "ReplayResult": shown(
         items=listed(shown(["receipt", "error"], **_BATCH_ITEM, source_task_id=ref("Id"))), summary=_BATCH_SUMMARY
     ),
-    "DismissRequest": closed(
-        ["revision", "reason"], revision=ref("Revision"), reason=text(1, limits.REASON_LENGTH_MAX)
-    ),
+    "DismissRequest": closed(["revision", "reason"], revision=ref("Revision"), reason=_REASON),
     "Step": shown(
         ["result", "begun_at", "done_at", "decided_by"],
         name=ref("Name"),
-        state={"type": "string", "enum": ["OPEN", "DONE"]},
+        state=one_of(["OPEN", "DONE"]),
         result=_ANY,
         begun_at=ref("Instant"),
         done_at=ref("Instant"),
-        attempt={"type": "integer", "minimum": 0},
-        decided_by={"type": "string", "description": "Who said that it happened, where its worker did not."},
+        attempt=_COUNT,
+        decided_by=described(STRING, "Who said that it happened, where its worker did not."),
     ),
     "TaskEvent": shown(
-        cursor={"type": "string"},
-        type={"type": "string", "enum": EventType.values},
+        cursor=STRING,
+        type=one_of(EventType.values),
         task_id=ref("Id"),
         queue_id=ref("Id"),
         revision=ref("Revision"),
-        state=_STATE,
+        state=STATE,
         created_at=ref("Instant"),
         data=_OBJECT,
     ),
-    "TaskLogs": shown(
-        items=listed(
-            shown(
-                attempt_id=ref("Id"),
-                attempt={"type": "integer", "minimum": 1},
-                text={"type": "string"},
-                dropped_lines={"type": "integer", "minimum": 0},
-                written_at=ref("Instant"),
-            )
-        )
-    ),
-    "Feed": shown(items=listed(ref("TaskEvent")), next_cursor={"type": "string"}),
+    "TaskLogs": shown(items=listed(_LOG)),
+    "Feed": shown(items=listed(ref("TaskEvent")), next_cursor=STRING),
     "CancelRequest": closed(
         ["revision"],
         revision=ref("Revision"),
-        reason=text(1, limits.REASON_LENGTH_MAX),
-        children={"type": "boolean", "description": "Cancel the unfinished descendants too (false)."},
+        reason=_REASON,
+        children=described(BOOLEAN, "Cancel the unfinished descendants too (false)."),
     ),
     "Canceled": shown(
         ["children_canceled"],
@@ -264,8 +274,8 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     "ReconcileRequest": closed(
         ["revision", "decision", "reason"],
         revision=ref("Revision"),
-        decision={"type": "string", "enum": ["SUCCEEDED", "FAILED", "RETRY", "CONTINUE"]},
-        reason=text(1, limits.REASON_LENGTH_MAX),
+        decision=one_of(["SUCCEEDED", "FAILED", "RETRY", "CONTINUE"]),
+        reason=_REASON,
         result=_ANY,
         error=closed(
             ["code", "message"],
@@ -273,19 +283,19 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
             message=text(0, limits.ERROR_MESSAGE_LENGTH_MAX),
             details=_ANY,
         ),
-        step={
-            **closed(["name"], name=ref("Name"), result=_ANY),
-            "description": "With CONTINUE, and only then: the open step that did happen.",
-        },
+        step=described(
+            closed(["name"], name=ref("Name"), result=_ANY),
+            "With CONTINUE, and only then: the open step that did happen.",
+        ),
     ),
     "QueueRequest": closed(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
     "QueueChange": closed(["revision"], revision=ref("Revision"), **_QUEUE_SETTINGS),
-    "PauseRequest": closed(reason=text(1, limits.REASON_LENGTH_MAX)),
+    "PauseRequest": closed(reason=_REASON),
     "Queue": shown(
         queue_id=ref("Id"),
         name=ref("Name"),
-        paused={"type": "boolean"},
-        pause_reason=nullable({"type": "string"}),
+        paused=BOOLEAN,
+        pause_reason=nullable(STRING),
         **_QUEUE_SETTINGS,
         revision=ref("Revision"),
         created_at=ref("Instant"),
@@ -293,58 +303,32 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     ),
     "PlanDefinition": closed(
         ["schedule", "misfire", "overlap", "task"],
-        schedule={
-            "oneOf": [
-                closed(
-                    ["cron", "timezone"],
-                    cron=text(9, limits.CRON_LENGTH_MAX, description="Five fields, read in the time zone."),
-                    timezone=text(1, 64, description="A name such as Europe/Berlin or UTC."),
-                ),
-                closed(
-                    ["interval_ms"],
-                    interval_ms=integer(
-                        limits.PLAN_INTERVAL_MS_MIN,
-                        limits.PLAN_INTERVAL_MS_MAX,
-                        description="Counted from the activation of the version.",
-                    ),
-                ),
-            ]
-        },
-        misfire={
-            "type": "string",
-            "enum": [word.value for word in Misfire],
-            "description": "What becomes of fire times noticed more than 5 s late.",
-        },
+        schedule={"oneOf": [_CRON, closed(["interval_ms"], interval_ms=_INTERVAL_MS)]},
+        misfire=one_of(Misfire, description="What becomes of fire times noticed more than 5 s late."),
         catch_up_limit=integer(
             1,
             limits.CATCH_UP_LIMIT_MAX,
             description=f"With CATCH_UP: how many of the newest are fired ({limits.CATCH_UP_LIMIT_DEFAULT}).",
         ),
-        overlap={
-            "type": "string",
-            "enum": [word.value for word in Overlap],
-            "description": "What becomes of a fire time while a task of the plan is unfinished.",
-        },
+        overlap=one_of(Overlap, description="What becomes of a fire time while a task of the plan is unfinished."),
         task=closed(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": closed(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
     "PlanVersionRequest": closed(["definition"], definition=ref("PlanDefinition")),
-    "PlanActivation": closed(
-        ["version", "revision"], version={"type": "integer", "minimum": 1}, revision=ref("Revision")
-    ),
-    "PlanNote": closed(note=text(1, limits.REASON_LENGTH_MAX)),
+    "PlanActivation": closed(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
+    "PlanNote": closed(note=_REASON),
     "Plan": shown(
         ["blocked"],
         plan_id=ref("Id"),
         name=ref("Name"),
-        active_version={"type": "integer", "minimum": 1},
+        active_version=_POSITIVE,
         versions={"type": "integer", "minimum": 1, "description": "How many there are."},
         definition={
             "anyOf": [ref("PlanDefinition"), {"type": "object", "maxProperties": 0}],
             "description": "Of the active version; empty where it cannot be read any more.",
         },
-        paused={"type": "boolean"},
-        note=nullable({"type": "string"}),
+        paused=BOOLEAN,
+        note=nullable(STRING),
         revision=ref("Revision"),
         next_fire_times={
             **listed(ref("Instant")),
@@ -352,61 +336,50 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
             "description": "Empty while the plan is paused.",
         },
         last_fired_at=nullable(ref("Instant")),
-        missed={"type": "integer", "minimum": 0},
+        missed=_COUNT,
         created_at=ref("Instant"),
         blocked={
             **shown(
-                reason={"type": "string", "enum": [reason.value for reason in BlockReason]},
-                detail={**_OBJECT, "description": "UNFINISHED_TASK: its `task_id` and `state`."},
+                reason=one_of(reason.value for reason in BlockReason),
+                detail=described(_OBJECT, "UNFINISHED_TASK: its `task_id` and `state`."),
             ),
             "description": "Why it fires nothing although it is not paused. An unfinished task (`overlap` is SKIP) is"
             " looked for where one plan is asked for, not in lists.",
         },
     ),
-    "PlanVersion": shown(
-        version={"type": "integer", "minimum": 1}, definition=ref("PlanDefinition"), created_at=ref("Instant")
-    ),
+    "PlanVersion": shown(version=_POSITIVE, definition=ref("PlanDefinition"), created_at=ref("Instant")),
     "Firing": shown(
         ["task_id", "error"],
         fire_time=ref("Instant"),
-        version={"type": "integer", "minimum": 1},
-        status={"type": "string", "enum": FiringStatus.values},
+        version=_POSITIVE,
+        status=one_of(FiringStatus.values),
         task_id=ref("Id"),
         error=ref("ApiError"),
     ),
     "QueueStatistics": shown(
-        counts=shown(**{state: {"type": "integer"} for state in TaskState.values}),
-        backing_off={
-            "type": "integer",
-            "description": "Of the SCHEDULED ones, those that were tried before and wait for the next try.",
-        },
-        backlog_by_priority={"type": "object", "additionalProperties": {"type": "integer"}},
-        oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": {"type": "integer"}},
-        starving_priorities={
-            "type": "array",
-            "items": {"type": "integer"},
-            "description": "Priorities whose oldest task waits longer than the node's starvation alert.",
-        },
-        running={"type": "integer"},
-        reserved={"type": "integer"},
-        start_budget=nullable(shown(left={"type": "integer"}, next_at=ref("Instant"))),
+        counts=shown(**dict.fromkeys(TaskState.values, INTEGER)),
+        backing_off=described(
+            INTEGER, "Of the SCHEDULED ones, those that were tried before and wait for the next try."
+        ),
+        backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
+        oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},
+        starving_priorities=described(
+            listed(INTEGER), "Priorities whose oldest task waits longer than the node's starvation alert."
+        ),
+        running=INTEGER,
+        reserved=INTEGER,
+        start_budget=nullable(shown(left=INTEGER, next_at=ref("Instant"))),
         head_waiting=nullable(
-            {**shown(task_id=ref("Id"), **_WAITING), "description": "Why the first task that is due is not claimed."}
+            described(shown(task_id=ref("Id"), **_WAITING), "Why the first task that is due is not claimed.")
         ),
     ),
     "Empty": closed(),
     "ApiError": shown(
         ["retry_after_ms", "details"],
-        code={"type": "string", "enum": [*STATUS, "BATCH_STOPPED"]},
-        message={"type": "string"},
-        retry_after_ms={"type": "integer", "minimum": 0},
-        details=listed(
-            {
-                "type": "object",
-                "properties": {"field": {"type": "string"}, "reason": {"type": "string"}},
-                "required": ["field", "reason"],
-            }
-        ),
+        code=one_of([*STATUS, "BATCH_STOPPED"]),
+        message=STRING,
+        retry_after_ms=_COUNT,
+        details=listed(shown(field=STRING, reason=STRING)),
     ),
     "Failure": shown(request_id=ref("Id"), error=ref("ApiError")),
     "Name": text(

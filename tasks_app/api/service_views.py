@@ -11,10 +11,8 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from tasks_app import readiness
-from tasks_app.api.errors import refusal_response
+from tasks_app.api.errors import safe_only, unknown_path
 from tasks_app.api.metrics import SHOWN
-from tasks_app.api.safe import safe_only
-from tasks_app.errors import NotFound
 
 
 @safe_only
@@ -38,7 +36,7 @@ def ready(request: HttpRequest) -> HttpResponse:
 def metrics(request: HttpRequest) -> HttpResponse:
     """For Prometheus: open on loopback, elsewhere only with the token; without it the page does not exist."""
     if not _is_loopback(request.META.get("REMOTE_ADDR", "")) and not _has_token(request):
-        return refusal_response(request, NotFound("no such path"))
+        return unknown_path(request)
     return HttpResponse(generate_latest(SHOWN), content_type=CONTENT_TYPE_LATEST)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from django.conf import settings
@@ -11,20 +13,12 @@ from rest_framework.request import Request
 
 from tasks_app import limits
 from tasks_app.api import waits
-from tasks_app.api.context import has_left, header_values
-from tasks_app.api.documents import (
-    batch_document,
-    batch_item_document,
-    receipt_document,
-    step_document,
-    task_document,
-    task_summary,
-)
-from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.context import CLIENT_GONE, header_values
+from tasks_app.api.documents import batch_document, receipt_document, step_document, task_document, task_summary
+from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
-from tasks_app.api.schema_components import integer, page, ref, shown
-from tasks_app.api.shared_fields import reason_of, revision_of
+from tasks_app.api.schema_components import BOOLEAN, PRIORITY, STATE, STRING, listed, page, ref, shown
 from tasks_app.domain.tasks import (
     batches,
     cancellation,
@@ -40,29 +34,27 @@ from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import Receipt, Submission
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
-from tasks_app.json_fields import Fields, read_string
+from tasks_app.json_fields import Fields
 from tasks_app.printable import printable_fault
 from tasks_app.states import Action, TaskState
 from tasks_app.strict_json import Node
-from tasks_app.submission_request import SubmitRequest, check_idempotency_key, digest, read_batch, read_task
+from tasks_app.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.transactions import give_up_at
 
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = shown(task=ref("Task"))
 _INSTANT: Final = {"type": "string", "format": "date-time"}
-
-
 ACCEPTED_ANSWERS: Final = {
     201: Returns(ref("Accepted"), "Accepted now.", {"Location": "The task."}),
     200: Returns(ref("Accepted"), "Accepted before under this key. `task` is null once it was pruned."),
 }
 
 
-class AcceptingEndpoint(Endpoint):
-    """Answers with a receipt."""
+class TaskEndpoint(Endpoint):
+    """An endpoint that answers with a task, a receipt or the results of a batch."""
 
     def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
-        """`task` None is looked for: a repeat shows the task as it is now, if it is still kept."""
+        """Without `task` it is read: a repeat shows the task as it is now, if it is still kept."""
         task = task or reads.find(self.principal, receipt.task_id)
         data = {
             "task": None if task is None else task_document(task, self.principal.policy),
@@ -76,18 +68,23 @@ class AcceptingEndpoint(Endpoint):
         content = digest(submit, self.principal.policy)
         return Submission(key=key, request=submit, digest=content, traceparent=self.context.traceparent)
 
-
-class SteeringEndpoint(Endpoint):
-    """POST …:verb on one task; answers with the task as it is afterwards."""
+    @contextlib.contextmanager
+    def batch_budget(self) -> Iterator[Callable[[], bool]]:
+        """Bounds the time of a batch. Yields a function that says whether time is up or the client has left."""
+        ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
+        has_left = self.http.META.get(CLIENT_GONE, lambda: False)
+        with give_up_at(ends_at):
+            yield lambda: time.monotonic() >= ends_at or has_left()
 
     def shown(self, task_id: str, **more: Any) -> HttpResponse:
+        """Answers with the task as it is after a change."""
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, and pruned before it could be shown")
         return self.answer({"task": task_document(task, self.principal.policy), **more})
 
 
-class Tasks(AcceptingEndpoint):
+class Tasks(TaskEndpoint):
     @operation(
         "submit_task",
         action=Action.TASKS_SUBMIT,
@@ -101,8 +98,7 @@ class Tasks(AcceptingEndpoint):
         reads_credential=True,
     )
     def post(self, request: Request) -> HttpResponse:
-        key = check_idempotency_key(header_values(self._http, "idempotency-key"))
-        submit = read_task(self.sent_document)
+        key, submit = self.idempotency_key(), read_task(self.document)
         accepted = accept_with_others(self.principal, self.submission(key, submit), actor=self.actor)
         return self.accepted(accepted.receipt, reads.as_accepted(accepted, submit))
 
@@ -114,17 +110,15 @@ class Tasks(AcceptingEndpoint):
         "early, perhaps empty: go on while there is a `next_cursor`.",
         parameters=[
             Parameter("queue_id", ref("Id")),
-            Parameter("state", {"type": "string", "enum": TaskState.values}, repeats=True),
-            Parameter("handler", {"type": "string"}),
-            Parameter("priority", integer(limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)),
-            Parameter("resource_key", {"type": "string"}),
+            Parameter("state", STATE, repeats=True),
+            Parameter("handler", STRING),
+            Parameter("priority", PRIORITY),
+            Parameter("resource_key", STRING),
             Parameter("created_from", _INSTANT, "Accepted at this moment or later."),
             Parameter("created_to", _INSTANT, "Accepted before this moment."),
-            Parameter("dead", {"type": "boolean"}, "Dead letters: FAILED, neither replayed nor dismissed."),
+            Parameter("dead", BOOLEAN, "Dead letters: FAILED, neither replayed nor dismissed."),
             Parameter("parent_task_id", ref("Id"), "Tasks that this one submitted while it ran."),
-            Parameter(
-                "results", {"type": "boolean"}, "With `parent_task_id`: show `result` too; large ones on more pages."
-            ),
+            Parameter("results", BOOLEAN, "With `parent_task_id`: show `result` too; large ones on more pages."),
             LIMIT,
             CURSOR,
         ],
@@ -145,7 +139,7 @@ class Tasks(AcceptingEndpoint):
         )
 
 
-class TaskBatch(AcceptingEndpoint):
+class TaskBatch(TaskEndpoint):
     @operation(
         "submit_task_batch",
         action=Action.TASKS_SUBMIT,
@@ -157,21 +151,13 @@ class TaskBatch(AcceptingEndpoint):
         answers={200: Returns(ref("BatchResult"), "One result per item, in order.")},
     )
     def post(self, request: Request) -> HttpResponse:
-        if header_values(self._http, "idempotency-key"):
+        if header_values(self.http, "idempotency-key"):
             raise InvalidArgument.field("Idempotency-Key", "must not be sent with a batch: each item has its own key")
-        items = read_batch(self.sent_document)
-        ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
-        with give_up_at(ends_at):
-            results = batches.accept_all(
-                self.principal,
-                [self.submission(key, submit) for key, submit in items],
-                is_over=lambda: time.monotonic() >= ends_at or has_left(self._http),
-                actor=self.actor,
-            )
-        documents = [
-            batch_item_document(index, result, idempotency_key=items[index][0]) for index, result in enumerate(results)
-        ]
-        return self.answer(batch_document(documents, results))
+        items = read_batch(self.document)
+        with self.batch_budget() as is_over:
+            submissions = [self.submission(key, submit) for key, submit in items]
+            results = batches.accept_all(self.principal, submissions, is_over=is_over, actor=self.actor)
+        return self.answer(batch_document(results, "idempotency_key", [key for key, _ in items]))
 
 
 class Task(Endpoint):
@@ -184,7 +170,7 @@ class Task(Endpoint):
         parameters=[
             WAIT_MS,
             Parameter("revision", ref("Revision"), "The revision that the caller has seen."),
-            Parameter("If-None-Match", {"type": "string"}, "`ETag`s that the caller has.", place="header"),
+            Parameter("If-None-Match", STRING, "`ETag`s that the caller has.", place="header"),
         ],
         answers={
             200: Returns(_TASK, "The task as it is.", {"ETag": "Weak, over everything shown."}),
@@ -196,15 +182,14 @@ class Task(Endpoint):
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
         reason = waiting.why(task_id) if task.waits else None
-        response = self.answer_unless_known({"task": task_document(task, self.principal.policy, waiting=reason)})
+        response = self.answer_with_etag({"task": task_document(task, self.principal.policy, waiting=reason)})
         if seen is None:
-            seen = waits.at_arrival(self._http, "baseline")
-        if seen is None:
-            seen = task.revision
-        if task.revision > seen:
-            return response
-        about = {"kind": "task", "task_id": task_id, "revision": task.revision, "baseline": seen}
-        return waits.hold(self._http, response, wait_ms=wait_ms, about=about)
+            seen = waits.earlier_wait(self.http).get("baseline", task.revision)
+        if task.revision <= seen:
+            waits.hold(
+                self.http, response, wait_ms, kind="task", task_id=task_id, revision=task.revision, baseline=seen
+            )
+        return response
 
 
 class TaskSteps(Endpoint):
@@ -213,13 +198,13 @@ class TaskSteps(Endpoint):
         action=Action.TASKS_READ,
         summary="List the recorded steps of a task",
         description="All of them, in the order in which they were first recorded.",
-        answers={200: Returns(shown(items={"type": "array", "items": ref("Step")}), "The steps, perhaps none.")},
+        answers={200: Returns(shown(items=listed(ref("Step"))), "The steps, perhaps none.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [step_document(step) for step in recorded_steps.of_task(self.principal, task_id)]})
 
 
-class TaskCancel(SteeringEndpoint):
+class TaskCancel(TaskEndpoint):
     @operation(
         "cancel_task",
         action=Action.TASKS_CANCEL,
@@ -231,7 +216,7 @@ class TaskCancel(SteeringEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields(required=("revision",), optional=("reason", "children"))
+        fields = self.fields()
         revision, reason = revision_of(fields), reason_of(fields)
         if not fields.boolean("children"):
             cancellation.cancel(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
@@ -240,7 +225,7 @@ class TaskCancel(SteeringEndpoint):
         return self.shown(task_id, children_canceled=canceled)
 
 
-class TaskSignal(SteeringEndpoint):
+class TaskSignal(TaskEndpoint):
     @operation(
         "signal_task",
         action=Action.TASKS_SIGNAL,
@@ -253,17 +238,16 @@ class TaskSignal(SteeringEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        key = check_idempotency_key(header_values(self._http, "idempotency-key"))
-        fields = self.fields(required=("name",), optional=("payload",))
-        name, payload = fields.required_string("name"), fields.node_of("payload")
+        key, fields = self.idempotency_key(), self.fields()
+        name = fields.required_string("name")
         if reason := printable_fault(name, length_max=limits.SIGNAL_NAME_LENGTH_MAX):
             raise InvalidArgument.field("name", reason)
-        text = "null" if payload is None else _bounded(payload, limits.SIGNAL_PAYLOAD_BYTES_MAX)
+        text = _bounded(fields.node_of("payload"), limits.SIGNAL_PAYLOAD_BYTES_MAX) or "null"
         signals.signal(self.principal, task_id, name, text, key=key, actor=self.actor)
         return self.shown(task_id)
 
 
-class TaskReconcile(SteeringEndpoint):
+class TaskReconcile(TaskEndpoint):
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,
@@ -275,7 +259,7 @@ class TaskReconcile(SteeringEndpoint):
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
-        fields = self.fields(required=("revision", "decision", "reason"), optional=("result", "error", "step"))
+        fields = self.fields()
         verdict = _verdict(fields)
         reconciliation.reconcile(self.principal, task_id, verdict, revision=revision_of(fields), actor=self.actor)
         return self.shown(task_id)
@@ -300,10 +284,9 @@ def _filter(query: Query) -> TaskFilter:
 
 
 def _verdict(fields: Fields) -> reconciliation.Verdict:
-    """The decision with what belongs to it, and nothing else."""
-    word = fields.required_string("decision")
-    if word not in {decision.value for decision in Decision}:
-        allowed = [decision.value for decision in Decision]
+    """The decision and the members that belong to it; others are refused."""
+    word, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
+    if word not in allowed:
         raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
     decision = Decision(word)
     for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED)):
@@ -321,7 +304,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
     return reconciliation.Verdict(
         decision=decision,
         reason=reason,
-        result=None if result is None else _bounded(result, limits.RESULT_BYTES_MAX),
+        result=_bounded(result, limits.RESULT_BYTES_MAX),
         error=_error(fields.object("error", required=("code", "message"), optional=("details",))),
         step=step,
     )
@@ -330,18 +313,15 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
 def _error(fields: Fields | None) -> tuple[str, str, str | None] | None:
     if fields is None:
         return None
-    code, message = fields.required_string("code"), read_string(fields.required_node("message"))
+    code, message = fields.required_string("code"), fields.required_string("message")
     require_length(fields.path("code"), code, 1, limits.ERROR_CODE_LENGTH_MAX)
     require_length(fields.path("message"), message, 0, limits.ERROR_MESSAGE_LENGTH_MAX)
-    details = fields.node_of("details")
-    return code, message, None if details is None else _bounded(details, limits.ERROR_DETAILS_BYTES_MAX)
+    return code, message, _bounded(fields.node_of("details"), limits.ERROR_DETAILS_BYTES_MAX)
 
 
-def _bounded(node: Node, bytes_max: int) -> str:
-    text: Any = node.raw
-    if len(text.encode("utf-8")) > bytes_max:
-        reason = f"must be at most {bytes_max} bytes as sent"
-        raise PayloadTooLarge(
-            f"{node.path}: {reason}", details=[{"field": node.path, "reason": reason, "limit": bytes_max}]
-        )
-    return str(text)
+def _bounded(node: Node | None, bytes_max: int) -> str | None:
+    """The JSON text of a member as it was sent. Raises PayloadTooLarge."""
+    if node is not None and len(node.raw.encode("utf-8")) > bytes_max:
+        detail = {"field": node.path, "reason": f"must be at most {bytes_max} bytes as sent", "limit": bytes_max}
+        raise PayloadTooLarge(f"{node.path}: {detail['reason']}", details=[detail])
+    return None if node is None else node.raw

@@ -2,35 +2,21 @@
 
 from __future__ import annotations
 
-from django.http import HttpRequest, HttpResponse
 from django.urls import path, re_path, register_converter
-from django.views.decorators.csrf import csrf_exempt
+from django.urls.converters import StringConverter
 
 from tasks_app.api import docs_views, event_views, plan_views, queue_views, replay_views, service_views, task_views
-from tasks_app.api.errors import refusal_response
-from tasks_app.errors import NotFound
+from tasks_app.api.errors import unknown_path
 
 
-class SegmentConverter:
-    """An id in a path, well formed or not: a malformed one is 400 after the credential was looked at, not 404. The
-    colon ends it, so that an unknown verb is an unknown path."""
+class SegmentConverter(StringConverter):
+    """An id in a path, well formed or not: a malformed one is 400 after authentication, not 404. A colon ends it, so
+    that an unknown verb is an unknown path."""
 
     regex = "[^/:]+"
 
-    def to_python(self, value: str) -> str:
-        return value
-
-    def to_url(self, value: str) -> str:
-        return value
-
 
 register_converter(SegmentConverter, "segment")
-
-
-@csrf_exempt
-def unknown_path(request: HttpRequest) -> HttpResponse:
-    return refusal_response(request, NotFound("no such path"))
-
 
 urlpatterns = [
     path("healthz", service_views.live),

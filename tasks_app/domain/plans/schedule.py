@@ -13,7 +13,7 @@ import functools
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
-from enum import Enum
+from enum import StrEnum
 from typing import Final
 from zoneinfo import ZoneInfo, available_timezones
 
@@ -28,7 +28,7 @@ TIMES_PER_LOOK_MAX: Final = 5_000  # fire times that one look works through; the
 assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_LOOK_MAX
 
 
-class Misfire(Enum):
+class Misfire(StrEnum):
     """What becomes of fire times that were noticed too late."""
 
     SKIP = "SKIP"  # all of them are missed
@@ -36,7 +36,7 @@ class Misfire(Enum):
     CATCH_UP = "CATCH_UP"  # the newest `catch_up_limit` fire, the others are missed
 
 
-class Overlap(Enum):
+class Overlap(StrEnum):
     """What becomes of a fire time while a task of the plan is unfinished."""
 
     ALLOW = "ALLOW"

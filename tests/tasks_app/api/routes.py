@@ -6,7 +6,8 @@ from typing import Any
 
 from django.urls import URLPattern, URLResolver, get_resolver
 
-from tasks_app.api.endpoints import Endpoint, contract_of
+from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.openapi import operation_of
 from tasks_app.states import Action
 
 METHODS = ("get", "post", "put", "patch", "delete")
@@ -33,8 +34,8 @@ def endpoints(app: str = "") -> list[tuple[str, type[Endpoint]]]:
 def operations(app: str) -> set[tuple[str, str, Action]]:
     """(method, route, action) of everything that a caller may ask of this app."""
     return {
-        (method.upper(), route, contract.action)
+        (method.upper(), route, declared.action)
         for route, view in endpoints(app)
         for method in METHODS
-        if (contract := contract_of(view, method)) is not None
+        if (declared := operation_of(view, method)) is not None
     }

@@ -13,8 +13,9 @@ from django.db import OperationalError
 from django.urls import resolve
 
 from tasks_app.api import authentication
-from tasks_app.api.endpoints import Endpoint, contract_of
+from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.errors import STATUS
+from tasks_app.api.openapi import operation_of
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tenants import credentials
@@ -141,7 +142,7 @@ def test_every_view_of_the_api_is_an_endpoint_and_every_method_of_it_is_declared
     for route, view in endpoints():
         assert issubclass(view, Endpoint), f"{route} is not an Endpoint: nothing would be asked of its callers"
         methods = [name for name in METHODS if callable(getattr(view, name, None))]
-        undeclared = [name for name in methods if contract_of(view, name) is None]
+        undeclared = [name for name in methods if operation_of(view, name) is None]
         assert not undeclared, f"{route} has methods without a declaration: {undeclared}"
 
 

@@ -10,7 +10,7 @@ from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
 from tasks_app import submission_request
-from tasks_app.api.endpoints import contract_of
+from tasks_app.api.openapi import operation_of
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
 from tests.tasks_app.api.openapi_conformance import document
 from tests.tasks_app.api.test_common_rules import endpoints
@@ -49,7 +49,7 @@ def test_every_method_of_every_endpoint_is_in_the_document():
         (re.sub(r"<\w+:(\w+)>", r"{\1}", f"/{route}"), method)
         for route, view in endpoints()
         for method in ("get", "post", "put", "patch", "delete")
-        if contract_of(view, method) is not None
+        if operation_of(view, method) is not None
     }
     assert served <= {(path, method) for path, method, _ in OPERATIONS}
 
@@ -84,9 +84,9 @@ def test_the_query_parameters_of_a_view_are_those_of_its_document():
     }
     for _, view in endpoints():
         for method in ("get", "post", "patch"):
-            contract = contract_of(view, method)
-            if contract is not None:
-                assert documented[contract.operation_id] == set(contract.query)
+            declared = operation_of(view, method)
+            if declared is not None:
+                assert documented[declared.operation_id] == set(declared.query_parameters)
 
 
 def test_the_shape_of_a_request_has_the_members_that_are_read():

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from django.db import models
+from django.db.models import F, Q
 
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField
-from tasks_app.models.constraints import at_least, is_member
+from tasks_app.models.constraints import at_least, check, is_member
 
 
 class BulkVerb(models.TextChoices):
@@ -36,9 +37,8 @@ class BulkOperation(models.Model):
             models.UniqueConstraint(fields=["form_key"], name="bulk_form_key_unique"),
             is_member("bulk_verb_known", "verb", BulkVerb.values),
             at_least("bulk_selected_positive", "selected", 1),
-            models.CheckConstraint(
-                name="bulk_results_within_selection",
-                condition=models.Q(done__gte=0, refused__gte=0, selected__gte=models.F("done") + models.F("refused")),
+            check(
+                "bulk_results_within_selection", Q(done__gte=0, refused__gte=0, selected__gte=F("done") + F("refused"))
             ),
         ]
 

@@ -12,6 +12,10 @@ from django.db.models import CheckConstraint, Q
 from tasks_app import limits
 
 
+def check(name: str, condition: Q) -> CheckConstraint:
+    return CheckConstraint(name=name, condition=condition)
+
+
 def at_least(name: str, column: str, minimum: int, *, null: bool = False) -> CheckConstraint:
     rule = Q(**{f"{column}__gte": minimum})
     return CheckConstraint(name=name, condition=rule | Q(**{f"{column}__isnull": True}) if null else rule)
@@ -39,17 +43,15 @@ def only_when(name: str, column: str, *, condition: Q) -> CheckConstraint:
 def bucket_is_whole(name: str) -> CheckConstraint:
     """A start rate has both of its numbers or neither, each in range.
 
-    "Is set" is said apart from the range: a CHECK that comes out as NULL, as `NULL >= 1` does, refuses nothing.
+    "Is set" is checked separately from the range: a CHECK that comes out as NULL, as `NULL >= 1` does, refuses nothing.
     """
-    return CheckConstraint(
-        name=name,
-        condition=Q(start_rate_starts__isnull=True, start_rate_per_ms__isnull=True)
-        | Q(
-            start_rate_starts__isnull=False,
-            start_rate_per_ms__isnull=False,
-            start_rate_starts__gte=1,
-            start_rate_starts__lte=limits.START_RATE_STARTS_MAX,
-            start_rate_per_ms__gte=1,
-            start_rate_per_ms__lte=limits.START_RATE_PER_MS_MAX,
-        ),
+    neither = Q(start_rate_starts__isnull=True, start_rate_per_ms__isnull=True)
+    both = Q(
+        start_rate_starts__isnull=False,
+        start_rate_per_ms__isnull=False,
+        start_rate_starts__gte=1,
+        start_rate_starts__lte=limits.START_RATE_STARTS_MAX,
+        start_rate_per_ms__gte=1,
+        start_rate_per_ms__lte=limits.START_RATE_PER_MS_MAX,
     )
+    return check(name, neither | both)

@@ -36,7 +36,7 @@ class Node(models.Model):
 
 
 class Observation(models.Model):
-    """One row: the last look at the whole system, for every node's `/metrics`."""
+    """One row: the latest observation of the whole system, for every node's `/metrics`."""
 
     observation_id = models.SmallIntegerField(primary_key=True, db_comment="always 1")
     due_at = InstantField(db_comment="not looked again before; grows with every look that is begun or kept")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from django.db import models
+from django.db.models import F, Q
 
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField, Reference
-from tasks_app.models.constraints import at_least, exactly_when, is_member
+from tasks_app.models.constraints import at_least, check, exactly_when, is_member
 from tasks_app.models.tenancy import Namespace
 
 
@@ -39,13 +40,8 @@ class Plan(models.Model):
         constraints = [
             models.UniqueConstraint(fields=["namespace", "name"], name="plan_name_unique"),
             at_least("plan_revision_positive", "revision", 1),
-            models.CheckConstraint(
-                name="plan_active_version_exists",
-                condition=models.Q(active_version__gte=1, active_version__lte=models.F("versions")),
-            ),
-            models.CheckConstraint(
-                name="plan_paused_fires_nothing", condition=models.Q(paused=False) | models.Q(next_fire_at__isnull=True)
-            ),
+            check("plan_active_version_exists", Q(active_version__gte=1, active_version__lte=F("versions"))),
+            check("plan_paused_fires_nothing", Q(paused=False) | Q(next_fire_at__isnull=True)),
         ]
         indexes = [models.Index(fields=["next_fire_at"], name="plan_to_fire")]
 
@@ -81,6 +77,6 @@ class PlanFiring(models.Model):
         constraints = [
             models.UniqueConstraint(fields=["plan", "fire_time"], name="plan_firing_unique"),
             is_member("plan_firing_status_known", "status", FiringStatus.values),
-            exactly_when("plan_firing_accepted_has_task", "task_id", condition=models.Q(status=FiringStatus.ACCEPTED)),
-            exactly_when("plan_firing_refused_has_error", "error", condition=models.Q(status=FiringStatus.REFUSED)),
+            exactly_when("plan_firing_accepted_has_task", "task_id", condition=Q(status=FiringStatus.ACCEPTED)),
+            exactly_when("plan_firing_refused_has_error", "error", condition=Q(status=FiringStatus.REFUSED)),
         ]

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from django.db import models
+from django.db.models import Q
 
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, LongTextField, Reference
-from tasks_app.models.constraints import at_least, is_member
+from tasks_app.models.constraints import at_least, check, is_member
 from tasks_app.models.tenancy import Namespace
 from tasks_app.states import EventType, TaskState
 
@@ -40,10 +41,10 @@ class IdempotencyRecord(models.Model):
             models.UniqueConstraint(
                 fields=["namespace", "operation", "idempotency_key"], name="idempotency_key_unique"
             ),
-            models.CheckConstraint(
-                name="idempotency_record_has_receipt_or_selection",
-                condition=models.Q(task_id__isnull=False, queue_id__isnull=False, selection__isnull=True)
-                | models.Q(task_id__isnull=True, selection__isnull=False),
+            check(
+                "idempotency_record_has_receipt_or_selection",
+                Q(task_id__isnull=False, queue_id__isnull=False, selection__isnull=True)
+                | Q(task_id__isnull=True, selection__isnull=False),
             ),
         ]
 

@@ -7,13 +7,14 @@ from django.db.models import F, Q
 
 from tasks_app import limits
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, LongTextField, Reference
-from tasks_app.models.constraints import at_least, exactly_when, in_range, is_member, only_when
+from tasks_app.models.constraints import at_least, check, exactly_when, in_range, is_member, only_when
 from tasks_app.models.generated import ATTENTION, DISPATCH_AT, WAKE_AT, computed
 from tasks_app.models.tenancy import Application, Handler, Namespace, Queue, ResourceKey
 from tasks_app.states import ENDS, LEASED, AttemptState, Lane, RetryMode, Steps, StepState, TaskState
 
 _LEASED = Q(state__in=sorted(LEASED))
 _ENDED = Q(state__in=sorted(ENDS))
+_IN_ORDER = ("tier", "dispatch_at", "available_at", "task_id")  # the order in which tasks are claimed
 
 
 class Task(models.Model):
@@ -102,22 +103,17 @@ class Task(models.Model):
             is_member("task_retry_mode_known", "retry_mode", RetryMode.values),
             in_range("task_lane_known", "lane", min(Lane.values), max(Lane.values)),
             in_range("task_priority_in_range", "priority", limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
-            models.CheckConstraint(
-                name="task_tier_is_zero_or_minus_priority",
-                condition=Q(tier=0, priority__gte=0) | Q(tier=F("priority") * -1),
-            ),
+            check("task_tier_is_zero_or_minus_priority", Q(tier=0, priority__gte=0) | Q(tier=F("priority") * -1)),
             at_least("task_revision_positive", "revision", 1),
             at_least("task_attempts_not_negative", "attempts", 0),
             at_least("task_losses_not_negative", "losses", 0),
             at_least("task_yields_not_negative", "yields", 0),
             at_least("task_fencing_token_not_negative", "fencing_token", 0),
-            models.CheckConstraint(
-                name="task_attempts_within_max", condition=Q(max_attempts__gte=1, attempts__lte=F("max_attempts"))
-            ),
-            models.CheckConstraint(name="task_losses_within_attempts", condition=Q(losses__lte=F("attempts"))),
-            models.CheckConstraint(
-                name="task_back_off_in_range",
-                condition=Q(
+            check("task_attempts_within_max", Q(max_attempts__gte=1, attempts__lte=F("max_attempts"))),
+            check("task_losses_within_attempts", Q(losses__lte=F("attempts"))),
+            check(
+                "task_back_off_in_range",
+                Q(
                     initial_backoff_ms__gte=0,
                     max_backoff_ms__gte=F("initial_backoff_ms"),
                     max_backoff_ms__lte=limits.RETRY_BACKOFF_MS_MAX,
@@ -141,21 +137,20 @@ class Task(models.Model):
             exactly_when(
                 "task_visible_at_iff_yielded", "visible_at", condition=Q(state=TaskState.READY, lane=Lane.YIELDED)
             ),
-            # A lane other than OPEN is a place in the line, or says that the task waits for its next try; a key is what
-            # a lane of the key is about.
-            models.CheckConstraint(
-                name="task_lane_fits_state",
-                condition=Q(lane=Lane.OPEN)
+            # BACK_OFF is for SCHEDULED tasks, every other lane but OPEN for READY ones.
+            check(
+                "task_lane_fits_state",
+                Q(lane=Lane.OPEN)
                 | Q(state=TaskState.READY, lane__lt=Lane.BACK_OFF)
                 | Q(state=TaskState.SCHEDULED, lane=Lane.BACK_OFF),
             ),
-            models.CheckConstraint(
-                name="task_keyed_lane_needs_resource",
-                condition=Q(lane__in=[Lane.OPEN, Lane.YIELDED, Lane.BACK_OFF]) | Q(resource__isnull=False),
+            check(
+                "task_keyed_lane_needs_resource",
+                Q(lane__in=[Lane.OPEN, Lane.YIELDED, Lane.BACK_OFF]) | Q(resource__isnull=False),
             ),
-            models.CheckConstraint(
-                name="task_ready_with_resource_is_not_open",
-                condition=Q(resource__isnull=True)
+            check(
+                "task_ready_with_resource_is_not_open",
+                Q(resource__isnull=True)
                 | ~Q(state=TaskState.READY)
                 | Q(lane__in=[Lane.KEYED, Lane.HELD, Lane.YIELDED]),
             ),
@@ -166,9 +161,7 @@ class Task(models.Model):
             ),
             only_when("task_result_only_when_succeeded", "result", condition=Q(state=TaskState.SUCCEEDED)),
             exactly_when("task_error_code_iff_error", "error_code", condition=Q(error__isnull=False)),
-            models.CheckConstraint(
-                name="task_failed_has_error", condition=~Q(state=TaskState.FAILED) | Q(error__isnull=False)
-            ),
+            check("task_failed_has_error", ~Q(state=TaskState.FAILED) | Q(error__isnull=False)),
             only_when(
                 "task_replayed_only_from_an_unsuccessful_end",
                 "replayed_as",
@@ -178,26 +171,12 @@ class Task(models.Model):
         ]
         indexes = [
             # Claims: one seek per (queue, lane, handler) that gives tasks in order. See docs/decisions/claim-index.md.
-            models.Index(
-                fields=["queue", "state", "lane", "handler", "tier", "dispatch_at", "available_at", "task_id"],
-                name="task_to_claim",
-            ),
+            models.Index(fields=["queue", "state", "lane", "handler", *_IN_ORDER], name="task_to_claim"),
             # Sweeps: everything whose time has come, oldest first, of each application apart.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
             # Waiters of one resource key, grouped by queue and handler, in order.
             models.Index(
-                fields=[
-                    "resource",
-                    "state",
-                    "lane",
-                    "queue",
-                    "handler",
-                    "tier",
-                    "dispatch_at",
-                    "available_at",
-                    "task_id",
-                ],
-                name="task_waiting_for_resource",
+                fields=["resource", "state", "lane", "queue", "handler", *_IN_ORDER], name="task_waiting_for_resource"
             ),
             # Lists: newest first in a namespace or a queue; what waits for a person.
             models.Index(fields=["namespace", "task_id"], name="task_in_namespace"),
@@ -267,7 +246,7 @@ class Step(models.Model):
             is_member("step_state_known", "state", StepState.values),
             exactly_when("step_done_at_iff_done", "done_at", condition=Q(state__in=[StepState.DONE, StepState.SIGNAL])),
         ]
-        # In order, and how many there are and how large without a look at the results.
+        # In order, and their count and size without reading the results.
         indexes = [models.Index(fields=["task", "number", "state", "size"], name="step_in_order")]
 
     def __str__(self) -> str:
@@ -275,7 +254,7 @@ class Step(models.Model):
 
 
 class Wait(models.Model):
-    """What a task that gave its slot back waits for. It stands while the task is SCHEDULED and did not start again."""
+    """What a task that gave its slot back waits for. It applies while the task is SCHEDULED, until it restarts."""
 
     task = models.OneToOneField(
         Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="which task"
@@ -297,7 +276,7 @@ class Wait(models.Model):
 
 
 class Child(models.Model):
-    """Which task submitted which. A table of its own, so that tasks without a parent have no index more."""
+    """Which task submitted which. A table of its own, so that tasks without a parent need no further index."""
 
     child_id = IdField(primary_key=True, db_comment="the task that was submitted")
     parent_id = IdField(db_comment="the running task that submitted it")

@@ -9,7 +9,7 @@ from django.db.models import F, Q
 
 from tasks_app import limits
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, IdField, InstantField, Reference
-from tasks_app.models.constraints import at_least, bucket_is_whole, is_member
+from tasks_app.models.constraints import at_least, bucket_is_whole, check, in_range, is_member
 from tasks_app.states import Policy, RetryPriority
 
 START_RATE_HELP = "start budget: `start_rate_starts` starts, refilled evenly over `start_rate_per_ms`"
@@ -28,9 +28,7 @@ class StartRated:
 
 
 class Application(StartRated, models.Model):
-    """A tenant. Its quotas and their counters stand in one row, which is locked last of all
-    (docs/decisions/locks.md).
-    """
+    """A tenant. Its quotas and their counters are in one row, which is locked last (docs/decisions/locks.md)."""
 
     application_id = IdField(primary_key=True, db_comment="32 hex digits")
     name = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")
@@ -73,9 +71,7 @@ class Namespace(models.Model):
     default_priority = models.SmallIntegerField(default=0, db_comment="STRICT: priority where nothing else says one")
     resource_limit = models.IntegerField(default=1, db_comment="how many tasks may hold one resource key at once")
     max_plans = models.IntegerField(
-        null=True,
-        db_default=limits.NAMESPACE_PLANS_DEFAULT,
-        db_comment="most plans not paused; NULL: no limit",
+        null=True, db_default=limits.NAMESPACE_PLANS_DEFAULT, db_comment="most plans not paused; NULL: no limit"
     )
     weekly_limit = models.BigIntegerField(null=True, db_comment="operations per requester and ISO week; NULL: no limit")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
@@ -85,19 +81,16 @@ class Namespace(models.Model):
         constraints = [
             models.UniqueConstraint(fields=["application", "name"], name="namespace_name_unique"),
             is_member("namespace_policy_known", "policy", Policy.values),
-            models.CheckConstraint(
-                name="namespace_default_priority_fits_policy",
-                condition=Q(policy=Policy.AGED, default_priority=0)
+            check(
+                "namespace_default_priority_fits_policy",
+                Q(policy=Policy.AGED, default_priority=0)
                 | Q(
                     policy=Policy.STRICT,
                     default_priority__gte=limits.STRICT_PRIORITY_MIN,
                     default_priority__lte=limits.STRICT_PRIORITY_MAX,
                 ),
             ),
-            models.CheckConstraint(
-                name="namespace_resource_limit_in_range",
-                condition=Q(resource_limit__gte=1, resource_limit__lte=limits.RESOURCE_LIMIT_MAX),
-            ),
+            in_range("namespace_resource_limit_in_range", "resource_limit", 1, limits.RESOURCE_LIMIT_MAX),
             at_least("namespace_weekly_limit_not_negative", "weekly_limit", 0, null=True),
             at_least("namespace_max_plans_not_negative", "max_plans", 0, null=True),
         ]
@@ -107,7 +100,7 @@ class Namespace(models.Model):
 
 
 class Queue(StartRated, models.Model):
-    """A line of tasks. Limits and their counters stand in one row, locked after tasks and resource keys."""
+    """A line of tasks. Limits and their counters are in one row, locked after tasks and resource keys."""
 
     queue_id = IdField(primary_key=True, db_comment="32 hex digits")
     namespace = Reference(Namespace, db_comment="owner", related_name="queues", db_index=True)
@@ -148,19 +141,14 @@ class Queue(StartRated, models.Model):
             at_least("queue_running_not_negative", "running", 0),
             at_least("queue_revision_positive", "revision", 1),
             bucket_is_whole("queue_start_rate_is_whole"),
-            models.CheckConstraint(
-                name="queue_weight_in_range",
-                condition=Q(weight__gte=limits.QUEUE_WEIGHT_MIN, weight__lte=limits.QUEUE_WEIGHT_MAX),
-            ),
-            models.CheckConstraint(
-                name="queue_default_priority_in_range",
-                condition=Q(default_priority__isnull=True)
+            in_range("queue_weight_in_range", "weight", limits.QUEUE_WEIGHT_MIN, limits.QUEUE_WEIGHT_MAX),
+            check(
+                "queue_default_priority_in_range",
+                Q(default_priority__isnull=True)
                 | Q(default_priority__gte=limits.STRICT_PRIORITY_MIN, default_priority__lte=limits.STRICT_PRIORITY_MAX),
             ),
             is_member("queue_retry_priority_known", "retry_priority", RetryPriority.values),
-            models.CheckConstraint(
-                name="queue_pause_reason_only_when_paused", condition=Q(paused=True) | Q(pause_reason__isnull=True)
-            ),
+            check("queue_pause_reason_only_when_paused", Q(paused=True) | Q(pause_reason__isnull=True)),
         ]
 
     def __str__(self) -> str:
@@ -188,10 +176,7 @@ class Credential(models.Model):
         permissions = [("manage_credentials", "Can issue, rotate and revoke credentials")]
         constraints = [
             models.UniqueConstraint(fields=["token_digest"], name="credential_token_digest_unique"),
-            models.CheckConstraint(
-                name="credential_expires_after_creation",
-                condition=Q(expires_at__isnull=True) | Q(expires_at__gt=F("created_at")),
-            ),
+            check("credential_expires_after_creation", Q(expires_at__isnull=True) | Q(expires_at__gt=F("created_at"))),
         ]
         indexes = [models.Index(fields=["namespace"], name="credential_by_namespace")]
 

@@ -1,4 +1,4 @@
-"""The model of webhooks: addresses that hear when tasks of a namespace end."""
+"""The model of webhooks: URLs that are notified when tasks of a namespace end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tasks_app.models.tenancy import Namespace
 
 
 class Webhook(models.Model):
-    """An address, what it wants to hear, and how far in the event feed it has heard."""
+    """A URL, the events that it subscribes to, and its position in the event feed."""
 
     webhook_id = IdField(primary_key=True, db_comment="32 hex digits")
     namespace = Reference(Namespace, db_comment="whose tasks it hears of", db_index=True)

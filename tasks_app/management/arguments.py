@@ -16,12 +16,11 @@ from tasks_app.states import Action
 from tasks_app.transactions import CommitOutcomeUnknown
 
 NONE: Final = "none"
-DEFAULT_FAMILIES: Final = ("tasks:", "queues:", "plans:", "operations:")
+DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))
 _NO_SUCH_TABLE: Final = ("no such table", "1146", "doesn't exist")
 
 
 def limit(text: str) -> int:
-    """A quota: 0 or more."""
     return _whole(text, 0, QUOTA_MAX)
 
 
@@ -31,7 +30,6 @@ def limit_or_none(text: str) -> int | str:
 
 
 def start_rate(text: str) -> tuple[int, int]:
-    """`STARTS/PER_MS`."""
     starts, slash, per_ms = text.partition("/")
     if not slash:
         raise argparse.ArgumentTypeError("must be STARTS/PER_MS, such as 10/1000")
@@ -52,7 +50,6 @@ def overlap_seconds(text: str) -> int:
 
 
 def actions(text: str) -> tuple[str, ...]:
-    """`a,b`: known actions."""
     names = tuple(part.strip() for part in text.split(","))
     unknown = [name for name in names if name not in Action.values]
     if unknown:
@@ -60,19 +57,17 @@ def actions(text: str) -> tuple[str, ...]:
     return names
 
 
-def default_actions(*, workers: bool = False, nodes: bool = False) -> tuple[str, ...]:
-    """All of `tasks:* queues:* plans:* operations:*`, and what the two flags add."""
-    families = DEFAULT_FAMILIES + (("workers:",) if workers else ()) + (("nodes:",) if nodes else ())
-    return tuple(action for action in Action.values if action.startswith(families))
+def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
+    """The values of those options that are on the command line."""
+    return {name: options[prefix + name] for name in names if options[prefix + name] is not None}
 
 
-def limits_said(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """Those of the limits that the command line names; `none` lifts one. Raises CommandError where it names none."""
-    said = {name: options[name] for name in names if options[name] is not None}
-    if not said:
-        flags = ", ".join("--" + name.replace("_", "-") for name in names)
-        raise CommandError(f"name at least one of {flags}")
-    return {name: None if value == NONE else value for name, value in said.items()}
+def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """The same with None for `none`. Raises CommandError if there is not one."""
+    limits = {name: None if value == NONE else value for name, value in given(options, names).items()}
+    if not limits:
+        raise CommandError("name at least one of " + ", ".join("--" + name.replace("_", "-") for name in names))
+    return limits
 
 
 def _whole(text: str, lowest: int, highest: int) -> int:
@@ -83,15 +78,14 @@ def _whole(text: str, lowest: int, highest: int) -> int:
 
 @contextlib.contextmanager
 def told_as_command_errors() -> Iterator[None]:
-    """What the domain refuses, and a database that cannot be used, as one sentence and exit status 1."""
+    """Turns errors of the domain and of the database into one sentence and exit status 1."""
     try:
         yield
     except OrbitError as error:
         raise CommandError(error.message) from error
     except CommitOutcomeUnknown as error:
-        raise CommandError(
-            f"the database did not say whether it committed ({error}); run the command again to see"
-        ) from error
+        message = f"the database did not say whether it committed ({error}); run the command again to see"
+        raise CommandError(message) from error
     except (OperationalError, ProgrammingError) as error:
         if any(part in str(error) for part in _NO_SUCH_TABLE):
             raise CommandError(f"the database has no current schema ({error}); run: manage.py migrate") from error

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,19 +11,18 @@ from django.conf import settings
 from django.core.management.base import CommandError
 
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tenants.credentials import IssuedCredential, file_members, revoke_credential
-from tasks_app.models import Namespace
+from tasks_app.domain.tenants.credentials import revoke_credential
+from tasks_app.management.tables import as_json
 from tasks_app.transactions import unit
 
 FILE_MODE = 0o600
 
 
 def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[], object], undone: str) -> None:
-    """Makes `path` (mode 0600, refusing one that exists), then the secret, and writes it.
+    """Creates `path` (mode 0600; it must not exist), then makes the secret, then writes it. Raises CommandError.
 
-    In that order a path that cannot be written costs no secret. When the last step fails, `undo()` takes back the
-    secret that nobody will ever see; `undone` says what holds then. Raises CommandError for what the file system
-    refuses.
+    In that order a path that cannot be written costs no secret. If the last step fails, `undo()` withdraws the secret
+    that nobody will ever see, and the message ends with `undone`.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)
@@ -49,26 +47,16 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
 
 
 def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, actor: Actor) -> dict[str, Any]:
-    """Issues the credential and writes what `issue` returned, as `write_secret_file` does; gives it back."""
-    members: dict[str, Any] = {}
+    """Writes the members that `issue` returns with `write_secret_file`, and returns them."""
+    address = settings.ORBIT.http_addr  # the URL is known for a node on loopback, not for one behind a balancer
+    members: dict[str, Any] = {"url": f"http://{address}"} if address.is_loopback and address.port else {}
 
     def make() -> str:
         members.update(issue())
-        return json.dumps(members, ensure_ascii=False, indent=2) + "\n"
+        return as_json(members) + "\n"
 
     def revoke() -> None:
         unit(lambda tx: revoke_credential(tx, members["credential_id"], actor=actor))
 
     write_secret_file(path, make, undo=revoke, undone="the credential was revoked")
     return members
-
-
-def members_of(namespace: Namespace, queues: Mapping[str, str], issued: IssuedCredential) -> dict[str, Any]:
-    """What stands in the file; the SDK reads it."""
-    return {**_own_url(), **file_members(namespace, queues, issued)}
-
-
-def _own_url() -> dict[str, str]:
-    """`{"url": …}` where the settings say it: of a node on loopback. What a balancer is called is not known here."""
-    address = settings.ORBIT.http_addr
-    return {"url": f"http://{address}"} if address.is_loopback and address.port else {}

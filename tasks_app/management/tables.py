@@ -1,7 +1,8 @@
-"""Plain text tables for a terminal."""
+"""Formats the output of management commands: tables for people, JSON for programs."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -12,7 +13,7 @@ ABSENT = "-"
 
 def table(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
     """Columns as wide as their widest cell, two blanks between them."""
-    cells = [[str(cell) for cell in row] for row in [headings, *rows]]
+    cells = [[ABSENT if cell is None else str(cell) for cell in row] for row in [headings, *rows]]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
     return "\n".join(
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells
@@ -24,8 +25,6 @@ def moment(at: datetime | None) -> str:
     return ABSENT if at is None else format_rfc3339(at.replace(microsecond=0))
 
 
-def quota(value: int | tuple[int, int] | None) -> str:
-    """As it is given on the command line."""
-    if value is None:
-        return "none"
-    return f"{value[0]}/{value[1]}" if isinstance(value, tuple) else str(value)
+def as_json(document: object) -> str:
+    """Moments are written as in the API."""
+    return json.dumps(document, ensure_ascii=False, indent=2, default=format_rfc3339)

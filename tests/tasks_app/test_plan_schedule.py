@@ -199,9 +199,8 @@ def test_the_next_fire_time_does_not_depend_on_where_one_starts(expression: str,
     schedule = Cron(expression, zone)
     first, second, third = next_fire_times(schedule, after=after, anchor=0, count=3)
     assert after < first < second < third
-    assert schedule.next_after(first, anchor=0) == second
-    assert schedule.next_after((first + second) // 2, anchor=0) == second
-    assert schedule.next_after(second - 1, anchor=0) == second
+    for start in (first, (first + second) // 2, second - 1):
+        assert next(schedule.times_after(start, anchor=0)) == second
 
 
 @pytest.mark.parametrize(
@@ -349,7 +348,7 @@ def test_a_long_outage_is_worked_through_in_looks_and_ends_as_one_would(
     now = ANCHOR + (97 + extra) * SECOND + 500_000
 
     def whole(per_look: int) -> tuple[list[int], list[int], int]:
-        monkeypatch.setattr(plan_schedule, "TIMES_PER_LOOK_MAX", per_look)
+        monkeypatch.setattr(plan_schedule, "TIMES_PER_CALL_MAX", per_look)
         fired: list[int] = []
         missed: list[int] = []
         next_at: int | None = ANCHOR + SECOND

@@ -1,7 +1,7 @@
 """Parses and validates the definition of a plan.
 
-As with submits, structural faults (members, JSON types) are refused by `read_definition`, everything else is judged by
-`definition_fault`.
+As with submits, structural faults (members, JSON types) are refused by `read_definition`, everything else by
+`check_definition`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
-from tasks_app.errors import InvalidArgument, OrbitError
+from tasks_app.errors import InvalidArgument
 from tasks_app.json_fields import Faults, read_object
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
 from tasks_app.states import Policy
@@ -37,18 +37,14 @@ class PlanDefinition:
     task: SubmitRequest
 
     def timing(self) -> Timing:
-        """The rules of a definition that was judged sound. Raises BadSchedule, ValueError."""
+        """The rules of a valid definition. Raises BadSchedule, ValueError."""
+        is_cron = self.interval_ms is None
         return Timing(
-            schedule=self._schedule(),
+            schedule=Cron(self.cron or "", self.timezone or "") if is_cron else Interval(self.interval_ms or 0),
             misfire=Misfire(self.misfire),
             overlap=Overlap(self.overlap),
             catch_up_limit=CATCH_UP_LIMIT_DEFAULT if self.catch_up_limit is None else self.catch_up_limit,
         )
-
-    def _schedule(self) -> Schedule:
-        if self.interval_ms is not None:
-            return Interval(self.interval_ms)
-        return Cron(self.cron or "", self.timezone or "")
 
 
 def read_definition(node: Node) -> PlanDefinition:
@@ -71,28 +67,27 @@ def read_definition(node: Node) -> PlanDefinition:
 
 
 def stored_definition(raw: str) -> PlanDefinition:
-    """A definition as it stands in the database; what it is made of was judged when it came."""
+    """A definition from the database; its values were checked before it was stored."""
     return read_definition(parse_document(raw))
 
 
-def definition_fault(definition: PlanDefinition, policy: Policy) -> OrbitError | None:
-    """What is wrong with the values of a definition in a namespace of that policy."""
+def check_definition(definition: PlanDefinition, policy: Policy) -> None:
+    """Raises InvalidArgument or PayloadTooLarge for values that a namespace of that policy does not allow."""
     faults = Faults(definition.path)
-    _judge_schedule(definition, faults.inside("schedule"))
+    _check_schedule(definition, faults.inside("schedule"))
     for name, value, known in (("misfire", definition.misfire, Misfire), ("overlap", definition.overlap, Overlap)):
         words = [word.value for word in known]
         if value not in words:
             faults.add(name, f"must be one of {', '.join(words)}", allowed=words)
     # Without effect unless the plan catches up, and allowed all the same: callers write defaults out.
     faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
-    if faults.found:
-        return faults.refusal()
-    # Every time in a plan's task is relative: what is wrong with them is wrong at any moment.
-    return semantic_fault(definition.task, policy) or time_fault(definition.task, 0)
+    # Every time in a plan's task is relative, so any moment will do for checking them.
+    if fault := faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, 0):
+        raise fault
 
 
-def _judge_schedule(definition: PlanDefinition, faults: Faults) -> None:
-    # Of cron and time zone each with something sound in place of the other, so that both faults are told.
+def _check_schedule(definition: PlanDefinition, faults: Faults) -> None:
+    # Expression and time zone are each tried with a valid partner, so that both faults are reported.
     made: dict[str, Callable[[], Schedule]] = {
         "cron": lambda: Cron(definition.cron or "", "UTC"),
         "timezone": lambda: Cron("* * * * *", definition.timezone or ""),

@@ -1,9 +1,9 @@
 """Submits the tasks of plans: by the clock on every node, or on request.
 
 A firing is a submit through `accept` with the identity `plan.fire` / `{plan_id}:{fire instant in UTC}`, so however many
-nodes fire, one task is made. Whether the instant still is to be fired is decided under the row lock of the plan, in the
-unit that accepts the task: a plan that was paused, given another version, or moved on by another node fires nothing.
-What was not accepted (refused, skipped, missed) is recorded under the same lock, together with the next fire time.
+nodes fire, one task is created. The transaction that accepts it locks the plan and checks that the instant is due:
+a plan that was paused, given another version, or advanced by another node fires nothing. Refused, skipped and missed
+firings are recorded under the same lock, together with the next fire time.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from django.db import IntegrityError
@@ -35,25 +36,20 @@ from tasks_app.submission_request import SubmitRequest, digest
 from tasks_app.transactions import Tx, insert_statement, reading, unit, violated
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.1  # then it is the others' turn, who may have come due meanwhile
-MISSED_ROWS_MAX: Final = 1000  # of one look that are recorded one by one; all of them are counted
+TURN_SECONDS: Final = 0.1  # then plans that came due meanwhile get their turn
+MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
 _MINUTE_MS: Final = 60_000
 _TRIGGER_FORM: Final = b"orbit trigger 1\n"
-
-
 _failing: SetAside[str] = SetAside("plan")
 
 
 class _Superseded(Exception):
-    """The plan is not any more what was read: another node was first, or somebody changed it."""
+    """The plan changed since it was read: another node was first, or somebody changed it."""
 
 
 class _Overlapping(Exception):
     """A task of the plan is unfinished, and the version says that this skips the firing."""
-
-
-# -- by the clock
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,20 +66,18 @@ class _DuePlan:
 
 
 def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
-    """Fires plans whose time has come, the applications in turns, each with its most overdue first; how many it were:
-    at most `limit`, and fewer where they take long. If there were any, call it again at once.
+    """Fires due plans, taking applications in turn, each with its most overdue plan first. Returns how many: at most
+    `limit`, fewer if they take long. If there were any, call it again at once. Safe on any number of nodes at once.
 
-    An application that floods the node fires only its first plan of those that fire more than once a minute. That one
-    is not counted, so that it is no reason to call again at once.
-
-    One plan that fails does not hold the others up: it is reported, not counted, and tried again, after a pause if it
-    fails again. Safe to run on any number of nodes at once.
+    An application that floods the node fires only the first of its plans that fire more than once a minute. That one
+    is not counted, so that it is no reason to call again at once. A plan that fails does not hold the others up: it is
+    reported, not counted, and tried again, after a pause if it fails again.
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS
     flooding = overload.flooding
     passed = _failing.resting()
-    stuck: set[str] = set()  # namespaces that somebody holds a lock of: each further plan would wait for it too
+    stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
         now, rows = _next_due(passed, limit - fired)
         if not rows:
@@ -112,7 +106,7 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
 
 
 def _is_frequent(definition: str) -> bool:
-    """Read without the whole parser: it is asked of every plan that is then passed over."""
+    """Avoids the full parser: this runs for every plan that is then skipped."""
     return int(json.loads(definition)["schedule"].get("interval_ms") or _MINUTE_MS) < _MINUTE_MS
 
 
@@ -170,7 +164,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     except _Superseded:
         return
     faults.point("plan.fired")
-    unit(lambda tx: _move_on(tx, plan, found, not_fired))
+    unit(lambda tx: _advance(tx, plan, found, not_fired))
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> AcceptedTask | _NotFired | None:
@@ -208,7 +202,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask, then: Due
     version, next_fire_at = _lock(tx, plan.plan_id)
     if version != plan.version or next_fire_at is None or next_fire_at > at:
         raise _Superseded
-    if plan.definition.overlap == Overlap.SKIP.value and unfinished_task(tx, plan.plan_id) is not None:
+    if plan.definition.overlap == Overlap.SKIP and unfinished_task(tx, plan.plan_id) is not None:
         raise _Overlapping
     _insert_fired(tx, plan.plan_id, plan.version, at, task)
     if then is not None and next_fire_at == plan.next_fire_at:
@@ -216,23 +210,20 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask, then: Due
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """The active version and the next fire time of a plan, locked. Plain SQL: it is asked for every firing."""
+    """The active version and the next fire time of a plan, locked. Plain SQL: it runs for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{dialect.for_update(tx.connection)}"
     return tx.row(sql, [plan_id]) or (None, None)
 
 
 def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: AcceptedTask) -> None:
-    firing = insert_statement(
-        "orbit_plan_firing",
-        ("plan_id", "version", "fire_time", "status", "task_id", "created_at"),
-        [(plan_id, version, at, FiringStatus.ACCEPTED.value, task.task_id, tx.now_us)],
-    )
+    columns = ("plan_id", "version", "fire_time", "status", "task_id", "created_at")
+    row = (plan_id, version, at, FiringStatus.ACCEPTED.value, task.task_id, tx.now_us)
     latest = "UPDATE orbit_plan SET last_fired_at = %s WHERE plan_id = %s AND COALESCE(last_fired_at, 0) < %s"
-    tx.script([firing, (latest, [at, plan_id, at])])
+    tx.script([insert_statement("orbit_plan_firing", columns, [row]), (latest, [at, plan_id, at])])
     tx.after_commit(lambda: telemetry.plan_fired({FiringStatus.ACCEPTED.value: 1}))
 
 
-def _move_on(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired]) -> None:
+def _advance(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired]) -> None:
     """Records what was not accepted and sets the next fire time, unless somebody else has done so."""
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
@@ -252,7 +243,7 @@ def _set_next(tx: Tx, plan: _DuePlan, found: Due, *, missed: int) -> None:
 
 
 def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> int:
-    """How many were new. An instant that has a firing (accepted before a crash, or a trigger) stands as it is."""
+    """How many were new. An instant that has a firing (accepted before a crash, or a trigger) keeps it."""
     columns = ("plan_id", "version", "fire_time", "status", "error", "created_at")
     rows = []
     for firing in firings:
@@ -262,16 +253,8 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
     return tx.execute(sql.replace("INSERT INTO", dialect.insert_ignore(tx.connection), 1), params)
 
 
-# -- by hand
-
-
 def trigger(
-    principal: Principal,
-    plan_id: str,
-    *,
-    key: str,
-    traceparent: str | None = None,
-    actor: Actor | None = None,
+    principal: Principal, plan_id: str, *, key: str, traceparent: str | None = None, actor: Actor | None = None
 ) -> tuple[Accepted, SubmitRequest]:
     """One firing of the active version now, also of a paused plan and beside an unfinished task of it.
 
@@ -288,21 +271,21 @@ def trigger(
             action=Action.PLANS_MANAGE,
             plan_id=plan_id,
             traceparent=traceparent,
-            before_rows=lambda tx, task, plan=plan: _record_triggered(tx, plan, task),  # type: ignore[misc]
+            before_rows=partial(_record_triggered, plan),
         )
         try:
             return accept(principal, submission, actor=actor), definition.task
         except _Superseded:
-            continue  # another version was activated between our look and our unit
+            continue  # another version was activated between our read and our transaction
     raise Unavailable()
 
 
-def _record_triggered(tx: Tx, plan: Plan, task: AcceptedTask) -> None:
+def _record_triggered(plan: Plan, tx: Tx, task: AcceptedTask) -> None:
     version, _ = _lock(tx, plan.plan_id)
     if version is None or version != plan.active_version:
         raise _Superseded
     at = task.created_at
-    # An instant has one firing: one that is taken to the microsecond leaves the next.
+    # A plan has one firing per instant: if this microsecond is taken, use the next.
     while PlanFiring.objects.filter(plan=plan, fire_time=to_datetime(at)).exists():
         at += 1
     _insert_fired(tx, plan.plan_id, version, at, task)

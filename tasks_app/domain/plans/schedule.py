@@ -10,6 +10,7 @@ Intervals are counted from the activation of the version; its first firing is on
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -23,9 +24,9 @@ from tasks_app import limits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 
 CRON_FIELDS: Final = 5
-TIMES_PER_LOOK_MAX: Final = 5_000  # fire times that one look works through; the rest is for the next look
+TIMES_PER_CALL_MAX: Final = 5_000  # fire times that one call of `due` works through
 
-assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_LOOK_MAX
+assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
 
 
 class Misfire(StrEnum):
@@ -44,12 +45,12 @@ class Overlap(StrEnum):
 
 
 class BadSchedule(ValueError):
-    """The schedule means nothing; the text says why."""
+    """The schedule is invalid; the message says why."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cron:
-    """A cron expression in a time zone. Raises BadSchedule when made of something that is none."""
+    """A cron expression in a time zone. Raises BadSchedule if either is invalid."""
 
     expression: str
     timezone: str
@@ -58,17 +59,13 @@ class Cron:
         _check_expression(self.expression)
         _zone(self.timezone)
 
-    def next_after(self, after: int, *, anchor: int) -> int | None:
-        """The first fire time later than `after`; None if there is none within 50 years."""
-        return next(self.times_after(after, anchor=anchor), None)
-
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
-        """Every fire time later than `after`, in order; `anchor` means nothing to a cron expression."""
+        """Every fire time later than `after`, in order, until there is none within 50 years. Ignores `anchor`."""
         last = after
         for at in self._moments_after(after):
             # Between the two passes of a repeated hour the next local time may name an instant that has passed.
             if at > last:
-                yield from self._passed_over(last, at)
+                yield from self._skipped(last, at)
                 last = at
                 yield at
 
@@ -76,9 +73,9 @@ class Cron:
         local = to_datetime(after).astimezone(_zone(self.timezone))
         return (from_datetime(moment) for moment in CronSim(self.expression, local))
 
-    def _passed_over(self, last: int, at: int) -> Iterator[int]:
-        """Fire times that the library passes over: it goes from full hour to full hour, also where the clock was turned
-        by less than one (Lord Howe). Only patterns that follow instants have any.
+    def _skipped(self, last: int, at: int) -> Iterator[int]:
+        """Fire times that cronsim skips: it steps from full hour to full hour, even where the clock changed by less
+        than an hour (Lord Howe). Only patterns that go by instants have any.
         """
         if not any(part.startswith("*") for part in self.expression.split()[:2]):
             return
@@ -86,12 +83,12 @@ class Cron:
         if turned is None:
             return
         for begin in (turned - US_PER_SECOND, turned):
-            for passed_over in self._moments_after(begin):
-                if passed_over >= at:
+            for skipped in self._moments_after(begin):
+                if skipped >= at:
                     break
-                if passed_over > last:
-                    last = passed_over
-                    yield passed_over
+                if skipped > last:
+                    last = skipped
+                    yield skipped
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,20 +101,13 @@ class Interval:
         if not limits.PLAN_INTERVAL_MS_MIN <= self.interval_ms <= limits.PLAN_INTERVAL_MS_MAX:
             raise BadSchedule(f"must be {limits.PLAN_INTERVAL_MS_MIN} to {limits.PLAN_INTERVAL_MS_MAX}")
 
-    def next_after(self, after: int, *, anchor: int) -> int | None:
-        """The first fire time later than `after`."""
-        step = self.interval_ms * US_PER_MS
-        return anchor + step * max(1, (after - anchor) // step + 1)
-
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
-        at = self.next_after(after, anchor=anchor)
-        while at is not None:
-            yield at
-            at += self.interval_ms * US_PER_MS
+        step = self.interval_ms * US_PER_MS
+        return itertools.count(anchor + step * max(1, (after - anchor) // step + 1), step)
 
 
 def _turned_at(earlier: int, later: int, zone: tzinfo) -> int | None:
-    """The second in between at which the zone's clock was turned; None where it goes on as it was."""
+    """The second in between at which the zone's offset changed; None if it is the same at both ends."""
 
     def offset(at: int) -> timedelta:
         return to_datetime(at).astimezone(zone).utcoffset() or timedelta()
@@ -149,7 +139,7 @@ class Timing:
 class Due:
     """What to do about the fire times that have come. All instants in order; `missed` are the ones not to be fired.
 
-    `next_fire_at` is when to look again, at once if it is not later than now; None if the plan never fires again.
+    `next_fire_at` is when to ask again (at once if it has passed); None if the plan never fires again.
     """
 
     fire: tuple[int, ...]
@@ -164,38 +154,26 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     """
     times: list[int] = []
     following: int | None = None
-    for at in _times_from(timing.schedule, next_fire_at, anchor):
-        if at > now_us or len(times) == TIMES_PER_LOOK_MAX:
+    for at in itertools.chain([next_fire_at], timing.schedule.times_after(next_fire_at, anchor=anchor)):
+        if at > now_us or len(times) == TIMES_PER_CALL_MAX:
             following = at
             break
         times.append(at)
     misfires = [at for at in times if at < now_us - limits.MISFIRE_AFTER_MS * US_PER_MS]
     on_time = times[len(misfires) :]
-    given_up = max(0, len(misfires) - _kept(timing))
+    kept = {Misfire.SKIP: 0, Misfire.FIRE_ONCE: 1, Misfire.CATCH_UP: timing.catch_up_limit}[timing.misfire]
+    given_up = max(0, len(misfires) - kept)
     missed, fire = tuple(misfires[:given_up]), (*misfires[given_up:], *on_time)
     if following is not None and following <= now_us:
-        # More has passed than one look works through. There are enough newer fire times, so the oldest are missed
-        # whatever the rule; what this look would fire is decided by the look that sees the end.
+        # More has passed than one call works through. There are enough newer fire times, so the oldest are missed
+        # whatever the rule; the call that reaches the present decides about the rest.
         return Due((), missed, fire[0] if fire else following)
     return Due(fire, missed, following)
 
 
 def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) -> list[int]:
     """The next `count` fire times later than `after`, fewer where there are no more."""
-    return [at for at, _ in zip(schedule.times_after(after, anchor=anchor), range(count), strict=False)]
-
-
-def _kept(timing: Timing) -> int:
-    """How many misfires are made up for, at most."""
-    if timing.misfire is Misfire.SKIP:
-        return 0
-    return 1 if timing.misfire is Misfire.FIRE_ONCE else timing.catch_up_limit
-
-
-def _times_from(schedule: Schedule, first: int, anchor: int) -> Iterator[int]:
-    """`first`, which is a fire time of the plan by its row, and all later ones."""
-    yield first
-    yield from schedule.times_after(first, anchor=anchor)
+    return list(itertools.islice(schedule.times_after(after, anchor=anchor), count))
 
 
 def _check_expression(expression: str) -> None:
@@ -211,20 +189,17 @@ def _check_expression(expression: str) -> None:
         raise BadSchedule("names a time that never comes")
 
 
-# Files beside the zones that name none: what they mean is a matter of the machine, and nodes must agree on a time.
-_NO_ZONES: Final = frozenset({"localtime", "Factory"})
-
-
-@functools.lru_cache(maxsize=1)
-def _zone_names() -> frozenset[str]:
-    return frozenset(available_timezones()) - _NO_ZONES
+@functools.cache
+def _zone_names() -> set[str]:
+    # These two are files beside the zones whose meaning depends on the machine, and nodes must agree on a time.
+    return available_timezones() - {"localtime", "Factory"}
 
 
 @functools.lru_cache(maxsize=1024)
 def _zone(name: str) -> tzinfo:
     if name == "UTC":
         return UTC  # also where the machine has no zone files
-    # Asked of the list first: a name that is a folder of zone files, or leaves it, is not even looked for.
+    # The list comes first, so that a name that is a folder, or leads out of it, never reaches the file system.
     if name not in _zone_names():
         raise BadSchedule("is not the name of a time zone, such as Europe/Berlin or UTC")
     return ZoneInfo(name)

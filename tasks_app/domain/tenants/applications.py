@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final
 
-from tasks_app import ids
+from tasks_app import ids, limits
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import resource_keys
@@ -15,33 +15,22 @@ from tasks_app.domain.limits.quotas import StartBudget, start_rate_columns
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import from_datetime, to_datetime
-from tasks_app.limits import (
-    NAME_LENGTH_MAX,
-    NAMESPACE_PLANS_MAX,
-    QUOTA_MAX,
-    RESOURCE_LIMIT_MAX,
-    START_RATE_PER_MS_MAX,
-    START_RATE_STARTS_MAX,
-)
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey
 from tasks_app.printable import printable_fault
 from tasks_app.states import Policy
 from tasks_app.transactions import Tx, unit
 
-# -- finding
+APPLICATION_QUOTAS: Final = ("max_unfinished", "max_running", "start_rate")
+NAMESPACE_LIMITS: Final = ("resource_limit", "weekly_limit", "max_plans")
 
 
 def find(name: str) -> Application:
-    """Raises NotFound."""
     return first_or_not_found(Application.objects.filter(name=name), f"no such application: {name}")
 
 
 def find_namespace(application: str, namespace: str) -> Namespace:
-    """Raises NotFound."""
-    return first_or_not_found(
-        Namespace.objects.filter(application__name=application, name=namespace),
-        f"no such namespace: {application} / {namespace}",
-    )
+    found = Namespace.objects.filter(application__name=application, name=namespace)
+    return first_or_not_found(found, f"no such namespace: {application} / {namespace}")
 
 
 def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dict[str, str]:
@@ -51,14 +40,9 @@ def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dic
         return found
     for name in names:
         if name not in found:
-            raise NotFound(
-                f"no such queue in the namespace: {name}",
-                details=[{"field": "queue_scope", "reason": "no such queue", "name": name}],
-            )
+            detail = {"field": "queue_scope", "reason": "no such queue", "name": name}
+            raise NotFound(f"no such queue in the namespace: {name}", details=[detail])
     return {name: found[name] for name in names}
-
-
-# -- creating
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +56,7 @@ class NamespaceSettings:
 
 def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
     """(application_id, whether it was created now)."""
-    _require_printable("application", name)
+    require_name("application", name)
     existing = Application.objects.select_for_update().filter(name=name).first()
     if existing is not None:
         return existing.application_id, False
@@ -86,69 +70,44 @@ def ensure_namespace(
     tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor
 ) -> tuple[str, bool]:
     """(namespace_id, whether it was created now). An existing one is left as it is: the caller compares its values."""
-    _require_printable("namespace", name)
-    _require_printable("environment", settings.environment)
+    require_name("namespace", name)
+    require_name("environment", settings.environment)
     existing = Namespace.objects.select_for_update().filter(application_id=application_id, name=name).first()
     if existing is not None:
         return existing.namespace_id, False
-    namespace_id = ids.new_id(tx.now_us)
+    namespace_id, created_at = ids.new_id(tx.now_us), to_datetime(tx.now_us)
     Namespace.objects.create(
-        namespace_id=namespace_id,
-        application_id=application_id,
-        name=name,
-        environment=settings.environment,
-        policy=settings.policy,
-        default_priority=settings.default_priority,
-        resource_limit=settings.resource_limit,
-        weekly_limit=settings.weekly_limit,
-        created_at=to_datetime(tx.now_us),
+        namespace_id=namespace_id, application_id=application_id, name=name, created_at=created_at, **asdict(settings)
     )
     EventHead.objects.create(namespace_id=namespace_id, position=0)
-    audit.write(
-        tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id,
-        data={"name": name, "policy": settings.policy.value},
-    )  # fmt: skip
+    data = {"name": name, "policy": settings.policy.value}
+    audit.write(tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id, data=data)
     return namespace_id, True
 
 
-# -- limits
-
-
-def change_quotas(name: str, quotas: Mapping[str, Any], *, actor: Actor) -> Application:
-    """Sets the given quotas of an application found by name; see `set_application_quotas`. Raises NotFound."""
-    if not quotas:
-        raise InvalidArgument("name at least one quota to set")
-    unit(lambda tx: set_application_quotas(tx, find(name).application_id, quotas, actor=actor))
-    return find(name)
-
-
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
-    """Sets the given quotas (`max_unfinished`, `max_running`, `start_rate` as (starts, per_ms)); None lifts one.
+    """Sets the given ones of `APPLICATION_QUOTAS` (`start_rate` is (starts, per_ms)); None lifts one.
 
     A limit below what is held stops new tasks and takes nothing away. Raises InvalidArgument for a number out of range.
     """
     columns: dict[str, Any] = {name: quotas[name] for name in ("max_unfinished", "max_running") if name in quotas}
     for name, value in columns.items():
-        require_range(name, value, 0, QUOTA_MAX)
+        require_range(name, value, 0, limits.QUOTA_MAX)
     if "start_rate" in quotas:
         rate = quotas["start_rate"]
         if rate is not None:
-            require_range("start_rate.starts", rate[0], 1, START_RATE_STARTS_MAX)
-            require_range("start_rate.per_ms", rate[1], 1, START_RATE_PER_MS_MAX)
-        # Locked, so that no start is spent between this look and the change.
+            require_range("start_rate.starts", rate[0], 1, limits.START_RATE_STARTS_MAX)
+            require_range("start_rate.per_ms", rate[1], 1, limits.START_RATE_PER_MS_MAX)
+        # Locked, so that no start is spent between this read and the change.
         now = Application.objects.select_for_update().get(application_id=application_id)
         columns |= start_rate_columns(rate, budget_of(now), tx.now_us)
     if columns:
         Application.objects.filter(application_id=application_id).update(**columns)
         audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
-        # A limit that was lifted may let something run: claims that found nothing look again.
-        told = [
-            Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id)
-            for namespace_id in Namespace.objects.filter(application_id=application_id).values_list(
-                "namespace_id", flat=True
-            )
-        ]
-        tx.after_commit(lambda: publish(*told))
+        # A lifted limit may let something run: claims that found nothing try again.
+        namespace_ids = Namespace.objects.filter(application_id=application_id).values_list("namespace_id", flat=True)
+        hints = [Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id) for namespace_id in namespace_ids]
+        tx.after_commit(lambda: publish(*hints))
 
 
 def budget_of(row: Application | Queue) -> StartBudget | None:
@@ -158,53 +117,45 @@ def budget_of(row: Application | Queue) -> StartBudget | None:
     )
 
 
-def change_limits(application: str, namespace: str, limits: Mapping[str, int | None], *, actor: Actor) -> Namespace:
-    """Sets the given limits of a namespace found by name; see `set_namespace_limits`."""
-    set_namespace_limits(find_namespace(application, namespace).namespace_id, limits, actor=actor)
-    return find_namespace(application, namespace)
-
-
-NAMESPACE_LIMITS: Final = ("resource_limit", "weekly_limit", "max_plans")
-
-
-def set_namespace_limits(namespace_id: str, limits: Mapping[str, int | None], *, actor: Actor) -> None:
+def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:
     """Sets the given ones of `NAMESPACE_LIMITS` (None lifts any but `resource_limit`). Nothing held is taken away.
 
-    What may run under a higher `resource_limit` is let in before this returns, however many keys have waiters. Raises
-    NotFound, InvalidArgument.
+    Tasks that a higher `resource_limit` admits are released before this returns. Raises NotFound, InvalidArgument.
     """
-    if "resource_limit" in limits:
-        require_range("resource_limit", limits["resource_limit"] or 0, 1, RESOURCE_LIMIT_MAX)
-    require_range("weekly_limit", limits.get("weekly_limit"), 0, QUOTA_MAX)
-    require_range("max_plans", limits.get("max_plans"), 0, NAMESPACE_PLANS_MAX)
-    if set(limits) - set(NAMESPACE_LIMITS) or not limits:
+    if "resource_limit" in changes:
+        require_range("resource_limit", changes["resource_limit"] or 0, 1, limits.RESOURCE_LIMIT_MAX)
+    require_range("weekly_limit", changes.get("weekly_limit"), 0, limits.QUOTA_MAX)
+    require_range("max_plans", changes.get("max_plans"), 0, limits.NAMESPACE_PLANS_MAX)
+    if set(changes) - set(NAMESPACE_LIMITS) or not changes:
         raise InvalidArgument(f"name at least one limit to set: {', '.join(NAMESPACE_LIMITS)}")
 
     def change(tx: Tx) -> None:
-        namespace = first_or_not_found(
-            Namespace.objects.select_for_update().filter(namespace_id=namespace_id), "no such namespace"
-        )
-        before = {name: getattr(namespace, name) for name in limits}
-        if before == dict(limits):
+        rows = Namespace.objects.filter(namespace_id=namespace_id)
+        before = first_or_not_found(rows.select_for_update().values(*changes), "no such namespace")
+        if before == dict(changes):
             return
-        Namespace.objects.filter(namespace_id=namespace_id).update(**limits)
-        audit.write(
-            tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id,
-            data={"before": before, "after": dict(limits)},
-        )  # fmt: skip
-        if "resource_limit" in limits:
+        rows.update(**changes)
+        data = {"before": before, "after": dict(changes)}
+        audit.write(tx, actor, "namespace.set", "namespace", namespace_id, namespace_id=namespace_id, data=data)
+        if "resource_limit" in changes:
             resource_keys.mark_waiting_keys(tx, namespace_id)
 
     unit(change)
-    if "resource_limit" in limits:
-        # After the commit, key by key: whoever settles a key from now on reads the new limit. What was marked above is
-        # left to maintenance where this is cut short.
+    if "resource_limit" in changes:
+        # After the commit, key by key: whoever settles a key from now on reads the new limit. If this is interrupted,
+        # maintenance finishes the keys that were marked above.
         marked = ResourceKey.objects.filter(namespace_id=namespace_id, recheck_at__isnull=False)
         for resource_ref in list(marked.order_by("resource_ref").values_list("resource_ref", flat=True)):
             unit(partial(resource_keys.recheck, resource_ref=resource_ref))
 
 
-def _require_printable(field: str, text: str) -> None:
-    fault = printable_fault(text, length_max=NAME_LENGTH_MAX)
-    if fault is not None:
+def limit_text(value: Any) -> str:
+    """A limit or setting as it is written on the command line."""
+    if value is None:
+        return "none"
+    return f"{value[0]}/{value[1]}" if isinstance(value, tuple) else str(value)
+
+
+def require_name(field: str, text: str) -> None:
+    if fault := printable_fault(text, length_max=limits.NAME_LENGTH_MAX):
         raise InvalidArgument.field(field, fault)

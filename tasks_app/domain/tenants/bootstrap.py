@@ -1,12 +1,12 @@
 """Creates an application, a namespace, queues and a credential, as far as they are missing.
 
-Idempotent: what exists is left as it is. What exists with other values than those asked for refuses the whole call, so
-that nobody believes in a limit or a policy that is not in force.
+Idempotent: what exists is left as it is. If it has other values than those asked for, the whole call fails, so that
+nobody relies on a limit or a policy that is not in force.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -17,18 +17,12 @@ from django.db import IntegrityError
 
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.applications import (
-    NamespaceSettings,
-    ensure_application,
-    ensure_namespace,
-    queues_by_name,
-    set_application_quotas,
-)
-from tasks_app.domain.tenants.credentials import IssuedCredential, issue_credential
+from tasks_app.domain.tenants import applications, queues
+from tasks_app.domain.tenants.applications import NamespaceSettings, limit_text
+from tasks_app.domain.tenants.credentials import issue_for_file
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import FailedPrecondition, InvalidArgument, require_range
-from tasks_app.limits import QUOTA_MAX, RESOURCE_LIMIT_MAX
+from tasks_app.limits import RESOURCE_LIMIT_MAX
 from tasks_app.models import Application, Namespace
 from tasks_app.states import Policy
 from tasks_app.submission_request import priority_range
@@ -48,129 +42,72 @@ class Superuser:
 
 @dataclass(frozen=True, slots=True)
 class BootstrapOrder:
-    """What is wanted. None means "not said": the default when it is made now, anything when it exists.
-
-    `application_quotas` are those that were said, as `set_application_quotas` takes them.
-
-    `queue_scope` None is a credential for every queue; `expires_in_seconds` None is one that does not expire.
-    """
+    """What to create. An omitted quota or setting is the default for a new row, and any value for an existing one."""
 
     application: str
+    application_quotas: Mapping[str, Any]  # as `set_application_quotas` takes them
     namespace: str
-    environment: str
-    actions: tuple[str, ...]
-    policy: Policy | None = None
-    default_priority: int | None = None
-    resource_limit: int | None = None
-    weekly_limit: int | None = None
-    application_quotas: Mapping[str, Any] = field(default_factory=dict)
-    queues: tuple[str, ...] = ()
-    queue_scope: tuple[str, ...] | None = None
-    expires_in_seconds: int | None = None
-    superuser: Superuser | None = None
+    namespace_settings: Mapping[str, Any]  # fields of `NamespaceSettings`
+    queues: Sequence[str]
+    actions: Sequence[str]
+    queue_scope: Sequence[str] | None  # None: every queue
+    expires_in_seconds: int | None
+    superuser: Superuser | None
 
 
-@dataclass(frozen=True, slots=True)
-class Bootstrapped:
-    """What there is now. `queues` (name -> id) are those that the credential may touch."""
+def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
+    """Creates what is missing and issues one credential, in one transaction. Returns the members of its file.
 
-    namespace: Namespace
-    queues: Mapping[str, str]
-    credential: IssuedCredential
-
-
-class ValuesDiffer(FailedPrecondition):
-    """Something exists with other values than those asked for; `details` has one entry for each."""
-
-
-def bootstrap(order: BootstrapOrder, *, actor: Actor) -> Bootstrapped:
-    """Makes what is missing and issues one credential, in one transaction.
-
-    Raises ValuesDiffer, InvalidArgument, or NotFound for a queue of the scope that does not exist; then nothing was
-    written.
+    Raises FailedPrecondition for values that differ, InvalidArgument, or NotFound for an unknown queue of the scope.
     """
+
+    def run(tx: Tx) -> dict[str, Any]:
+        application = _application(tx, order, actor)
+        namespace = _namespace(tx, order, application.application_id, actor)
+        differences = _differences("application", application, order.application_quotas)
+        differences += _differences("namespace", namespace, order.namespace_settings)
+        if order.superuser is not None and (difference := _superuser(tx, order.superuser, actor)):
+            differences.append(f"superuser {order.superuser.name} is {difference}")
+        if differences:
+            raise FailedPrecondition(f"exists with other values: {'; '.join(differences)}")
+        existing = applications.queues_by_name(namespace.namespace_id)
+        for name in dict.fromkeys(order.queues):
+            if name not in existing:
+                queues.create_in(tx, namespace.namespace_id, QueueSettings(name), actor=actor)
+        return issue_for_file(tx, namespace, order.actions, order.queue_scope, order.expires_in_seconds, actor=actor)
+
     for _ in range(_TRIES_MAX - 1):
         try:
-            return unit(lambda tx: _bootstrap_in(tx, order, actor))
+            return unit(run)
         except IntegrityError as error:
-            # Another process made the same name between our look and our insert: what it made is what there is.
+            # Another process inserted the same name between our read and our insert: the next try finds its row.
             if not violated(error, *_NAMES):
                 raise
-    return unit(lambda tx: _bootstrap_in(tx, order, actor))
+    return unit(run)
 
 
-def _bootstrap_in(tx: Tx, order: BootstrapOrder, actor: Actor) -> Bootstrapped:
-    differing: list[dict[str, Any]] = []
-    namespace = _namespace(tx, order, _application(tx, order, differing, actor), differing, actor)
-    if order.superuser is not None:
-        _superuser(tx, order.superuser, differing, actor)
-    if differing:
-        listed = "; ".join(f"{d['field']} is {d['found']}, not {d['wanted']}" for d in differing)
-        raise ValuesDiffer(f"exists with other values: {listed}", details=differing)
-    existing = queues_by_name(namespace.namespace_id)
-    for name in dict.fromkeys(order.queues):
-        if name not in existing:
-            queues.create_in(tx, namespace.namespace_id, QueueSettings(name), actor=actor)
-    scope = queues_by_name(namespace.namespace_id, order.queue_scope)
-    credential = issue_credential(
-        tx,
-        namespace_id=namespace.namespace_id,
-        actions=order.actions,
-        queue_ids=None if order.queue_scope is None else sorted(scope.values()),
-        expires_in_seconds=order.expires_in_seconds,
-        actor=actor,
-    )
-    return Bootstrapped(namespace, scope, credential)
+def _application(tx: Tx, order: BootstrapOrder, actor: Actor) -> Application:
+    application_id, is_new = applications.ensure_application(tx, order.application, actor=actor)
+    if is_new:
+        applications.set_application_quotas(tx, application_id, order.application_quotas, actor=actor)
+    return Application.objects.get(application_id=application_id)
 
 
-def _application(tx: Tx, order: BootstrapOrder, differing: list[dict[str, Any]], actor: Actor) -> str:
-    quotas = order.application_quotas
-    for name in ("max_unfinished", "max_running"):
-        require_range(f"application {name}", quotas.get(name), 0, QUOTA_MAX)
-    application_id, made = ensure_application(tx, order.application, actor=actor)
-    if made:
-        set_application_quotas(tx, application_id, quotas, actor=actor)
-        return application_id
-    application = Application.objects.get(application_id=application_id)
-    found = {name: getattr(application, name) for name in quotas}
-    _compare("application", quotas, found, differing)
-    return application_id
-
-
-def _namespace(
-    tx: Tx, order: BootstrapOrder, application_id: str, differing: list[dict[str, Any]], actor: Actor
-) -> Namespace:
-    require_range("resource_limit", order.resource_limit, 1, RESOURCE_LIMIT_MAX)
-    require_range("weekly_limit", order.weekly_limit, 0, QUOTA_MAX)
+def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor) -> Namespace:
+    given = order.namespace_settings
+    require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
     existing = Namespace.objects.filter(application_id=application_id, name=order.namespace).first()
-    policy = order.policy or (Policy.AGED if existing is None else Policy(existing.policy))
-    # A default is for submits that say no priority; in an AGED namespace those have 0, always.
+    policy = Policy(given.get("policy", Policy.AGED if existing is None else existing.policy))
+    # The default is for submits without a priority; in an AGED namespace those always have 0.
     lowest, highest = (0, 0) if policy is Policy.AGED else priority_range(policy)
-    require_range("default_priority", order.default_priority, lowest, highest)
-    settings = NamespaceSettings(
-        environment=order.environment,
-        policy=policy,
-        default_priority=order.default_priority or 0,
-        resource_limit=1 if order.resource_limit is None else order.resource_limit,
-        weekly_limit=order.weekly_limit,
-    )
-    namespace_id, made = ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
-    namespace = Namespace.objects.get(namespace_id=namespace_id)
-    if made:
-        return namespace
-    said = {
-        "environment": order.environment,
-        "policy": None if order.policy is None else order.policy.value,
-        "default_priority": order.default_priority,
-        "resource_limit": order.resource_limit,
-        "weekly_limit": order.weekly_limit,
-    }
-    said = {name: value for name, value in said.items() if value is not None}
-    _compare("namespace", said, {name: getattr(namespace, name) for name in said}, differing)
-    return namespace
+    require_range("default_priority", given.get("default_priority"), lowest, highest)
+    settings = NamespaceSettings(**{**given, "policy": policy})
+    namespace_id, _ = applications.ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
+    return Namespace.objects.get(namespace_id=namespace_id)
 
 
-def _superuser(tx: Tx, wanted: Superuser, differing: list[dict[str, Any]], actor: Actor) -> None:
+def _superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
+    """Creates the user if it is missing. Returns how an existing one differs."""
     users = get_user_model()._default_manager
     user = users.filter(username=wanted.name).first()
     if user is None:
@@ -182,32 +119,16 @@ def _superuser(tx: Tx, wanted: Superuser, differing: list[dict[str, Any]], actor
         user.set_password(wanted.password)
         user.save()
         audit.write(tx, actor, "user.create", "user", wanted.name, data={"superuser": True})
-        return
-    if not (user.is_superuser and user.is_staff and user.is_active):
-        found, asked = "a user without a superuser's rights", "a superuser"
+    elif not (user.is_superuser and user.is_staff and user.is_active):
+        return "a user without a superuser's rights, not a superuser"
     elif not user.check_password(wanted.password):
-        found, asked = "a user with another password", "one with this password"
-    else:
-        return
-    differing.append(_difference("superuser", wanted.name, found, asked))
+        return "a user with another password, not one with this password"
+    return None
 
 
-def _compare(thing: str, wanted: Mapping[str, Any], found: Mapping[str, Any], differing: list[dict[str, Any]]) -> None:
-    for name, value in wanted.items():
-        if found[name] != value:
-            differing.append(_difference(thing, name, found[name], value))
-
-
-def _difference(thing: str, name: str, found: Any, wanted: Any) -> dict[str, Any]:
-    return {
-        "field": f"{thing} {name}",
-        "reason": "exists with another value",
-        "found": _shown(found),
-        "wanted": _shown(wanted),
-    }
-
-
-def _shown(value: Any) -> Any:
-    if value is None:
-        return "none"
-    return f"{value[0]}/{value[1]}" if isinstance(value, tuple) else value
+def _differences(kind: str, row: Application | Namespace, wanted: Mapping[str, Any]) -> list[str]:
+    return [
+        f"{kind} {name} is {limit_text(getattr(row, name))}, not {limit_text(value)}"
+        for name, value in wanted.items()
+        if getattr(row, name) != value
+    ]

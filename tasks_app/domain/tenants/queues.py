@@ -13,7 +13,7 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits.quotas import StartBudget, start_rate_columns
 from tasks_app.domain.tenants.applications import budget_of
-from tasks_app.domain.tenants.credentials import Principal, current
+from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, PermissionDenied, RevisionConflict, first_or_not_found, require_length
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import to_datetime
@@ -23,44 +23,33 @@ from tasks_app.printable import printable_fault
 from tasks_app.states import Action, Policy, RetryPriority
 from tasks_app.transactions import Tx, unit, unit_with_insert
 
-StartRate = tuple[int, int]  # (starts, per_ms)
+QUEUE_SETTINGS: Final = ("max_unfinished", "max_running", "start_rate", "weight", "default_priority", "retry_priority")
 
 
 @dataclass(frozen=True, slots=True)
 class QueueSettings:
-    """What a queue is made with; `QUEUE_SETTINGS` of these may be changed later."""
+    """What a queue is created with; `QUEUE_SETTINGS` of these may be changed later."""
 
     name: str
     max_unfinished: int | None = None
     max_running: int | None = None
-    start_rate: StartRate | None = None
+    start_rate: tuple[int, int] | None = None  # (starts, per_ms)
     weight: int = 1
     default_priority: int | None = None
     retry_priority: str = RetryPriority.KEEP
-
-    def changes(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in QUEUE_SETTINGS}
-
-
-QUEUE_SETTINGS: Final = ("max_unfinished", "max_running", "start_rate", "weight", "default_priority", "retry_priority")
-
-
-# -- making and changing
 
 
 def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Queue:
     """A new queue of the credential's namespace.
 
     Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), PermissionDenied for a credential
-    that is confined to a list of queues: it could not see what it made.
+    that is confined to a list of queues: it could not see the new one.
     """
 
     def run(tx: Tx) -> Queue:
-        now = current(tx, principal)
-        now.require(Action.QUEUES_MANAGE)
-        if now.queue_scope is not None:
+        if authorize(tx, principal, Action.QUEUES_MANAGE).queue_scope is not None:
             raise PermissionDenied("a credential for a list of queues cannot make another queue")
-        return create_in(tx, now.namespace_id, settings, actor=actor)
+        return create_in(tx, principal.namespace_id, settings, actor=actor)
 
     return unit_with_insert(run, unique="queue_name_unique")
 
@@ -68,18 +57,15 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
     """The same inside a unit, for callers that need no credential."""
     namespace = Namespace.objects.get(namespace_id=namespace_id)
-    faults = _faults_of(settings.changes(), Policy(namespace.policy))
-    name_fault = printable_fault(settings.name, length_max=limits.NAME_LENGTH_MAX)
-    if name_fault is not None:
+    values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
+    faults = _faults_of(values, Policy(namespace.policy))
+    if name_fault := printable_fault(settings.name, length_max=limits.NAME_LENGTH_MAX):
         faults.found.insert(0, {"field": "name", "reason": name_fault})
-    if (refusal := faults.refusal()) is not None:
+    if refusal := faults.refusal():
         raise refusal
-    taken = Queue.objects.filter(namespace=namespace, name=settings.name).first()
-    if taken is not None:
-        raise AlreadyExists(
-            "a queue of this name exists already",
-            details=[{"field": "name", "reason": "is taken", "queue_id": taken.queue_id}],
-        )
+    if taken := Queue.objects.filter(namespace=namespace, name=settings.name).first():
+        detail = {"field": "name", "reason": "is taken", "queue_id": taken.queue_id}
+        raise AlreadyExists("a queue of this name exists already", details=[detail])
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
         namespace=namespace,
@@ -87,12 +73,10 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         name=settings.name,
         created_at=to_datetime(tx.now_us),
         updated_at=to_datetime(tx.now_us),
-        **_columns_of(settings.changes(), None, tx.now_us),
+        **_columns_of(values, None, tx.now_us),
     )
-    audit.write(
-        tx, actor, "queue.create", "queue", queue.queue_id, namespace_id=namespace_id, revision_after=1,
-        data={"name": settings.name, **settings.changes()},
-    )  # fmt: skip
+    data = {"name": settings.name, **values}
+    audit.write(tx, actor, "queue.create", "queue", queue.pk, namespace_id=namespace_id, revision_after=1, data=data)
     return queue
 
 
@@ -101,34 +85,30 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
 
     Raises InvalidArgument, NotFound, PermissionDenied, RevisionConflict when the queue changed since `revision`.
     """
-    if (refusal := _faults_of(changes, principal.policy).refusal()) is not None:
+    if refusal := _faults_of(changes, principal.policy).refusal():
         raise refusal
 
     def run(tx: Tx) -> Queue:
-        now, queue = _locked(tx, principal, queue_id)
+        queue = _locked(tx, principal, queue_id)
         if queue.revision != revision:
-            raise RevisionConflict(
-                details=[
-                    {"field": "revision", "reason": "the queue changed since then", "current": str(queue.revision)}
-                ]
-            )
+            detail = {"field": "revision", "reason": "the queue changed since then", "current": str(queue.revision)}
+            raise RevisionConflict(details=[detail])
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
-        return _write(tx, queue, different, now.namespace_id, "queue.change", actor=actor)
+        return _write(tx, queue, different, "queue.change", actor=actor)
 
     return unit(run)
 
 
 def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Actor) -> Queue:
-    """Stops claims and starts; what runs goes on, and the queue still accepts. Repeatable: a new reason takes the place
-    of the old one."""
+    """Stops claims and starts, but not running tasks or submits. Repeatable: a new reason replaces the old one."""
     require_length("reason", reason, 1, limits.REASON_LENGTH_MAX)
 
     def run(tx: Tx) -> Queue:
-        now, queue = _locked(tx, principal, queue_id)
+        queue = _locked(tx, principal, queue_id)
         wanted: dict[str, Any] = {} if queue.paused else {"paused": True, "pause_reason": None}
         if reason is not None and reason != queue.pause_reason:
             wanted["pause_reason"] = reason
-        return _write(tx, queue, wanted, now.namespace_id, "queue.pause", actor=actor, reason=reason)
+        return _write(tx, queue, wanted, "queue.pause", actor=actor, reason=reason)
 
     return unit(run)
 
@@ -137,31 +117,19 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
     """Lets the queue be claimed from again. Repeatable."""
 
     def run(tx: Tx) -> Queue:
-        now, queue = _locked(tx, principal, queue_id)
+        queue = _locked(tx, principal, queue_id)
         wanted = {"paused": False, "pause_reason": None} if queue.paused else {}
-        return _write(tx, queue, wanted, now.namespace_id, "queue.resume", actor=actor)
+        return _write(tx, queue, wanted, "queue.resume", actor=actor)
 
     return unit(run)
 
 
-def _locked(tx: Tx, principal: Principal, queue_id: str) -> tuple[Principal, Queue]:
-    """The credential as it is now and the row of the queue, locked."""
-    now = current(tx, principal)
-    now.require(Action.QUEUES_MANAGE)
-    queue = _find(Queue.objects.select_for_update(), now.namespace_id, queue_id)
-    now.require_queue(queue_id)
-    return now, queue
+def _locked(tx: Tx, principal: Principal, queue_id: str) -> Queue:
+    return _find(Queue.objects.select_for_update(), authorize(tx, principal, Action.QUEUES_MANAGE), queue_id)
 
 
 def _write(
-    tx: Tx,
-    queue: Queue,
-    changes: Mapping[str, Any],
-    namespace_id: str,
-    action: str,
-    *,
-    actor: Actor,
-    reason: str | None = None,
+    tx: Tx, queue: Queue, changes: Mapping[str, Any], action: str, *, actor: Actor, reason: str | None = None
 ) -> Queue:
     if not changes:
         return queue
@@ -171,12 +139,12 @@ def _write(
         **columns, revision=F("revision") + 1, updated_at=to_datetime(tx.now_us)
     )
     audit.write(
-        tx, actor, action, "queue", queue.queue_id, namespace_id=namespace_id, reason=reason,
+        tx, actor, action, "queue", queue.queue_id, namespace_id=queue.namespace_id, reason=reason,
         revision_before=queue.revision, revision_after=queue.revision + 1,
         data={"before": before, "after": dict(changes)},
     )  # fmt: skip
-    # A lifted limit or a resumed queue may let something run; empty answers of claims are looked at again.
-    hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id, queue_id=queue.queue_id)
+    # A lifted limit or a resumed queue may let something run: claims that found nothing try again.
+    hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue.queue_id)
     tx.after_commit(lambda: publish(hint))
     queue.refresh_from_db()
     return queue
@@ -188,9 +156,6 @@ def _columns_of(changes: Mapping[str, Any], budget: StartBudget | None, now_us: 
     if "start_rate" in changes:
         columns |= start_rate_columns(changes["start_rate"], budget, now_us)
     return columns
-
-
-# -- rules
 
 
 def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
@@ -215,18 +180,13 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
     return faults
 
 
-# -- reading
-
-
 def get(principal: Principal, queue_id: str) -> Queue:
     """Raises NotFound, PermissionDenied."""
-    queue = _find(Queue.objects.all(), principal.namespace_id, queue_id)
-    principal.require_queue(queue_id)
-    return queue
+    return _find(Queue.objects.all(), principal, queue_id)
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Queue], str | None]:
-    """Up to `limit` queues in the credential's scope, oldest first, and the id to go on after (None at the end)."""
+    """Up to `limit` queues in the credential's scope, oldest first, and the id to continue after (None at the end)."""
     queues = Queue.objects.filter(namespace_id=principal.namespace_id).order_by("queue_id")
     if after is not None:
         queues = queues.filter(queue_id__gt=after)
@@ -236,6 +196,8 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Q
     return found[:limit], found[limit - 1].queue_id if len(found) > limit else None
 
 
-def _find(queues: QuerySet[Queue], namespace_id: str, queue_id: str) -> Queue:
-    rows = queues.filter(queue_id=queue_id, namespace_id=namespace_id)
-    return first_or_not_found(rows, "no such queue", field="queue_id")
+def _find(queues: QuerySet[Queue], principal: Principal, queue_id: str) -> Queue:
+    rows = queues.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
+    queue = first_or_not_found(rows, "no such queue", field="queue_id")
+    principal.require_queue(queue_id)
+    return queue

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
-from tasks_app.instants import format_rfc3339
+from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, limit_text
 from tasks_app.management import arguments, tables
 from tasks_app.models import Application
+from tasks_app.transactions import unit
 
 ACTOR = audit.command("orbit_application")
-QUOTAS = ("max_unfinished", "max_running", "start_rate")
 
 
 class Command(BaseCommand):
@@ -32,41 +31,33 @@ class Command(BaseCommand):
         change.add_argument("--start-rate", type=arguments.start_rate_or_none, metavar="STARTS/PER_MS|none")
 
     def handle(self, *args: Any, **options: Any) -> None:
+        name = options["application"]
         with arguments.told_as_command_errors():
-            if options["verb"] == "show":
-                found = applications.find(options["application"])
-            else:
-                quotas = arguments.limits_said(options, QUOTAS)
-                found = applications.change_quotas(options["application"], quotas, actor=ACTOR)
-        self.stdout.write(_json(found) if options["json"] else _text(found))
+            if options["verb"] == "set":
+                quotas = arguments.limits_given(options, APPLICATION_QUOTAS)
+                unit(
+                    lambda tx: applications.set_application_quotas(tx, applications.find(name).pk, quotas, actor=ACTOR)
+                )
+            found = applications.find(name)
+        namespaces = list(found.namespaces.order_by("name").values_list("name", flat=True))
+        self.stdout.write(_json(found, namespaces) if options["json"] else _text(found, namespaces))
 
 
-def _text(found: Application) -> str:
-    return tables.table(
-        (f"application {found.name}", ""),
-        [
-            ("application_id", found.application_id),
-            ("created_at", tables.moment(found.created_at)),
-            ("namespaces", ", ".join(_namespaces(found)) or tables.ABSENT),
-            ("max_unfinished", f"{tables.quota(found.max_unfinished)} ({found.unfinished} unfinished now)"),
-            ("max_running", f"{tables.quota(found.max_running)} ({found.running} reserved or running now)"),
-            ("start_rate", tables.quota(found.start_rate)),
-        ],
-    )
+def _text(found: Application, namespaces: list[str]) -> str:
+    rows = [
+        ("application_id", found.application_id),
+        ("created_at", tables.moment(found.created_at)),
+        ("namespaces", ", ".join(namespaces) or None),
+        ("max_unfinished", f"{limit_text(found.max_unfinished)} ({found.unfinished} unfinished now)"),
+        ("max_running", f"{limit_text(found.max_running)} ({found.running} reserved or running now)"),
+        ("start_rate", limit_text(found.start_rate)),
+    ]
+    return tables.table((f"application {found.name}", ""), rows)
 
 
-def _json(found: Application) -> str:
-    starts, per_ms = found.start_rate or (None, None)
-    members = {
-        **{name: getattr(found, name) for name in ("application_id", "name", "max_unfinished", "max_running")},
-        "start_rate": None if starts is None else {"starts": starts, "per_ms": per_ms},
-        "unfinished": found.unfinished,
-        "running": found.running,
-        "created_at": format_rfc3339(found.created_at),
-        "namespaces": _namespaces(found),
-    }
-    return json.dumps(members, ensure_ascii=False, indent=2)
-
-
-def _namespaces(found: Application) -> list[str]:
-    return list(found.namespaces.order_by("name").values_list("name", flat=True))
+def _json(found: Application, namespaces: list[str]) -> str:
+    names = ("application_id", "name", *APPLICATION_QUOTAS, "unfinished", "running", "created_at")
+    members = {name: getattr(found, name) for name in names}
+    if found.start_rate is not None:
+        members["start_rate"] = {"starts": found.start_rate_starts, "per_ms": found.start_rate_per_ms}
+    return tables.as_json({**members, "namespaces": namespaces})

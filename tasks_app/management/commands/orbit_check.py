@@ -1,4 +1,4 @@
-"""`manage.py orbit_check [--repair]`: look at the whole database for what must hold; say what does not."""
+"""`manage.py orbit_check [--repair]`: checks the invariants of the whole database and reports what is wrong."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tasks_app.domain.operations.checks import Finding
 from tasks_app.management import arguments
 
 ACTOR = audit.command("orbit_check")
-SHOWN_MAX: Final = 50  # of one check; one fault of the code makes many
+SHOWN_MAX: Final = 50  # findings per check; one bug causes many
 
 row_checks.register_checks()
 
@@ -43,34 +43,31 @@ class Command(BaseCommand):
             for name in options["only"] or checks.names():
                 found[name] = list(checks.look(name))
                 if not options["json"]:
-                    self._tell(name, found[name])
+                    self._print(name, found[name])
+            findings = [one for of_check in found.values() for one in of_check]
             if options["repair"]:
-                repaired = [one for one in _flat(found) if one.drift and checks.repair(one.drift, actor=ACTOR)]
-            left = [one for one in _flat(found) if not one.is_note and one not in repaired]
-            notes = sum(one.is_note for one in _flat(found))
-            seconds = time.monotonic() - began
+                repaired = [one for one in findings if one.drift and checks.repair(one.drift, actor=ACTOR)]
+            left = [one for one in findings if not one.is_note and one not in repaired]
+            notes, seconds = sum(one.is_note for one in findings), time.monotonic() - began
             if not options["only"]:
                 checks.record_run(faults=len(left), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR)
         if options["json"]:
             self.stdout.write(_json(found, repaired))
-        for one in repaired if not options["json"] else ():
-            self.stdout.write(f"repaired: {one.object_id}")
+        else:
+            for one in repaired:
+                self.stdout.write(f"repaired: {one.object_id}")
         if left:
             raise CommandError(f"{len(left)} faults ({', '.join(sorted({one.check for one in left}))})")
         if not options["json"]:
             self.stdout.write(f"everything holds ({seconds:.1f} s)")
 
-    def _tell(self, name: str, findings: list[Finding]) -> None:
+    def _print(self, name: str, findings: list[Finding]) -> None:
         faults = sum(not one.is_note for one in findings)
         self.stdout.write(f"{name}: {'OK' if not faults else f'{faults} faults'}")
         for one in findings[:SHOWN_MAX]:
             self.stdout.write(f"  {'note: ' if one.is_note else ''}{one.object_id}: {one.text}")
         if len(findings) > SHOWN_MAX:
             self.stdout.write(f"  … and {len(findings) - SHOWN_MAX} more")
-
-
-def _flat(found: dict[str, list[Finding]]) -> list[Finding]:
-    return [one for findings in found.values() for one in findings]
 
 
 def _json(found: dict[str, list[Finding]], repaired: list[Finding]) -> str:

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
 from tasks_app.domain import audit
-from tasks_app.domain.tenants import credentials
-from tasks_app.domain.tenants.credentials import Expiry, revoke_credential, rotate_credential
-from tasks_app.instants import format_rfc3339
+from tasks_app.domain.tenants.applications import find_namespace
+from tasks_app.domain.tenants.credentials import (
+    Expiry,
+    file_members,
+    issue_for_file,
+    revoke_credential,
+    rotate_credential,
+    scope_of,
+)
+from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
-from tasks_app.management.credential_files import members_of, write_credential_file
+from tasks_app.management.credential_files import write_credential_file
 from tasks_app.models import Credential
-from tasks_app.transactions import reading, unit
+from tasks_app.transactions import Tx, reading, unit
 
 ACTOR = audit.command("orbit_credential")
 HEADINGS = ("CREDENTIAL", "TOKEN", "APPLICATION", "NAMESPACE", "STATUS", "EXPIRES", "LAST USED", "QUEUES", "ACTIONS")
@@ -35,7 +42,6 @@ class Command(BaseCommand):
             "--actions", type=arguments.actions, metavar="A,B", help="all of tasks:* queues:* plans:* operations:*"
         )
         issue.add_argument("--expires-in", type=arguments.seconds, metavar="S", help="never unless given")
-        _add_output(issue)
         found = verbs.add_parser("list", help="every credential, without its token")
         found.add_argument("--application", metavar="A")
         found.add_argument("--namespace", metavar="N")
@@ -63,43 +69,32 @@ class Command(BaseCommand):
         end.add_argument(
             "--never-expires", dest="expires_in", action="store_const", const=Expiry.NEVER, help="of the new one"
         )
-        _add_output(rotate)
+        for verb in (issue, rotate):
+            verb.add_argument("--output", required=True, type=Path, metavar="FILE", help="must not exist; mode 0600")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        verb: Callable[[dict[str, Any]], str] = {
-            "issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate,
-        }[options["verb"]]  # fmt: skip
+        verb = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
         with arguments.told_as_command_errors():
             self.stdout.write(verb(options))
 
 
-def _add_output(parser: CommandParser) -> None:
-    parser.add_argument("--output", required=True, type=Path, metavar="FILE", help="must not exist; mode 0600")
-
-
 def _issue(options: dict[str, Any]) -> str:
-    def issue() -> dict[str, Any]:
-        return members_of(
-            *credentials.issue_by_name(
-                options["application"],
-                options["namespace"],
-                actions=options["actions"] or arguments.default_actions(),
-                queue_scope=None if options["queue_scope"] is None else tuple(dict.fromkeys(options["queue_scope"])),
-                expires_in_seconds=options["expires_in"],
-                actor=ACTOR,
-            )
-        )
+    def issue(tx: Tx) -> dict[str, Any]:
+        namespace = find_namespace(options["application"], options["namespace"])
+        actions = options["actions"] or arguments.DEFAULT_ACTIONS
+        return issue_for_file(tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR)
 
-    return _written(options["output"], issue)
+    return _write(options["output"], issue)
 
 
 def _list(options: dict[str, Any]) -> str:
-    found = credentials.listed(application=options["application"], namespace=options["namespace"])
+    found = Credential.objects.select_related("namespace__application").prefetch_related("queue_scope__queue")
+    for option, column in (("application", "namespace__application__name"), ("namespace", "namespace__name")):
+        if options[option] is not None:
+            found = found.filter(**{column: options[option]})
     with reading() as tx:
-        now_us = tx.now_us
-    if options["json"]:
-        return json.dumps([_as_json(one, now_us) for one in found], ensure_ascii=False, indent=2)
-    return tables.table(HEADINGS, [_as_row(one, now_us) for one in found])
+        listed = [_members(credential, to_datetime(tx.now_us)) for credential in found.order_by("credential_id")]
+    return tables.as_json(listed) if options["json"] else tables.table(HEADINGS, [_row(one) for one in listed])
 
 
 def _revoke(options: dict[str, Any]) -> str:
@@ -109,60 +104,47 @@ def _revoke(options: dict[str, Any]) -> str:
 
 
 def _rotate(options: dict[str, Any]) -> str:
-    identity = options["credential_id"]
-    namespace, queues = credentials.scope_of(identity)
+    identity, overlap, expires_in = options["credential_id"], options["overlap"], options["expires_in"]
+    namespace, queues = scope_of(identity)
 
-    def rotate() -> dict[str, Any]:
-        issued = unit(
-            lambda tx: rotate_credential(
-                tx,
-                identity,
-                overlap_seconds=options["overlap"],
-                expires_in_seconds=options["expires_in"],
-                actor=ACTOR,
-            )
-        )
-        return members_of(namespace, queues, issued)
+    def rotate(tx: Tx) -> dict[str, Any]:
+        issued = rotate_credential(tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR)
+        return file_members(namespace, queues, issued)
 
-    written = _written(options["output"], rotate)
-    return f"{written}\ncredential {identity} ends in {options['overlap']} s"
+    return f"{_write(options['output'], rotate)}\ncredential {identity} ends in {overlap} s"
 
 
-def _written(path: Path, issue: Callable[[], dict[str, Any]]) -> str:
-    issued = write_credential_file(path, issue, actor=ACTOR)
-    return f"credential {issued['credential_id']} → {path} (mode 0600)"
+def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
+    members = write_credential_file(path, lambda: unit(issue), actor=ACTOR)
+    return f"credential {members['credential_id']} → {path} (mode 0600)"
 
 
-def _queues(one: Credential) -> list[str] | None:
-    """Names of the queues in its scope; None: all."""
-    return None if one.all_queues else sorted(scoped.queue.name for scoped in one.queue_scope.all())
-
-
-def _as_row(one: Credential, now_us: int) -> tuple[str, ...]:
-    status, queues = credentials.status(one, now_us=now_us), _queues(one)
-    return (
-        one.credential_id,
-        f"{one.token_prefix}…",
-        one.namespace.application.name,
-        one.namespace.name,
-        status if one.rotated_to is None else f"{status}, rotated to {one.rotated_to}",
-        tables.moment(one.expires_at),
-        tables.moment(one.last_used_at),
-        "all" if queues is None else ", ".join(queues),
-        one.actions,
-    )
-
-
-def _as_json(one: Credential, now_us: int) -> dict[str, Any]:
-    moments = {name: getattr(one, name) for name in ("created_at", "expires_at", "revoked_at", "last_used_at")}
+def _members(one: Credential, now: datetime) -> dict[str, Any]:
+    has_expired = one.expires_at is not None and one.expires_at <= now
     return {
         "credential_id": one.credential_id,
         "token_prefix": one.token_prefix,
         "application": one.namespace.application.name,
         "namespace": one.namespace.name,
         "actions": one.actions.split(),
-        "queues": _queues(one),
-        "status": credentials.status(one, now_us=now_us),
-        **{name: None if at is None else format_rfc3339(at) for name, at in moments.items()},
-        "rotated_to": one.rotated_to,
+        "queues": None if one.all_queues else sorted(scoped.queue.name for scoped in one.queue_scope.all()),
+        "status": "revoked" if one.revoked_at is not None else "expired" if has_expired else "active",
+        **{
+            name: getattr(one, name)
+            for name in ("created_at", "expires_at", "revoked_at", "last_used_at", "rotated_to")
+        },
     }
+
+
+def _row(one: dict[str, Any]) -> tuple[str, ...]:
+    return (
+        one["credential_id"],
+        f"{one['token_prefix']}…",
+        one["application"],
+        one["namespace"],
+        one["status"] + (f", rotated to {one['rotated_to']}" if one["rotated_to"] else ""),
+        tables.moment(one["expires_at"]),
+        tables.moment(one["last_used_at"]),
+        "all" if one["queues"] is None else ", ".join(one["queues"]),
+        " ".join(one["actions"]),
+    )

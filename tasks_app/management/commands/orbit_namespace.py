@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
-from tasks_app.domain.tenants.applications import NAMESPACE_LIMITS
+from tasks_app.domain.tenants.applications import NAMESPACE_LIMITS, limit_text
 from tasks_app.management import arguments, tables
-from tasks_app.models import Namespace
 
 ACTOR = audit.command("orbit_namespace")
 
@@ -41,23 +39,11 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         names = options["application"], options["namespace"]
         with arguments.told_as_command_errors():
-            if options["verb"] == "show":
-                found = applications.find_namespace(*names)
-            else:
-                limits = arguments.limits_said(options, NAMESPACE_LIMITS)
-                found = applications.change_limits(*names, limits, actor=ACTOR)
+            if options["verb"] == "set":
+                limits = arguments.limits_given(options, NAMESPACE_LIMITS)
+                applications.set_namespace_limits(applications.find_namespace(*names).pk, limits, actor=ACTOR)
+            found = applications.find_namespace(*names)
         members = {name: getattr(found, name) for name in ("namespace_id", "name", "policy", *NAMESPACE_LIMITS)}
-        self.stdout.write(json.dumps(members, ensure_ascii=False, indent=2) if options["json"] else _text(found))
-
-
-def _text(found: Namespace) -> str:
-    return tables.table(
-        (f"namespace {found.name}", ""),
-        [
-            ("namespace_id", found.namespace_id),
-            ("policy", found.policy),
-            ("resource_limit", tables.quota(found.resource_limit)),
-            ("weekly_limit", tables.quota(found.weekly_limit)),
-            ("max_plans", tables.quota(found.max_plans)),
-        ],
-    )
+        rows = [(name, limit_text(value)) for name, value in members.items() if name != "name"]
+        heading = (f"namespace {found.name}", "")
+        self.stdout.write(tables.as_json(members) if options["json"] else tables.table(heading, rows))

@@ -41,30 +41,30 @@ class Command(BaseCommand):
         tie.add_argument("--application", action="append", required=True, metavar="A", help="may be repeated")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if options["verb"] == "list":
-            self.stdout.write(_table())
-            return
-        user = get_user_model().objects.filter(username=options["user"]).first()
-        if user is None:
-            raise CommandError(f"no such user: {options['user']}")
-        if options["verb"] == "second-factor":
-            write_secret_file(
-                options["output"],
-                lambda: _for_authenticator(second_factors.give(user, actor=ACTOR)),
-                undo=lambda: second_factors.take(user, actor=ACTOR),
-                undone=f"{user.get_username()} has no second factor now",
-            )
-            self.stdout.write(f"{user.get_username()}: for their authenticator → {options['output']} (mode 0600)")
-            return
-        if options["verb"] == "no-second-factor":
-            had_one = second_factors.take(user, actor=ACTOR)
-            self.stdout.write(f"{user.get_username()}: {'the password is enough' if had_one else 'there was none'}")
-            return
-        with arguments.told_as_command_errors():
-            names = options.get("application") or []
-            wanted = frozenset(applications.find(name).application_id for name in names)
-            operators.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
-        self.stdout.write(f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}")
+        self.stdout.write(_table() if options["verb"] == "list" else _change(options))
+
+
+def _change(options: dict[str, Any]) -> str:
+    """Changes one user; returns what holds for them now."""
+    user = get_user_model().objects.filter(username=options["user"]).first()
+    if user is None:
+        raise CommandError(f"no such user: {options['user']}")
+    if options["verb"] == "second-factor":
+        write_secret_file(
+            options["output"],
+            lambda: _for_authenticator(second_factors.give(user, actor=ACTOR)),
+            undo=lambda: second_factors.take(user, actor=ACTOR),
+            undone=f"{user.get_username()} has no second factor now",
+        )
+        return f"{user.get_username()}: for their authenticator → {options['output']} (mode 0600)"
+    if options["verb"] == "no-second-factor":
+        had_one = second_factors.take(user, actor=ACTOR)
+        return f"{user.get_username()}: {'the password is enough' if had_one else 'there was none'}"
+    names = options.get("application") or []
+    with arguments.told_as_command_errors():
+        wanted = frozenset(applications.find(name).application_id for name in names)
+        operators.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
+    return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 
 def _for_authenticator(given: second_factors.Given) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from django.conf import settings
@@ -22,8 +21,5 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         lines = settings.ORBIT.describe()
-        if options["json"]:
-            self.stdout.write(json.dumps(lines, indent=2, ensure_ascii=False))
-            return
-        cells = [[line[heading.lower()] for heading in HEADINGS] for line in lines]
-        self.stdout.write(tables.table(HEADINGS, [["-" if cell is None else cell for cell in row] for row in cells]))
+        rows = [[line[heading.lower()] for heading in HEADINGS] for line in lines]
+        self.stdout.write(tables.as_json(lines) if options["json"] else tables.table(HEADINGS, rows))

@@ -14,7 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 LEASED = ("RESERVED", "RUNNING")
@@ -85,6 +85,12 @@ class Database:
         cursor.execute(sql)
         return list(cursor.fetchall())
 
+    def column(self, sql: str) -> list[Any]:
+        return [value for (value,) in self.rows(sql)]
+
+    def value(self, sql: str) -> Any:
+        return self.rows(sql)[0][0]
+
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[None]:
         """All that is read meanwhile was true at one moment."""
@@ -97,6 +103,12 @@ class Database:
 
     def close(self) -> None:
         self._connection.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
 
 
 def audit(
@@ -135,9 +147,9 @@ def audit_rows(database: Database) -> list[str]:
 
 
 def _accepted_is_kept(database: Database, history: list[dict[str, Any]]) -> list[str]:
-    """N1: what a client was told ACCEPTED exists, under the id it was told. N3: what was REJECTED added nothing."""
+    """A task that was reported as accepted exists, under the id reported. A rejected one added nothing."""
     keys = dict(database.rows("SELECT idempotency_key, task_id FROM orbit_idempotency_record"))
-    tasks = {task_id for (task_id,) in database.rows("SELECT task_id FROM orbit_task")}
+    tasks = set(database.column("SELECT task_id FROM orbit_task"))
     faults = []
     for entry in history:
         if entry["event"] == "accepted":
@@ -154,8 +166,8 @@ def _accepted_is_kept(database: Database, history: list[dict[str, Any]]) -> list
 
 
 def _questions_were_answered(history: list[dict[str, Any]]) -> list[str]:
-    """N3: every key got a verdict in the end. N2: another content under a known key is refused. N13: a task is there
-    for its tenant alone. And nobody ever heard of a fault of Orbit's."""
+    """Every key got a verdict in the end. Other content under a known key is refused. Only its tenant sees a task. No
+    caller got an internal error."""
     answered = {entry["key"] for entry in history if entry["event"] in ("accepted", "rejected")}
     faults = []
     for entry in history:
@@ -173,28 +185,25 @@ def _questions_were_answered(history: list[dict[str, Any]]) -> list[str]:
 
 
 def _identities_are_single(database: Database, history: list[dict[str, Any]]) -> list[str]:
-    """N2: one task per key; every task has the record it was accepted under."""
+    """There is one task for each key, and every task has the record that it was accepted under."""
     told: dict[str, set[str]] = defaultdict(set)
     for entry in history:
         if entry["event"] == "accepted":
             told[entry["key"]].add(entry["task_id"])
     faults = [f"key {key}: told several tasks {sorted(tasks)}" for key, tasks in told.items() if len(tasks) > 1]
-    recorded = [
-        task_id
-        for (task_id,) in database.rows(
-            "SELECT task_id FROM orbit_idempotency_record WHERE task_id IS NOT NULL AND operation <> 'task.signal'"
-        )
-    ]  # without one: the selection of a replay of many
+    recorded = database.column(  # a record without a task is the selection of a bulk replay
+        "SELECT task_id FROM orbit_idempotency_record WHERE task_id IS NOT NULL AND operation <> 'task.signal'"
+    )
     if len(recorded) != len(set(recorded)):
         faults.append("one task stands under several keys")
-    tasks = {task_id for (task_id,) in database.rows("SELECT task_id FROM orbit_task")}
+    tasks = set(database.column("SELECT task_id FROM orbit_task"))
     faults += [f"task {task_id} has no idempotency record" for task_id in tasks - set(recorded)]
     return faults
 
 
 def _attempts_are_ordered(database: Database) -> list[str]:
-    """N4, N6, N8, N11: one authority at a time, rising tokens, at most one success, attempts counted once each, none
-    begun after the deadline."""
+    """A task has one authority at a time, rising tokens and at most one success. Each attempt is counted once, and
+    none began after the deadline."""
     faults = [
         f"task {task_id}: attempt {number} began after the deadline"
         for task_id, number in database.rows(
@@ -231,8 +240,8 @@ def _attempts_are_ordered(database: Database) -> list[str]:
 
 
 def _runs_were_granted(database: Database, history: list[dict[str, Any]]) -> list[str]:
-    """N4: nobody began before the attempt ahead had ended. N5: nothing ran without a committed start, or twice. N6: a
-    finish that was told COMMITTED is the one that counts. N13: nobody got another application's task."""
+    """No attempt began before the previous one had ended, ran twice, or ran without a committed start. A finish that
+    was answered with COMMITTED is the one that counts. No worker got another application's task."""
     attempts = {
         attempt_id: (task_id, token, state, application_id)
         for attempt_id, task_id, token, state, application_id in database.rows(
@@ -279,8 +288,8 @@ def _nothing_began_early(database: Database, history: list[dict[str, Any]]) -> l
 
 
 def _limits_held(database: Database, history: list[dict[str, Any]]) -> list[str]:
-    """N9, as workers saw it: no more ran at once under authority than a queue or a resource key allows. What nobody
-    knows the outcome of keeps its key."""
+    """As workers saw it, no more ran at once under authority than a queue or a resource key allows. An UNKNOWN task
+    keeps its key."""
     began = {entry["attempt_id"]: entry["at"] for entry in history if entry["event"] == "started"}
     ended = {entry["attempt_id"]: entry["at"] for entry in history if entry["event"] == "ended"}
     moments: dict[tuple[str, int], list[tuple[float, int]]] = defaultdict(list)
@@ -343,31 +352,26 @@ def _families_are_whole(database: Database) -> list[str]:
 
 
 def _acceptances_are_audited(database: Database) -> list[str]:
-    """N19: who asked for each task stands in the audit, once."""
+    """The acceptance of each task is in the audit log, once."""
     entries = Counter(
-        task_id
-        for (task_id,) in database.rows(
-            "SELECT object_id FROM orbit_audit_entry WHERE object_type = 'task' AND revision_after = 1"
-        )
+        database.column("SELECT object_id FROM orbit_audit_entry WHERE object_type = 'task' AND revision_after = 1")
     )
     return [
         f"task {task_id} has {entries[task_id]} audit entries of its acceptance"
-        for (task_id,) in database.rows("SELECT task_id FROM orbit_task")
+        for task_id in database.column("SELECT task_id FROM orbit_task")
         if entries[task_id] != 1
     ]
 
 
 def _counters_are_exact(database: Database) -> list[str]:
-    """N9, N10: counters of queues, applications and resource keys against a recount."""
+    """The counters of queues, applications and resource keys equal a recount."""
     faults = []
-    leased = ", ".join(f"'{state}'" for state in LEASED)
-    ends = ", ".join(f"'{state}'" for state in ENDS)
     for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
         counted = {
             identity: (int(unfinished), int(running))
             for identity, unfinished, running in database.rows(
-                f"SELECT {key}, SUM(CASE WHEN state NOT IN ({ends}) THEN 1 ELSE 0 END),"
-                f" SUM(CASE WHEN state IN ({leased}) THEN 1 ELSE 0 END) FROM orbit_task GROUP BY {key}"
+                f"SELECT {key}, SUM(CASE WHEN state NOT IN {ENDS} THEN 1 ELSE 0 END),"
+                f" SUM(CASE WHEN state IN {LEASED} THEN 1 ELSE 0 END) FROM orbit_task GROUP BY {key}"
             )
         }
         for identity, unfinished, running, max_unfinished, max_running in database.rows(
@@ -382,7 +386,7 @@ def _counters_are_exact(database: Database) -> list[str]:
     held = dict(
         database.rows(
             "SELECT resource_ref, COUNT(*) FROM orbit_task WHERE resource_ref IS NOT NULL"
-            f" AND state IN ({leased}, 'UNKNOWN') GROUP BY resource_ref"
+            f" AND state IN {(*LEASED, 'UNKNOWN')} GROUP BY resource_ref"
         )
     )
     for resource_ref, count, limit in database.rows(
@@ -397,7 +401,7 @@ def _counters_are_exact(database: Database) -> list[str]:
 
 
 def _events_are_gapless(database: Database) -> list[str]:
-    """N15, N19: every revision of a task has exactly one event, and the last is the task's own."""
+    """Every revision of a task has exactly one event, and the last is the task's own."""
     revisions: dict[str, list[int]] = defaultdict(list)
     for task_id, revision in database.rows(
         "SELECT task_id, revision FROM orbit_event WHERE type NOT IN"
@@ -483,7 +487,7 @@ def _once_is_once(database: Database, books: Books) -> list[str]:
 
 
 def leases_were_kept(database: Database, *, lease_ms: int) -> list[str]:
-    """N4: an attempt that nobody reported kept its authority for a lease at least."""
+    """An attempt that nobody reported kept its authority for a lease at least."""
     return [
         f"attempt {attempt_id} lost its lease after {lasted // 1000} of {lease_ms} ms"
         for attempt_id, lasted in database.rows(

@@ -210,9 +210,8 @@ class Machine:
 
 
 def run(url: str, course: Course, **processes: int) -> Findings:
-    """The whole course on the empty database `url`; `processes` are further ones whose work is to be told."""
+    """The whole course on the migrated, empty database `url`; `processes` are further ones whose work is to be told."""
     findings = Findings()
-    manage(url, "migrate", "--verbosity", "0")
     whole = ("--queue", "work", "--queue", "idle")
     hostile = bootstrap(url, application="hostile", namespace="one", more=whole)
     quiet = [bootstrap(url, application=f"quiet {n}", namespace="one", more=whole) for n in range(course.tenants)]
@@ -235,8 +234,7 @@ def run(url: str, course: Course, **processes: int) -> Findings:
         parties += [pool.submit(tenant.work_until, finished) for tenant in tenants]
         processes |= {f"node {n}": node.process.pid for n, node in enumerate(nodes) if node.process is not None}
         machine = Machine({**processes, "quiet tenants": os.getpid()})
-        database = Database(url)
-        stack.callback(database.close)
+        database = stack.enter_context(Database(url))
 
         time.sleep(course.alone_seconds)
         findings.lines.append(f"processors, alone: {machine.shares()}")
@@ -250,7 +248,7 @@ def run(url: str, course: Course, **processes: int) -> Findings:
         with _under_attack(orders, findings) as machine.processes["hostile tenant"]:
             time.sleep(min(course.attack_seconds / 2, course.attack_seconds - course.frozen_seconds - 5))
             findings.late += [fault for tenant in tenants if (fault := tenant.storage_node_fault())]
-            sessions = database.rows("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE()")[0][0]
+            sessions = database.value("SELECT COUNT(*) FROM information_schema.processlist WHERE db = DATABASE()")
             findings.lines.append(f"database sessions of two nodes: {sessions}")
             if sessions > 2 * DATABASE_SESSIONS_MAX:
                 findings.broken.append(f"the nodes hold {sessions} database sessions")
@@ -329,10 +327,10 @@ def _prepare_backlog(url: str, node: ServerProcess, hostile: Credentials, course
         ("orbit_event", "task_id", ("event_id",)),
         ("orbit_audit_entry", "object_id", ("audit_id",)),
     ):
-        columns = [name for (name,) in database.rows(
+        columns = database.column(
             f"SELECT column_name FROM information_schema.columns WHERE table_schema = DATABASE()"
             f" AND table_name = '{table}' AND is_generated = 'NEVER' AND column_name <> 'position'"
-        )]  # fmt: skip
+        )
         copied = [
             f"CONCAT(LEFT({one}, 24), LPAD(LOWER(HEX(seq)), 8, '0'))" if one in (of_task, *fresh) else one
             for one in columns
@@ -443,9 +441,7 @@ def _judge_plans(database: Database, plans: Sequence[str], ended_at: float, find
         ((activated_at, next_at),) = database.rows(
             f"SELECT activated_at, next_fire_at FROM orbit_plan WHERE plan_id = '{plan_id}'"
         )
-        fired = dict(
-            database.rows(f"SELECT fire_time, status FROM orbit_plan_firing WHERE plan_id = '{plan_id}'")
-        )  # fmt: skip
+        fired = dict(database.rows(f"SELECT fire_time, status FROM orbit_plan_firing WHERE plan_id = '{plan_id}'"))
         absent: Counter[str] = Counter()
         last = min(int((ended_at - LATE_SECONDS_MAX) * US), next_at or sys.maxsize)  # what is still to come is late
         for at in range(activated_at + PLAN_MS * 1000, last, PLAN_MS * 1000):
@@ -464,6 +460,7 @@ def main() -> int:
     course = Course(seconds / 5, seconds * 4 / 5, due_at_once=options.due, seed=options.seed)
     with start_private_mariadb(buffer_pool="1G") as server:
         print(f"MariaDB {server.version}, Python {platform.python_version()}, {os.cpu_count()} processors, {course}")
+        manage(server.url, "migrate", "--verbosity", "0")
         findings = run(server.url, course, MariaDB=server.process.pid)
     print(*findings.lines, sep="\n")
     wrong = findings.broken + findings.late

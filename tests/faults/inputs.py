@@ -282,44 +282,44 @@ class Node:
         return seen
 
 
-def try_node(share: float, dice: random.Random) -> tuple[Counter[str], list[str]]:
+def try_node(database_url: str, share: float, dice: random.Random) -> tuple[Counter[str], list[str]]:
     """Documents and frames to a node of its own."""
     port = free_port()
     seen, broken = Counter[str](), []
+    tenant = bootstrap(database_url, application="shop", namespace="main")
+    with ServerProcess(database_url, ORBIT_NODE_ADDR=f"127.0.0.1:{port}") as server:
+        assert server.process is not None
+        node = Node(server, ("127.0.0.1", port), tenant)
+        kinds: Sequence[tuple[str, Callable[[int, random.Random], Counter[str]]]] = (
+            ("documents to a node", node.documents),
+            ("frames to a node", node.frames),
+        )
+        for name, send in kinds:
+            send(500, dice)  # what a node keeps for good it has by then
+            before = resident_mib(server.process.pid)
+            with ThreadPoolExecutor(4) as pool:
+                parts = pool.map(
+                    send, [int(COUNTS[name] * share) // 4] * 4, [random.Random(dice.random()) for _ in range(4)]
+                )
+                for part in parts:
+                    seen.update({f"{name}: {what}": number for what, number in part.items()})
+            grown = resident_mib(server.process.pid) - before
+            if grown > MEMORY_MIB_MAX:
+                broken.append(f"after {name} the node keeps {grown:.0f} MiB more")
+        broken += [
+            f"{number} x {what}" for what, number in seen.items() if what.startswith("documents") and what[-3:] >= "500"
+        ]
+        with Api(server.url, tenant.token) as api, WorkerSocket(server.websocket_url, tenant.token) as worker:
+            worker.hello([api.make_queue()["queue_id"]])  # it still works
+        failures = Counter(str(e.get("event")) for e in server.log_events() if e.get("level") in ("error", "critical"))
+        broken += [f"the node logged {number} times: {what}" for what, number in failures.items()]
+    return seen, broken
+
+
+def _try_node_and_server(share: float, dice: random.Random) -> tuple[Counter[str], list[str]]:
     with start_private_mariadb(scratch=True) as database:
         manage(database.url, "migrate", "--verbosity", "0")
-        tenant = bootstrap(database.url, application="shop", namespace="main")
-        with ServerProcess(database.url, ORBIT_NODE_ADDR=f"127.0.0.1:{port}") as server:
-            assert server.process is not None
-            node = Node(server, ("127.0.0.1", port), tenant)
-            kinds: Sequence[tuple[str, Callable[[int, random.Random], Counter[str]]]] = (
-                ("documents to a node", node.documents),
-                ("frames to a node", node.frames),
-            )
-            for name, send in kinds:
-                send(500, dice)  # what a node keeps for good it has by then
-                before = resident_mib(server.process.pid)
-                with ThreadPoolExecutor(4) as pool:
-                    parts = pool.map(
-                        send, [int(COUNTS[name] * share) // 4] * 4, [random.Random(dice.random()) for _ in range(4)]
-                    )
-                    for part in parts:
-                        seen.update({f"{name}: {what}": number for what, number in part.items()})
-                grown = resident_mib(server.process.pid) - before
-                if grown > MEMORY_MIB_MAX:
-                    broken.append(f"after {name} the node keeps {grown:.0f} MiB more")
-            broken += [
-                f"{number} x {what}"
-                for what, number in seen.items()
-                if what.startswith("documents") and what[-3:] >= "500"
-            ]
-            with Api(server.url, tenant.token) as api, WorkerSocket(server.websocket_url, tenant.token) as worker:
-                worker.hello([api.make_queue()["queue_id"]])  # it still works
-            failures = Counter(
-                str(e.get("event")) for e in server.log_events() if e.get("level") in ("error", "critical")
-            )
-            broken += [f"the node logged {number} times: {what}" for what, number in failures.items()]
-    return seen, broken
+        return try_node(database.url, share, dice)
 
 
 def run(share: float, number: int, only: str) -> list[str]:
@@ -328,7 +328,7 @@ def run(share: float, number: int, only: str) -> list[str]:
     parts: Sequence[tuple[str, Callable[[], tuple[Counter[str], list[str]]]]] = (
         ("documents", lambda: try_documents(int(COUNTS["documents"] * share), random.Random(number))),
         ("frames", lambda: try_frames(int(COUNTS["frames"] * share), random.Random(number))),
-        ("a node", lambda: try_node(share, random.Random(number))),
+        ("a node", lambda: _try_node_and_server(share, random.Random(number))),
         ("steps", lambda: try_steps(int(COUNTS["steps"] * share), random.Random(number))),
     )
     for name, part in parts:

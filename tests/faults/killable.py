@@ -11,12 +11,11 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import os
 import random
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +23,9 @@ import httpx2
 
 from orbit_sdk import Context, RetryPolicy, Worker
 from tests.faults.auditor import CHILDREN, Books, History
-from tests.faults.parties import HANDLER, submit_batch_until_known, submit_until_known
+from tests.faults.parties import HANDLER, start_party, submit_batch_until_known, submit_until_known
 from tests.support.api import Answer, Api
 from tests.support.python import PythonProcess
-from tests.support.server import ROOT
 
 BATCH = 32
 CONCURRENCY = 64
@@ -55,10 +53,7 @@ class Orders:
         return Path(self.folder) / f"{self.name}.history"
 
     def start(self, role: str) -> PythonProcess:
-        log = Path(self.folder) / f"{self.name}.log"
-        kept = {name: text for name, text in os.environ.items() if name == "PATH" or name.startswith("ORBIT_TEST_")}
-        arguments = ["-m", "tests.faults.killable", role, json.dumps(asdict(self))]
-        return PythonProcess(arguments, env=kept, cwd=ROOT, stdout=log, stderr=log)
+        return start_party(__name__, role, self, Path(self.folder) / f"{self.name}.log")
 
 
 def content(orders: Orders, number: int) -> dict[str, Any]:

@@ -21,8 +21,8 @@ from typing import Any
 
 from websockets.asyncio.client import ClientConnection, connect
 
-from tests.support.api import Api
-from tests.support.worker_sockets import PATH, SUBPROTOCOL
+from tests.support.api import Api, task_request
+from tests.support.worker_sockets import PATH, SUBPROTOCOL, held
 
 BATCH = 32
 QUEUES = 8
@@ -95,9 +95,7 @@ class LoadWorker:
     async def _send(self, socket: ClientConnection, kind: str, offers: list[dict[str, Any]], **more: Any) -> None:
         self._seq += 1
         self._pending[self._seq] = offers
-        items = [
-            {"attempt_id": offer["attempt_id"], "fencing_token": offer["fencing_token"], **more} for offer in offers
-        ]
+        items = [{**held(offer), **more} for offer in offers]
         await socket.send(json.dumps({"type": kind, "seq": self._seq, "items": items}))
 
 
@@ -105,13 +103,9 @@ def submit(api: Api, queues: Sequence[str], count: int, *, name: str) -> None:
     """`count` tasks over the queues in turn, 32 a request."""
     for first in range(0, count, BATCH):
         items = [
-            {
-                "idempotency_key": f"{name}-{number}",
-                "task": {"queue_id": queues[number % len(queues)], "handler": "echo", "handler_version": "v1",
-                         "payload_version": "v1", "payload": number},
-            }
+            {"idempotency_key": f"{name}-{number}", "task": task_request(queues[number % len(queues)], payload=number)}
             for number in range(first, min(first + BATCH, count))
-        ]  # fmt: skip
+        ]
         summary = api.post("/v1/tasks:batch", {"items": items}).expect(200).data["summary"]
         assert summary["accepted"] == len(items), summary
 
@@ -174,9 +168,8 @@ def main() -> int:
         seconds = time.monotonic() - begin
         after = [resident_mib(process.pid) for process in processes]
         statuses = [server.stop() for server in servers]
-        database = Database(site.database_url)
-        faults = audit(database, [])
-        database.close()
+        with Database(site.database_url) as database:
+            faults = audit(database, [])
     faults += told.errors[:20]
     faults += [f"task {task_id} started {count} times" for task_id, count in told.started.items() if count != 1]
     if len(told.committed) != options.tasks:

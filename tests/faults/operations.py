@@ -12,24 +12,13 @@ storage nodes were told, and the rows are joined. Exits 1 on a broken promise:
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
-import os
-import platform
 import random
-import re
-import shutil
-import signal
-import subprocess
 import sys
-import tempfile
-import threading
-import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import httpx2
@@ -37,13 +26,19 @@ import httpx2
 from tests.faults.auditor import Database, History
 from tests.faults.killable import AnyNode
 from tests.faults.site_parties import ANSWER_SECONDS, Orders
-from tests.faults.stage import PAUSE_SECONDS, PROCESSES, Act, Result, Stage, freeze, listed
+from tests.faults.stage import (
+    PROCESSES,
+    Act,
+    Result,
+    Stage,
+    argument_parser,
+    freeze,
+    listed,
+    run_and_report,
+)
 from tests.lifecycle_app.processes import Outside, UpstreamProcess
-from tests.support import engine
 from tests.support.api import Answer
-from tests.support.mariadb import start_private_mariadb
-from tests.support.python import PythonProcess
-from tests.support.server import bootstrap, free_port, manage
+from tests.support.server import bootstrap, free_port
 from tests.support.waiting import eventually
 
 NODES = 2
@@ -83,33 +78,29 @@ _UNFINISHED = f"""
 class Site(Stage):
     """Everything that is at work, and what can be done to it."""
 
-    said = b"", b"orbit_operation_intent", b"orbit_usage_entry", b"orbit_report_receipt"
+    statements = b"", b"orbit_operation_intent", b"orbit_usage_entry", b"orbit_report_receipt"
 
-    def __init__(self, database_url: str, *, seed: int, intents: int, patience: float) -> None:
-        self.folder = Path(tempfile.mkdtemp(dir=engine.directory()))
+    def __init__(self, database_url: str, *, seed: int, intents: int, hits_min: int = 1, patience: float = 240) -> None:
+        """The run ends once `intents` were submitted and every kind of fault has hit `hits_min` times."""
         self.upstream = UpstreamProcess(self.folder / "upstream.jsonl")
         dice = random.Random(seed)
         for step, words in WORDS.items():
             self.upstream.script(step, "*", *dice.choices(list(words), list(words.values()), k=3 * intents))
         ports = [free_port() for _ in range(NODES)]
         asks = {"ORBIT_UPSTREAM_URL": self.upstream.url, "ORBIT_UPSTREAM_TIMEOUT_MS": str(UPSTREAM_TIMEOUT_MS)}
-        super().__init__(
-            database_url, seed=seed, settings=[{**asks, "ORBIT_NODE_ADDR": f"127.0.0.1:{port}"} for port in ports]
-        )
-        self.intents, self.patience = intents, patience
+        settings = [{**asks, "ORBIT_NODE_ADDR": f"127.0.0.1:{port}"} for port in ports]
+        super().__init__(database_url, seed=seed, patience=patience, settings=settings)
+        self.intents, self.hits_min = intents, hits_min
         self.tenant = bootstrap(database_url, application="site", namespace="galleries")
         self.orders = Orders(seed, self.urls, ports, database_url, self.tenant.token, str(self.folder))
-        self.parties: dict[str, PythonProcess] = {}
         self.ended: set[str] = set()  # generations
-        self.is_at_rest = threading.Event()
         self.history = self.orders.history("operator")
 
-    def start(self) -> None:
-        self.start_nodes()
-        self.parties |= {role: self.orders.start(role) for role in ("storage", "requesters")}
+    def start(self) -> list[Callable[[], None]]:
+        self.processes |= {role: self.orders.start(role) for role in ("storage", "requesters")}
+        return [self.operate]
 
     def series(self) -> dict[str, dict[str, Act]]:
-        """The two series of faults; no fault of one is in the way of a fault of the other."""
         return {
             PROCESSES: {
                 "node killed": self.kill_node,
@@ -121,7 +112,7 @@ class Site(Stage):
         }
 
     def freeze_storage(self, dice: random.Random) -> None:
-        freeze(self.parties["storage"].pid, dice, (0.5, 6))
+        freeze(self.processes["storage"].pid, dice, (0.5, 6))
 
     def freeze_for_long(self, dice: random.Random) -> None:
         freeze(self.any_pid(dice), dice, GIVEN_UP_SECONDS)
@@ -130,15 +121,15 @@ class Site(Stage):
 
     def operate(self) -> None:
         """Looks at the rows from outside, and settles what waits for a person."""
-        with contextlib.closing(Database(self.database_url)) as database, ThreadPoolExecutor(OPERATORS) as pool:
+        with self.database() as database, ThreadPoolExecutor(OPERATORS) as pool:
             apis = [AnyNode(self.urls, self.tenant.token, timeout=ANSWER_SECONDS) for _ in range(OPERATORS)]
-            while not self.is_at_rest.is_set():
+            while not self.finished.is_set():
                 self.look(database)
                 lost = {path.stem for path in self.folder.glob("*.lost")}
                 rows = database.rows(_TO_DO)
                 parts = [rows[first::OPERATORS] for first in range(OPERATORS)]
                 list(pool.map(self.settle, apis, parts, [lost] * OPERATORS))
-                self.is_at_rest.wait(0.3)
+                self.finished.wait(0.3)
 
     def look(self, database: Database) -> None:
         """What has ended must not be there again, at any moment."""
@@ -150,7 +141,7 @@ class Site(Stage):
 
     def settle(self, api: AnyNode, rows: list[tuple[Any, ...]], lost: set[str]) -> None:
         for gid, operation_id, state, status, storage_node in rows:
-            if self.is_at_rest.is_set():
+            if self.finished.is_set():
                 return
             seen = {"operation_id": operation_id, "state": state, "reason": "looked at it"}
             with contextlib.suppress(httpx2.HTTPError):
@@ -179,57 +170,33 @@ class Site(Stage):
 
     # -- the end
 
-    def await_counts(self, seconds: float, kinds: Sequence[str], hits_min: int) -> None:
-        end = time.monotonic() + seconds
-        try:
-            while missing := self.missing(kinds, hits_min):
-                if time.monotonic() > end:
-                    self.result.broken += missing
-                    break
-                time.sleep(0.5)
-        except KeyboardInterrupt:
-            self.result.lines.append("ended early, by hand")
-
-    def missing(self, kinds: Sequence[str], hits_min: int) -> list[str]:
-        """What the run has too little of."""
-        with contextlib.closing(Database(self.database_url)) as database:
-            asked = "SELECT COUNT(DISTINCT object_id) FROM orbit_audit_entry WHERE action = 'operation.submit'"
-            ((count,),) = database.rows(asked)
+    def missing(self, kinds: Sequence[str]) -> list[str]:
+        with self.database() as database:
+            count = database.value(
+                "SELECT COUNT(DISTINCT object_id) FROM orbit_audit_entry WHERE action = 'operation.submit'"
+            )
         few = [f"only {count:,} intents were submitted"] if count < self.intents else []
-        return few + [f"only {hits} x {kind}" for kind in kinds if (hits := self.result.hits[kind]) < hits_min]
+        return few + [f"only {hits} x {kind}" for kind in kinds if (hits := self.result.hits[kind]) < self.hits_min]
 
     def rest(self) -> None:
-        """Nobody asks for more, nothing is broken any more: all that is open must come to its end."""
         self.orders.stop("requesters")
-        with contextlib.closing(Database(self.database_url)) as database:
+        self.await_exit("requesters", self.patience)
+        with self.database() as database:
             try:
-                if code := self.parties["requesters"].wait(self.patience):
-                    self.result.broken.append(f"the requesters ended with {code}: {self.log_of('requesters')}")
                 eventually(lambda: not database.rows(_UNFINISHED), self.patience)
-            except (AssertionError, subprocess.TimeoutExpired):
+            except AssertionError:
                 left = Counter(row[1:] for row in database.rows(_UNFINISHED))
                 self.result.broken.append(f"no rest; left are {dict(left)}")
-        self.is_at_rest.set()
-
-    def log_of(self, role: str) -> str:
-        return (self.folder / f"{role}.log").read_text()[-1500:]
 
     def close(self) -> None:
-        self.is_at_rest.set()
-        self.orders.stop("requesters")
-        self.orders.stop("storage")
-        for role, process in self.parties.items():
-            try:
-                code = process.wait(60)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                code = -1
-            if code:
-                self.result.broken.append(f"{role} ended with {code}: {self.log_of(role)}")
+        for role in self.processes:
+            self.orders.stop(role)
+        for role in self.processes:
+            self.await_exit(role, 60)
         self.stop_nodes([self.tenant.token])
 
     def judge(self) -> None:
-        with contextlib.closing(Database(self.database_url)) as database:
+        with self.database() as database:
             self.look(database)
             told = History.read(self.folder.glob("*.history"))
             journal = self.upstream.control()
@@ -239,6 +206,13 @@ class Site(Stage):
             Outside(self.database_url).assert_sound(self.upstream)
         except AssertionError as error:
             self.result.broken.append(str(error)[:300])
+        self.result.lines += [f"{count:5} x {kind}" for kind, count in sorted(self.result.hits.items())]
+
+    def run(self, **options: Any) -> Result:
+        try:
+            return super().run(**options)
+        finally:
+            self.upstream.stop()
 
 
 def audit(database: Database, history: list[dict[str, Any]], upstream: dict[str, Any]) -> list[str]:
@@ -255,7 +229,7 @@ def _submitted_once(database: Database, upstream: dict[str, Any]) -> list[str]:
     """The journal is written before anything is done, so it counts every call, whatever came of it."""
     submits = Counter(entry["operation_id"] for entry in upstream["journal"] if entry["step"] == "submit")
     effects = {known for done in upstream["submissions"].values() for known in done}
-    metered = Counter(known for (known,) in database.rows("SELECT operation_id FROM orbit_usage_entry"))
+    metered = Counter(database.column("SELECT operation_id FROM orbit_usage_entry"))
     return [
         *(f"generation {known} was submitted {times} times" for known, times in submits.items() if times > 1),
         *(f"generation {known} was metered {times} times" for known, times in metered.items() if times > 1),
@@ -291,7 +265,7 @@ def _nothing_was_revived(database: Database, history: list[dict[str, Any]]) -> l
 
 
 def _acknowledged_after_commit(database: Database, history: list[dict[str, Any]]) -> list[str]:
-    receipts = {known for (known,) in database.rows("SELECT report_id FROM orbit_report_receipt")}
+    receipts = set(database.column("SELECT report_id FROM orbit_report_receipt"))
     return [
         f"report {entry['report_id']} was acknowledged before its commit"
         for entry in history
@@ -301,7 +275,7 @@ def _acknowledged_after_commit(database: Database, history: list[dict[str, Any]]
 
 def _answers_were_true(database: Database, history: list[dict[str, Any]]) -> list[str]:
     """Who was told SUBMITTED has it metered; nobody heard of a fault of Orbit's."""
-    metered = {known for (known,) in database.rows("SELECT operation_id FROM orbit_usage_entry")}
+    metered = set(database.column("SELECT operation_id FROM orbit_usage_entry"))
     faults = []
     for entry in history:
         if entry["event"] == "told" and entry["status"] == 201 and entry["operation_id"] not in metered:
@@ -330,86 +304,13 @@ def _summary(database: Database, history: list[dict[str, Any]], upstream: dict[s
     ]
 
 
-def run(
-    database_url: str,
-    *,
-    intents: int,
-    seed: int,
-    only: str = "",
-    hits_min: int = 1,
-    seconds_max: float = 300,
-    patience: float = 240,
-    pause: float = PAUSE_SECONDS,
-) -> Result:
-    """Goes on until so many intents were submitted and every kind of fault has hit `hits_min` times.
-
-    `only`: of the faults, those whose names match. `patience`: seconds in which everything must end afterwards.
-    `pause`: seconds at most between two faults of processes.
-    """
-    site = Site(database_url, seed=seed, intents=intents, patience=patience)
-    result = site.result
-    series = {
-        name: {kind: act for kind, act in faults.items() if re.search(only, kind)}
-        for name, faults in site.series().items()
-    }
-    kinds = [kind for faults in series.values() for kind in faults]
-    try:
-        site.start()
-        with ThreadPoolExecutor(len(series) + 1) as pool:
-            operator = pool.submit(site.operate)
-            injections = [
-                pool.submit(site.inject, name, faults, pause if name == PROCESSES else PAUSE_SECONDS)
-                for name, faults in series.items()
-                if faults
-            ]
-            try:
-                site.await_counts(seconds_max, kinds, hits_min)
-                site.stopped.set()
-                result.broken += [f"an injection failed: {error!r}" for one in injections if (error := one.exception())]
-                begin = time.monotonic()
-                site.rest()
-                result.lines.append(f"at rest {time.monotonic() - begin:.0f} s after the last fault")
-            finally:
-                site.stopped.set()
-                site.is_at_rest.set()
-            if error := operator.exception():
-                result.broken.append(f"the operator fell: {error!r}")
-    finally:
-        site.close()
-    try:
-        site.judge()
-    finally:
-        site.upstream.stop()
-    result.lines += [f"{count:5} x {kind}" for kind, count in sorted(result.hits.items())]
-    return result
-
-
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__, minutes=60, pause=10, patience=1800)
     parser.add_argument("--intents", type=int, default=20_000)
-    parser.add_argument("--minutes", type=float, default=60, help="at most; fails if that was too little")
     parser.add_argument("--hits", type=int, default=3, help="how often each kind of fault must hit")
-    parser.add_argument("--pause", type=float, default=10, help="seconds at most between two faults of processes")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", default="", help="an expression: of the faults, those whose names match")
-    parser.add_argument("--patience", type=float, default=1800, help="seconds in which everything must end afterwards")
-    parser.add_argument("--keep", type=Path, help="a folder for the logs and histories")
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: ends the faults, and audits what there is
-    with start_private_mariadb(scratch=True, buffer_pool="1G") as server:
-        place = f"Python {platform.python_version()}, Linux {platform.release()}, {os.cpu_count()} processors"
-        print(f"seed {options.seed}, {options.intents:,} intents, MariaDB {server.version}, {place}", flush=True)
-        manage(server.url, "migrate", "--verbosity", "0")
-        begin = time.monotonic()
-        result = run(
-            server.url, intents=options.intents, seed=options.seed, only=options.only, hits_min=options.hits,
-            seconds_max=options.minutes * 60, patience=options.patience, pause=options.pause,
-        )  # fmt: skip
-        print(f"{(time.monotonic() - begin) / 60:.0f} minutes in all", *result.lines, sep="\n")
-    if options.keep:
-        shutil.copytree(engine.directory(), options.keep, dirs_exist_ok=True, symlinks=True)
-    print(f"{result.hits.total():,} faults; {len(result.broken)} broken promises", *result.broken[:50], sep="\n  ")
-    return 1 if result.broken else 0
+    own = {"seed": options.seed, "intents": options.intents, "hits_min": options.hits, "patience": options.patience}
+    return run_and_report(options, lambda server: Site(server.url, **own), hits_min=0)
 
 
 if __name__ == "__main__":

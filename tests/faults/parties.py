@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import json
+import os
 import time
 from collections.abc import Callable
+from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 import httpx2
@@ -11,6 +15,8 @@ from websockets.exceptions import InvalidHandshake, WebSocketException
 
 from tests.faults.auditor import History
 from tests.support.api import Api
+from tests.support.python import PythonProcess
+from tests.support.server import ROOT
 from tests.support.worker_sockets import WorkerSocket, held
 
 HANDLER = {"handler": "echo", "handler_version": "v1", "payload_version": "v1"}
@@ -18,6 +24,12 @@ PATIENCE_SECONDS = 60.0
 ANSWER_SECONDS = 300.0  # several faults may follow each other, on a busy machine
 BEAT_SECONDS, SILENCE_SECONDS = 3.0, 8.0
 Revive = Callable[[], None]  # brings the node back if it is dead
+
+
+def start_party(module: str, role: str, orders: Any, log: Path) -> PythonProcess:
+    """Runs `python -m MODULE ROLE ORDERS`, with the dataclass `orders` as JSON."""
+    kept = {name: text for name, text in os.environ.items() if name == "PATH" or name.startswith("ORBIT_TEST_")}
+    return PythonProcess(["-m", module, role, json.dumps(asdict(orders))], env=kept, cwd=ROOT, stdout=log, stderr=log)
 
 
 def task(queue_id: str, number: int, **more: Any) -> dict[str, Any]:

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +24,8 @@ import httpx2
 
 from tests.faults.auditor import Database, History
 from tests.faults.killable import AnyNode
+from tests.faults.parties import start_party
 from tests.support.python import PythonProcess
-from tests.support.server import ROOT
 from tools.lifecycle_fakes.storage_node import Event, FakeStorageNode
 
 REQUESTERS = 12
@@ -57,10 +57,7 @@ class Orders:
         return History(Path(self.folder) / f"{name}.history")
 
     def start(self, role: str) -> PythonProcess:
-        log = Path(self.folder) / f"{role}.log"
-        kept = {name: text for name, text in os.environ.items() if name == "PATH" or name.startswith("ORBIT_TEST_")}
-        arguments = ["-m", "tests.faults.site_parties", role, json.dumps(asdict(self))]
-        return PythonProcess(arguments, env=kept, cwd=ROOT, stdout=log, stderr=log)
+        return start_party(__name__, role, self, Path(self.folder) / f"{role}.log")
 
 
 # -- requesters

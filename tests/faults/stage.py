@@ -1,30 +1,41 @@
-"""Nodes that are killed, ended and frozen, and whose ways to the database lose answers: what every long run has.
+"""The base of the long fault runs: nodes that are killed, stopped and frozen, and database links that lose answers.
 
-A run subclasses `Stage`, adds who is at work and what else can go wrong, and deals the faults with `inject`.
+A run subclasses `Stage` and adds its load, its further faults and its audit. `Stage.run` takes it from start to end.
 """
 
 from __future__ import annotations
 
+import abc
+import argparse
 import contextlib
 import itertools
 import os
+import platform
 import random
 import re
 import resource
+import shutil
 import signal
+import subprocess
+import tempfile
 import threading
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import httpx2
 
+from tests.faults.auditor import Database
+from tests.support import engine
+from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
 from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
-from tests.support.server import READY_SECONDS_MAX, ROOT, ServerProcess
+from tests.support.python import PythonProcess
+from tests.support.server import READY_SECONDS_MAX, ROOT, ServerProcess, manage
 from tests.support.waiting import eventually
 
 FROZEN_SECONDS = 3.0, 9.0  # some shorter than a lease, some longer
@@ -53,40 +64,122 @@ class Result:
         return sum(count for kind, count in list(self.hits.items()) if kind.startswith(LOST))
 
 
-class Stage:
-    """One node for each of `settings`. `said`: what transactions say whose COMMIT may be lost; b"" is any."""
+class Stage(abc.ABC):
+    """One node for each of `settings`, each behind a proxy to the database.
 
-    said: Sequence[bytes] = (b"",)
+    `patience`: seconds in which all work must end after the last fault. `checkouts`: a node that comes back runs the
+    code of one of them.
+    """
+
+    # A COMMIT is lost in a transaction that contains one of these; b"" is any.
+    statements: Sequence[bytes] = (b"",)
+    poll_seconds = 0.5  # between two questions whether the run has gone on for long enough
 
     def __init__(
         self,
         database_url: str,
         *,
         seed: int,
+        patience: float,
         settings: Iterable[Mapping[str, str]],
         checkouts: Sequence[Path] = (ROOT,),
     ) -> None:
-        self.database_url, self.seed, self.checkouts = database_url, seed, checkouts
+        self.database_url, self.seed, self.patience, self.checkouts = database_url, seed, patience, checkouts
         self.result = Result()
-        self.stopped = threading.Event()
-        place = urlsplit(database_url)
+        self.stopped = threading.Event()  # no more faults
+        self.finished = threading.Event()  # no more work
+        self.processes: dict[str, PythonProcess] = {}  # the load, by name
         self.proxies: list[MysqlProxy] = []
         self.nodes: list[ServerProcess] = []
+        place = urlsplit(database_url)
         for number, its in enumerate(settings):
             proxy = MysqlProxy(place.hostname or "127.0.0.1", place.port or 3306, remember=0)
-            node = ServerProcess(proxy.instead_of(database_url), ORBIT_NODE_ID=f"node-{number}", **its)
             self.proxies.append(proxy)
-            self.nodes.append(node)
+            self.nodes.append(ServerProcess(proxy.instead_of(database_url), ORBIT_NODE_ID=f"node-{number}", **its))
         self.urls = [node.url for node in self.nodes]
 
-    def start_nodes(self) -> None:
-        for node, checkout in zip(self.nodes, itertools.cycle(self.checkouts), strict=False):
-            node.checkout = checkout
-            node.start()
+    @cached_property
+    def folder(self) -> Path:
+        """Where the histories and logs of the load are written."""
+        return Path(tempfile.mkdtemp(dir=engine.directory()))
+
+    def database(self) -> Database:
+        return Database(self.database_url)
+
+    @abc.abstractmethod
+    def start(self) -> Sequence[Callable[[], None]]:
+        """Starts the load on the running nodes; returns the operators and auditors to run in threads beside it."""
+
+    @abc.abstractmethod
+    def series(self) -> dict[str, dict[str, Act]]:
+        """The faults by series. Series run side by side, so no fault of one may be in the way of another's."""
+
+    @abc.abstractmethod
+    def missing(self, kinds: Sequence[str]) -> list[str] | None:
+        """What the run has too little of so far, given the kinds of faults in it; None if only time ends it."""
+
+    @abc.abstractmethod
+    def rest(self) -> None:
+        """Stops the clients and waits until all accepted work has ended."""
+
+    @abc.abstractmethod
+    def close(self) -> None:
+        """Stops the rest of the load, and the nodes."""
+
+    @abc.abstractmethod
+    def judge(self) -> None:
+        """Audits the histories and the database."""
+
+    def run(self, *, seconds: float, only: str = "", pause: float = PAUSE_SECONDS, hits_min: int = 0) -> Result:
+        """Injects faults until nothing is `missing`, for `seconds` at most; then lets all work end, and audits it.
+
+        `only`: an expression that selects faults by name. `pause`: seconds at most between two faults of processes.
+        `hits_min`: how often each kind of fault must have hit in the end.
+        """
+        series = {
+            name: {kind: act for kind, act in faults.items() if re.search(only, kind)}
+            for name, faults in self.series().items()
+        }
+        kinds, result = list(itertools.chain(*series.values())), self.result
+        with contextlib.ExitStack() as stack:
+            stack.callback(self.close)
+            pool = stack.enter_context(ThreadPoolExecutor(8))
+            stack.callback(self.finished.set)
+            stack.callback(self.stopped.set)
+            for node, checkout in zip(self.nodes, itertools.cycle(self.checkouts), strict=False):
+                node.checkout = checkout
+                node.start()
+            observers = [pool.submit(observe) for observe in self.start()]
+            injections = [
+                pool.submit(self._inject, name, faults, pause if name == PROCESSES else PAUSE_SECONDS)
+                for name, faults in series.items()
+                if faults
+            ]
+            self._await_enough(seconds, kinds)
+            self.stopped.set()
+            result.broken += [f"an injection failed: {error!r}" for one in injections if (error := one.exception())]
+            begin = time.monotonic()
+            self.rest()
+            self.finished.set()
+            result.lines.append(f"at rest {time.monotonic() - begin:.0f} s after the last fault")
+            result.broken += [f"an observer failed: {error!r}" for one in observers if (error := one.exception())]
+        self.judge()
+        result.broken += [f"only {hits} x {kind}" for kind in kinds if (hits := result.hits[kind]) < hits_min]
+        return result
+
+    def _await_enough(self, seconds: float, kinds: Sequence[str]) -> None:
+        end = time.monotonic() + seconds
+        try:
+            while (missing := self.missing(kinds)) != [] and (left := end - time.monotonic()) > 0:
+                time.sleep(min(left, self.poll_seconds))
+        except KeyboardInterrupt:
+            self.result.lines.append("ended early, by hand")
+        else:
+            self.result.broken += missing or []
 
     # -- faults
 
-    def inject(self, name: str, faults: Mapping[str, Act], pause: float) -> None:
+    def _inject(self, name: str, faults: Mapping[str, Act], pause: float) -> None:
         """Every fault of the series once, in an order of the seed; then again."""
         dice = random.Random(f"{self.seed} {name}")
         while not self.stopped.is_set():
@@ -163,7 +256,7 @@ class Stage:
     def lose_commits(self, when: When, how: How, dice: random.Random) -> int:
         proxy = dice.choice(self.proxies)
         before, times = proxy.losses, 1 if how is How.SILENCE else dice.randint(3, 8)
-        proxy.lose(Loss(when, how), times=times, skip=dice.randrange(5), saying=dice.choice(self.said))
+        proxy.lose(Loss(when, how), times=times, skip=dice.randrange(5), saying=dice.choice(self.statements))
         with contextlib.suppress(AssertionError):
             eventually(lambda: proxy.losses - before >= times, 5)
         proxy.policy = None
@@ -180,6 +273,17 @@ class Stage:
         proxy.refuse(False)
 
     # -- the end
+
+    def await_exit(self, name: str, seconds: float) -> None:
+        """A process of the load must end in time, and with 0."""
+        process = self.processes[name]
+        try:
+            code: int | str = process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            code = "nothing: it was killed in the end"
+        if code:
+            self.result.broken.append(f"{name} ended with {code}: {(self.folder / f'{name}.log').read_text()[-1500:]}")
 
     def stop_nodes(self, secrets: Iterable[str]) -> None:
         """In order; what they logged and measured is looked through for secrets and for faults of their own."""
@@ -244,3 +348,37 @@ def _limit(pid: int, what: int, value: int, dice: random.Random) -> None:
 
 def listed(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{name} {count:,}" for name, count in sorted(counts.items()))
+
+
+def argument_parser(
+    description: str | None, *, minutes: float, pause: float, patience: float
+) -> argparse.ArgumentParser:
+    """The options that every long run has, with its defaults."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--minutes", type=float, default=minutes, help="at most")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--only", default="", help="an expression: of the faults, those whose names match")
+    parser.add_argument("--pause", type=float, default=pause, help="seconds at most between two faults of processes")
+    parser.add_argument("--patience", type=float, default=patience, help="seconds for all work to end afterwards")
+    parser.add_argument("--keep", type=Path, help="a folder for the logs and histories")
+    return parser
+
+
+def run_and_report(options: argparse.Namespace, make: Callable[[PrivateMariaDB], Stage], *, hits_min: int) -> int:
+    """Runs a stage on a MariaDB of its own and prints the result; returns the exit status."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: ends the faults, and audits what there is
+    with start_private_mariadb(scratch=True, buffer_pool="1G") as server:
+        place = f"Python {platform.python_version()}, Linux {platform.release()}, {os.cpu_count()} processors"
+        print(f"seed {options.seed}, MariaDB {server.version}, {place}", flush=True)
+        manage(server.url, "migrate", "--verbosity", "0")
+        stage, begin = make(server), time.monotonic()
+        result = stage.run(seconds=options.minutes * 60, only=options.only, pause=options.pause, hits_min=hits_min)
+        print(f"{(time.monotonic() - begin) / 60:.0f} minutes in all", *result.lines, sep="\n")
+    if options.keep:
+        shutil.copytree(engine.directory(), options.keep, dirs_exist_ok=True, symlinks=True)
+    kinds: dict[str, set[str]] = defaultdict(set)  # each audit at work finds the same again
+    for fault in result.broken:
+        kinds[re.sub(r"[0-9a-f]{8,}|[0-9]+", "", fault.removeprefix("at work: "))].add(fault)
+    examples = [min(alike) + f" (and {len(alike) - 1} like it)" * (len(alike) > 1) for alike in kinds.values()]
+    print(f"{result.hits.total():,} faults; {sum(map(len, kinds.values()))} broken promises", *examples, sep="\n  ")
+    return 1 if result.broken else 0

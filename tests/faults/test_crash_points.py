@@ -71,6 +71,10 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
     paths = [tmp_path / "client", tmp_path / "worker"]
     client, worker_history = History(paths[0]), History(paths[1])
     database = Database(fresh_site.database_url)
+
+    def is_done() -> bool:
+        return not database.value("SELECT SUM(unfinished) FROM orbit_queue")
+
     with Api(node.server.url, fresh_site.aged.token) as api:
         queue_id = str(api.make_queue()["queue_id"])
         worker = StubbornWorker(
@@ -78,22 +82,12 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
         )
         for number in range(3):
             submit_until_known(api, f"one-{number}", task(queue_id, number, retry=RETRY), client, node.revive)
-        worker.work_until(lambda: _unfinished(database) == 0)
+        worker.work_until(is_done)
         batch = [(f"many-{number}", task(queue_id, number, retry=RETRY)) for number in range(4)]
         submit_batch_until_known(api, batch, client, node.revive)
-        worker.work_until(lambda: _unfinished(database) == 0)
+        worker.work_until(is_done)
     node.revive()
     assert node.armed is None, f"{node.armed} was not passed"
     assert node.server.stop() == 0
-    faults = audit(database, History.read(paths))
-    done = _count(database, "SELECT COUNT(*) FROM orbit_task WHERE state = 'SUCCEEDED'")
-    database.close()
-    assert (faults, done) == ([], 7)
-
-
-def _unfinished(database: Database) -> int:
-    return _count(database, "SELECT COALESCE(SUM(unfinished), 0) FROM orbit_queue")
-
-
-def _count(database: Database, sql: str) -> int:
-    return int(database.rows(sql)[0][0])
+    assert audit(database, History.read(paths)) == []
+    assert database.value("SELECT COUNT(*) FROM orbit_task WHERE state = 'SUCCEEDED'") == 7

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.faults.hostile_tenant import Course, run
-from tests.support.databases import private_database
+from tests.support.fixtures import migrated_database
 
 
 @pytest.mark.slow
@@ -16,7 +16,7 @@ from tests.support.databases import private_database
 def test_nothing_of_the_quiet_is_lost_or_doubled_beside_a_hostile_tenant_and_a_frozen_node() -> None:
     """How late and how slow depends on the machine: the command judges it."""
     course = Course(alone_seconds=2, attack_seconds=35, frozen_seconds=25, tenants=3, due_at_once=5_000, force=0.2)
-    with private_database("hostile") as url:
+    with migrated_database("hostile") as url:
         findings = run(url, course)
     print(*findings.lines, *findings.late, sep="\n")  # shown when it fails
     assert findings.broken == []

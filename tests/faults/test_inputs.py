@@ -7,6 +7,7 @@ import random
 import pytest
 
 from tests.faults.inputs import COUNTS, try_documents, try_frames, try_node
+from tests.support.fixtures import migrated_database
 
 SHARE = 0.02
 
@@ -28,5 +29,6 @@ def test_frames_are_found_however_the_bytes_are_cut() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.mariadb_only("the parser and the sockets know no database")
 def test_a_node_refuses_all_of_it_and_keeps_nothing() -> None:
-    _, broken = try_node(SHARE, random.Random(1))
+    with migrated_database("inputs") as url:
+        _, broken = try_node(url, SHARE, random.Random(1))
     assert broken == []

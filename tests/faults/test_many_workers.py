@@ -22,10 +22,8 @@ def _serve_all(nodes: list[RunningOrbit], *, workers: int, **queue: int) -> tupl
         submit(api, queues, TASKS, name="short")
     urls = [node.websocket_url for node in nodes]
     told = asyncio.run(work(urls, site.aged.token, queues, workers=workers, capacity=4, count=TASKS))
-    database = Database(site.database_url)
-    faults = audit(database, [])
-    database.close()
-    return told, faults
+    with Database(site.database_url) as database:
+        return told, audit(database, [])
 
 
 def _assert_each_once(told: Told, faults: list[str]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.faults.operations import run
+from tests.faults.operations import Site
 from tests.support.fixtures import migrated_database
 
 INTENTS = 200
@@ -17,6 +17,6 @@ FAULTS = "killed|storage|closed|reset|cut"  # those that are over in a few secon
 @pytest.mark.mariadb_only("several nodes share one server database")
 def test_no_operation_is_submitted_twice_revived_or_acknowledged_early_whatever_the_upstream_does() -> None:
     with migrated_database("operations") as url:
-        result = run(url, intents=INTENTS, seed=1, only=FAULTS)
+        result = Site(url, intents=INTENTS, seed=1).run(seconds=300, only=FAULTS)
     print(*result.lines, sep="\n")  # shown when it fails
     assert result.broken == []

@@ -89,10 +89,8 @@ def test_a_kill_at_a_commit_charges_nobody_twice_and_leaves_nobody_waiting(
     assert charged == [1]
     assert node.armed is None, f"{point} was not passed {passing} times"
     assert node.server.stop() == 0
-    database = Database(site.database_url)
-    faults = audit(database, [])
-    database.close()
-    assert faults == []
+    with Database(site.database_url) as database:
+        assert audit(database, []) == []
 
 
 def _end(node: Mortal, api: Api, path: str, charged: list[int]) -> dict[str, Any]:

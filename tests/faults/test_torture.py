@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.faults.planted_bugs import misplaced
-from tests.faults.torture import run
+from tests.faults.torture import Torture
+from tests.support.fixtures import copy_schema
 from tests.support.mariadb import start_private_mariadb
 
 TASKS = 2_000
@@ -19,7 +20,8 @@ SECONDS_MAX = 300  # half a minute, where nothing else is at work
 @pytest.mark.mariadb_only("an embedded database is not killed apart from its node")
 def test_nothing_is_lost_or_doubled_whatever_is_killed_frozen_or_cut() -> None:
     with start_private_mariadb(scratch=True) as server:
-        result = run(server, seconds=SECONDS_MAX, seed=1, tasks=TASKS, hits_min=0)
+        copy_schema(server.url)
+        result = Torture(server, seed=1, tasks=TASKS).run(seconds=SECONDS_MAX)
     print(*result.lines, sep="\n")  # shown when it fails
     assert result.broken == []
 

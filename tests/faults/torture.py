@@ -8,23 +8,16 @@ auditor joins what everybody was told with the rows. Exits 1 on a broken promise
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import itertools
-import os
-import platform
 import random
-import re
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
-import threading
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from email.utils import parsedate_to_datetime
 from functools import partial
 from multiprocessing import get_context
@@ -36,11 +29,19 @@ import httpx2
 from tests.faults.auditor import ENDS, Books, Database, History, audit, audit_rows, leases_were_kept
 from tests.faults.killable import SAFE, SECRET, AnyNode, Orders
 from tests.faults.parties import HANDLER
-from tests.faults.stage import PAUSE_SECONDS, PROCESSES, Act, Result, Stage, WallClock, freeze, listed
-from tests.support import engine
-from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
-from tests.support.python import PythonProcess
-from tests.support.server import ROOT, Credentials, bootstrap, manage
+from tests.faults.stage import (
+    PAUSE_SECONDS,
+    PROCESSES,
+    Act,
+    Stage,
+    WallClock,
+    argument_parser,
+    freeze,
+    listed,
+    run_and_report,
+)
+from tests.support.mariadb import PrivateMariaDB
+from tests.support.server import ROOT, Credentials, bootstrap
 from tests.support.waiting import eventually
 
 NODES = 2
@@ -49,7 +50,7 @@ TENANTS = 2
 WORKERS = 2  # of a tenant: what one loses, the other goes on with
 SETTINGS = {"ORBIT_RESERVATION_MS": "3000", "ORBIT_LEASE_MS": "6000", "ORBIT_FINISH_GRACE_MS": "1000"}
 LOOK_SECONDS = 3.0  # between two audits of everything at work, or twenty times as long as one took
-COUNT_SECONDS = 10.0
+PATIENCE_SECONDS = 240.0
 GIVEN_UP_SECONDS = 180  # by then a node knows of workers that died together with theirs
 DECISION_SECONDS = 2.0  # an operator is no machine
 KINDS_MIN = 10
@@ -63,31 +64,33 @@ class Torture(Stage):
     """Everything that is at work, and what can be done to it."""
 
     # Anything; a submit; a start; a report; a plan that fires.
-    said = b"", b"INTO orbit_idempotency_record", b"INTO orbit_attempt", b"report_digest", b"INTO orbit_plan_firing"
+    statements = b"", b"INTO orbit_idempotency", b"INTO orbit_attempt", b"report_digest", b"INTO orbit_plan_firing"
+    poll_seconds = 2.0
 
     def __init__(
-        self, server: PrivateMariaDB, *, seed: int, patience: float, beside: Path | None, clock_steps: bool
+        self,
+        server: PrivateMariaDB,
+        *,
+        seed: int,
+        tasks: int = 0,
+        patience: float = PATIENCE_SECONDS,
+        beside: Path | None = None,
+        clock_steps: bool = False,
     ) -> None:
+        """`tasks`: the run ends once so many were accepted. `beside`: a checkout of another version."""
         checkouts = [ROOT] if beside is None else [ROOT, beside.resolve()]
-        self.folder = Path(tempfile.mkdtemp(dir=engine.directory()))
         self.clocks = [WallClock(self.folder / f"{number}.clock") for number in range(NODES) if clock_steps]
         settings = [SETTINGS | clock.environ for clock in self.clocks] or [SETTINGS] * NODES
-        super().__init__(server.url, seed=seed, settings=settings, checkouts=checkouts)
-        self.server, self.patience = server, patience
-        self.finished = threading.Event()
+        super().__init__(server.url, seed=seed, patience=patience, settings=settings, checkouts=checkouts)
+        self.server, self.tasks = server, tasks
         self.books = Books(self.folder)
-        manage(server.url, "migrate", "--verbosity", "0")
         self.tenants = [
             bootstrap(server.url, application=f"tenant {number}", namespace="one") for number in range(TENANTS)
         ]
         self.parties: dict[str, tuple[str, Orders]] = {}  # name -> role, orders
-        self.processes: dict[str, PythonProcess] = {}
         self.newest: dict[int, str] = {}  # tenant -> the last task that its operator saw
 
-    # -- the stage
-
-    def start(self) -> None:
-        self.start_nodes()
+    def start(self) -> list[Callable[[], None]]:
         for number, tenant in enumerate(self.tenants):
             api = self.api(tenant)
             limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}}
@@ -104,6 +107,7 @@ class Torture(Stage):
                 orders = Orders(name, self.seed, urls, tenant.token, tenant.application_id, queues, str(self.folder))
                 self.parties[name] = role, orders
                 self.processes[name] = orders.start(role)
+        return [self.look, *(partial(self.operate, number) for number in range(TENANTS))]
 
     def api(self, tenant: Credentials) -> AnyNode:
         return AnyNode(self.urls, tenant.token, timeout=15)
@@ -172,11 +176,7 @@ class Torture(Stage):
         for proxy in self.proxies:
             proxy.cut()
 
-    def database(self) -> contextlib.closing[Database]:
-        return contextlib.closing(Database(self.server.url))
-
     def series(self) -> dict[str, dict[str, Act]]:
-        """The two series of faults; no fault of one is in the way of a fault of the other."""
         return {
             "database": {
                 **self.losses_of_commits(),
@@ -259,22 +259,15 @@ class Torture(Stage):
                 pause = max(LOOK_SECONDS, 20 * (time.monotonic() - begin))
         self.result.lines.append(f"audits while everything was at work: {looks}")
 
-    def await_counts(self, seconds: float, tasks: int) -> None:
-        """Lets it go on for that time; with `tasks`, only until so many were accepted and enough has gone wrong."""
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0 and not self.stopped.wait(min(left, COUNT_SECONDS)):
-            if tasks and not self.missing(tasks):
-                return
-        if tasks:
-            self.result.broken += self.missing(tasks)
-
-    def missing(self, tasks: int) -> list[str]:
-        """What a run of so many tasks has too little of."""
+    def missing(self, kinds: Sequence[str]) -> list[str] | None:
+        if not (tasks := self.tasks):
+            return None
         try:
             with self.database() as database:
-                asked = "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
-                ((accepted,),) = database.rows(asked)
-                ((lost,),) = database.rows("SELECT COUNT(*) FROM orbit_attempt WHERE state = 'LOST'")
+                accepted = database.value(
+                    "SELECT COUNT(*) FROM orbit_task WHERE plan_id IS NULL AND parent_task_id IS NULL"
+                )
+                lost = database.value("SELECT COUNT(*) FROM orbit_attempt WHERE state = 'LOST'")
         except Exception as error:  # the database is away: ask again later
             return [f"nobody could count: {error}"]
         counts = {
@@ -289,11 +282,10 @@ class Torture(Stage):
     # -- the end
 
     def rest(self) -> None:
-        """Nobody asks for more, nothing is broken any more: everything that was accepted must end by itself."""
         (self.folder / "stop").touch()
         for name, (role, _) in self.parties.items():
-            if role == "client" and (code := self.processes[name].wait(self.patience)):
-                self.result.broken.append(f"{name} ended with {code}: {self._log_tail(name)}")
+            if role == "client":
+                self.await_exit(name, self.patience)
         with self.database() as database:
             behind = "SELECT plan_id FROM orbit_plan WHERE next_fire_at < 1000000 * UNIX_TIMESTAMP(NOW(6)) - 2000000"
             unfinished = f"SELECT task_id, state, lane FROM orbit_task WHERE state NOT IN {ENDS}"
@@ -306,24 +298,13 @@ class Torture(Stage):
                 eventually(lambda: not database.rows(unfinished), self.patience)
             except AssertionError as error:  # the auditor says what is left
                 self.result.broken.append(f"no rest: {str(error)[:300]}")
-        self.finished.set()
 
     def close(self) -> None:
-        for name, process in self.processes.items():
-            if self.parties[name][0] == "worker":
-                process.send_signal(signal.SIGTERM)
-                try:
-                    code: int | str = process.wait(self.patience)
-                except subprocess.TimeoutExpired:
-                    process.kill()
-                    code = "nothing: it was killed in the end"
-                if code:
-                    self.result.broken.append(f"{name} ended with {code}: {self._log_tail(name)}")
-        secrets = [SECRET, *(tenant.token for tenant in self.tenants)]
-        self.stop_nodes(secrets)
-
-    def _log_tail(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text()[-1500:]
+        for name, (role, _) in self.parties.items():
+            if role == "worker":
+                self.processes[name].send_signal(signal.SIGTERM)
+                self.await_exit(name, self.patience)
+        self.stop_nodes([SECRET, *(tenant.token for tenant in self.tenants)])
 
     def judge(self) -> None:
         history = History.read(self.folder.glob("*.history"))
@@ -332,8 +313,8 @@ class Torture(Stage):
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
             states = dict(database.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state"))
             attempts = dict(database.rows("SELECT state, COUNT(*) FROM orbit_attempt GROUP BY state"))
-            reconciled = database.rows("SELECT COUNT(*) FROM orbit_event WHERE type = 'RECONCILED'")[0][0]
-            ((sessions,),) = database.rows(
+            reconciled = database.value("SELECT COUNT(*) FROM orbit_event WHERE type = 'RECONCILED'")
+            sessions = database.value(
                 "SELECT COUNT(*) FROM orbit_worker_session WHERE connection_id IS NOT NULL"
                 f" AND seen_at < 1000000 * (UNIX_TIMESTAMP(NOW(6)) - {GIVEN_UP_SECONDS})"
             )
@@ -364,107 +345,25 @@ def _look(url: str) -> list[str] | None:
     import MySQLdb
 
     try:
-        with contextlib.closing(Database(url)) as database, database.snapshot():
+        with Database(url) as database, database.snapshot():
             return audit_rows(database)
     except MySQLdb.Error:
         return None
 
 
-def run(
-    server: PrivateMariaDB,
-    *,
-    seconds: float,
-    seed: int,
-    tasks: int = 0,
-    hits_min: int = 1,
-    only: str = "",
-    patience: float = 240,
-    beside: Path | None = None,
-    pause: float = PAUSE_SECONDS,
-    clock_steps: bool = False,
-) -> Result:
-    """The whole course on a server of its own; every kind of fault must hit `hits_min` times.
-
-    `tasks`: ends once so many were accepted, with a fiftieth of that in faults and a hundredth each in commits of
-    unknown outcome and in leases that ran out. `only`: of the faults, those whose names match. `patience`: seconds in
-    which everything must end afterwards. `beside`: a checkout of another version; a node that comes back runs its
-    code as often as this one's. `pause`: seconds at most between two faults of processes, which take long to come back.
-    """
-    torture = Torture(server, seed=seed, patience=patience, beside=beside, clock_steps=clock_steps)
-    result = torture.result
-    series = {
-        name: {kind: act for kind, act in faults.items() if re.search(only, kind)}
-        for name, faults in torture.series().items()
-    }
-    try:
-        torture.start()
-        with ThreadPoolExecutor(8) as pool:
-            operators = [pool.submit(torture.operate, number) for number in range(TENANTS)]
-            injections = [
-                pool.submit(torture.inject, name, faults, pause if name == PROCESSES else PAUSE_SECONDS)
-                for name, faults in series.items()
-                if faults
-            ]
-            injections.append(pool.submit(torture.look))
-            try:
-                torture.await_counts(seconds, tasks)
-            except KeyboardInterrupt:
-                result.lines.append("ended early, by hand")
-            torture.stopped.set()
-            result.broken += [f"an injection failed: {error!r}" for one in injections if (error := one.exception())]
-            begin = time.monotonic()
-            try:
-                torture.rest()
-            finally:
-                torture.finished.set()
-            result.lines.append(f"at rest {time.monotonic() - begin:.0f} s after the last fault")
-            result.broken += [f"an operator fell: {error!r}" for one in operators if (error := one.exception())]
-    finally:
-        torture.stopped.set()
-        torture.finished.set()
-        torture.close()
-    torture.judge()
-    for kind in itertools.chain(*series.values()):
-        if result.hits[kind] < hits_min:
-            result.broken.append(f"only {result.hits[kind]} faults of the kind: {kind}")
-    return result
-
-
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=10.0)
+    parser = argument_parser(__doc__, minutes=10, pause=PAUSE_SECONDS, patience=PATIENCE_SECONDS)
     parser.add_argument("--tasks", type=int, default=0, help="be done when so many were accepted, and fail if not")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", default="", help="an expression: of the faults, those whose names match")
-    parser.add_argument("--patience", type=float, default=240, help="seconds in which everything must end afterwards")
-    parser.add_argument("--keep", type=Path, help="a folder for the logs and histories")
-    parser.add_argument("--pause", type=float, default=PAUSE_SECONDS, help="at most, between two faults of processes")
     parser.add_argument("--beside", type=Path, help="a checkout of another version, for a rolling upgrade and back")
     parser.add_argument("--clock-steps", action="store_true", help="also step the clocks of nodes; needs libfaketime")
     parser.add_argument("--inputs", type=float, default=0, help="then try this share of the made-up input, 1 for all")
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: ends the faults, and audits what there is
-    with start_private_mariadb(scratch=True, buffer_pool="1G") as server:
-        place = f"Python {platform.python_version()}, Linux {platform.release()}, {os.cpu_count()} processors"
-        print(f"seed {options.seed}, {options.minutes:g} minutes, MariaDB {server.version}, {place}", flush=True)
-        hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))
-        begin = time.monotonic()
-        result = run(
-            server, seconds=options.minutes * 60, seed=options.seed, tasks=options.tasks, hits_min=hits_min,
-            only=options.only, patience=options.patience, beside=options.beside,
-            pause=options.pause, clock_steps=options.clock_steps,
-        )  # fmt: skip
-        print(f"{(time.monotonic() - begin) / 60:.0f} minutes in all")
-    if options.keep:
-        shutil.copytree(engine.directory(), options.keep, dirs_exist_ok=True, symlinks=True)
-    kinds: dict[str, set[str]] = defaultdict(set)  # each audit at work finds the same again
-    for fault in result.broken:
-        kinds[re.sub(r"[0-9a-f]{8,}|[0-9]+", "", fault.removeprefix("at work: "))].add(fault)
-    print(*result.lines, sep="\n")
-    told = [min(alike) + f" (and {len(alike) - 1} like it)" * (len(alike) > 1) for alike in kinds.values()]
-    print(f"{result.hits.total():,} faults; {sum(map(len, kinds.values()))} broken promises", *told, sep="\n  ")
+    own = {name: getattr(options, name) for name in ("seed", "tasks", "patience", "beside", "clock_steps")}
+    hits_min = options.tasks // 10_000 if options.tasks else max(1, int(options.minutes / 3))
+    if run_and_report(options, partial(Torture, **own), hits_min=hits_min):
+        return 1
     inputs = [sys.executable, "-m", "tests.faults.inputs", "--share", str(options.inputs), "--seed", str(options.seed)]
-    return 1 if result.broken or (options.inputs and subprocess.call(inputs)) else 0
+    return subprocess.call(inputs) if options.inputs else 0
 
 
 if __name__ == "__main__":

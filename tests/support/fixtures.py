@@ -95,10 +95,14 @@ def _first_site() -> tuple[Copy, tuple[Credentials, Credentials, Credentials]]:
 @contextlib.contextmanager
 def migrated_database(purpose: str) -> Iterator[str]:
     """The URL of a database with the schema and nothing in it."""
-    schema = once_in_this_run("schema", _schema)
     with private_database(purpose) as url:
-        schema.fill(url)
+        copy_schema(url)
         yield url
+
+
+def copy_schema(url: str) -> None:
+    """Creates the tables in an empty database, much faster than the migrations would."""
+    once_in_this_run("schema", _schema).fill(url)
 
 
 # What the tables come from. Applying the migrations takes longer than a hundred tests.

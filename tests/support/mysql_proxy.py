@@ -26,7 +26,6 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from types import TracebackType
 from urllib.parse import urlsplit
 
 _ATTACH_FILTER = 26  # SO_ATTACH_FILTER of Linux
@@ -171,9 +170,7 @@ class MysqlProxy:
     def __enter__(self) -> MysqlProxy:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     # -- what the connections ask

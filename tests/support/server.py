@@ -8,7 +8,6 @@ import itertools
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Any
 from orbit_project.databases import database_settings
 from orbit_project.setting_values import parse_database_url
 from tests.support import engine
+from tests.support.mariadb import free_port
 from tests.support.python import PythonProcess, run_python
 from tests.support.waiting import eventually
 
@@ -26,13 +26,6 @@ READY_SECONDS_MAX = 120.0  # a busy machine starts a node in ten times its usual
 STOP_SECONDS_MAX = 120.0
 COMMAND_SECONDS_MAX = 300.0
 _numbers = itertools.count(1)
-
-
-def free_port() -> int:
-    """A loopback port that nobody listens on at the moment."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def orbit_environ(database_url: str, **settings: str) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import signal
 from pathlib import Path
 
@@ -18,6 +19,8 @@ hypothesis.settings.load_profile("orbit")
 # A shell script starts `command &` with SIGINT ignored, and every process under test would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+gc.set_threshold(20_000)
 
 pytest_plugins = ["tests.support.fixtures"]
 
@@ -68,6 +71,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 raise pytest.UsageError(f"{item.nodeid}: @pytest.mark.{marker} needs its reason")
             if engine.chosen_engine() != wanted:
                 item.add_marker(pytest.mark.skip(reason=f"{marker.replace('_', ' ')}: {found.args[0]}"))
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # the collector need not walk all modules and tests again and again
 
 
 @pytest.hookimpl(tryfirst=True)

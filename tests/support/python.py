@@ -1,4 +1,4 @@
-"""Starts Python programs from a process that has imported what is large already, which takes most of the work away.
+"""Starts Python programs by forking a process that has done their imports, which are most of the cost of a start.
 
 Each is a process of its own, with the environment, the folder and the outputs that it is given. Where it matters how a
 program is started, a test uses `subprocess`.
@@ -7,31 +7,33 @@ program is started, a test uses `subprocess`.
 from __future__ import annotations
 
 import atexit
+import functools
 import multiprocessing
 import os
+import re
 import runpy
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
+from multiprocessing import forkserver
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-# Those that need no settings, and open nothing that a fork must not share (`daphne.server` makes a loop).
-LIBRARIES = (
-    *("django.contrib.admin.utils", "django.contrib.staticfiles.finders", "django.core.management.commands.migrate"),
-    *("django.db.backends.mysql.base", "django.db.backends.sqlite3.base", "django.test.client", "django.views.generic"),
-    *("autobahn.twisted.websocket", "twisted.internet.asyncioreactor", "twisted.internet.ssl", "twisted.web.http"),
-    *("channels.routing", "cronsim", "cryptography.fernet", "httpx2", "jsonschema", "prometheus_client", "requests"),
-    *("rest_framework.exceptions", "rich.console", "sqlparse", "structlog", "typer", "uritemplate", "whitenoise"),
-    *("axes", "django_otp", "h11", "httpcore2", "unfold.dataclasses", "yaml"),
-    # Of Orbit itself what decides without settings and databases.
-    *("lifecycle_app.node_protocol.session", "orbit_project.configuration"),
-    *("tasks_app.domain.plans.schedule", "tasks_app.submission_request", "workers_app.claiming.scheduler"),
-    *("workers_app.protocol.client_messages", "workers_app.protocol.server_messages"),
-)
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(list(LIBRARIES))
+MANAGE = str(Path(__file__).resolve().parents[2] / "manage.py")
+LIBRARIES, ORBIT = "tests.support.preload.libraries", "tests.support.preload.orbit"
+# Libraries read variables when they are imported, so the imported Orbit serves only an environment of these.
+PLAIN_VARIABLE = re.compile(r"ORBIT_\w+|PATH|HOME|TMPDIR|LANG|PYTHONUNBUFFERED")
+_starting = threading.Lock()
+
+
+@functools.cache
+def _fork_server(preload: str) -> forkserver.ForkServer:
+    server = forkserver.ForkServer()
+    server.set_forkserver_preload([preload])
+    return server
 
 
 class PythonProcess:
@@ -48,10 +50,13 @@ class PythonProcess:
         stdin: Path = Path(os.devnull),
     ) -> None:
         self.args = tuple(arguments)
-        self._process: Any = _context.Process(
+        self._process: Any = multiprocessing.get_context("forkserver").Process(
             target=_become, args=(self.args, dict(env), str(cwd), (str(stdin), str(stdout), str(stderr))), daemon=True
         )
-        self._process.start()
+        is_orbit = self.args[0] == MANAGE and "ORBIT_SECRET_KEY" in env and all(map(PLAIN_VARIABLE.fullmatch, env))
+        connect = _fork_server(ORBIT if is_orbit else LIBRARIES).connect_to_new_process
+        with _starting, mock.patch.object(forkserver, "connect_to_new_process", connect):  # it knows one server only
+            self._process.start()
         self.pid = int(self._process.pid)
 
     @property
@@ -108,6 +113,8 @@ def _become(arguments: Sequence[str], environ: dict[str, str], folder: str, stre
     sys.stdout, sys.stderr = (
         open(number, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False) for number in (1, 2)
     )
+    if ORBIT in sys.modules and not sys.modules[ORBIT].adopt_settings():
+        os.execve(sys.executable, [sys.executable, *arguments], environ)
     try:
         if arguments[0] == "-m":
             sys.argv = list(arguments[1:])

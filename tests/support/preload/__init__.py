@@ -1,0 +1,1 @@
+"""What the fork servers of `tests/support/python.py` import before they fork."""

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from orbit_project.setting_values import DatabaseUrl
-from tasks_app.databases import lock_waits, time_limits
+from tasks_app.databases import time_limits
 
 CONNECT_SECONDS: Final = 5
 
@@ -29,7 +29,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             "OPTIONS": {
                 # A transaction that begins as a reader and then writes fails at once, whatever the time-out.
                 "transaction_mode": "IMMEDIATE",
-                "timeout": lock_waits.SQLITE_SECONDS,
+                "timeout": time_limits.SQLITE_LOCK_SECONDS,
                 "init_command": "PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL; PRAGMA foreign_keys=OFF",
             },
         }
@@ -51,7 +51,7 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             "write_timeout": time_limits.ANSWER_SECONDS,
             "init_command": (
                 f"SET time_zone = '+00:00', sql_mode = '{SQL_MODE}',"
-                f" innodb_lock_wait_timeout = {lock_waits.MYSQL_SECONDS}, {time_limits.SESSION}"
+                f" innodb_lock_wait_timeout = {time_limits.MYSQL_LOCK_SECONDS}, {time_limits.SESSION}"
             ),
             **({"ssl": files} if files else {}),
         },

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, Self, TypeVar
 
 from tasks_app.limits import RETRY_AFTER_MS
 
@@ -16,7 +16,7 @@ Detail = dict[str, Any]  # {"field": "items[3].task.priority", "reason": "…", 
 
 
 class OrbitError(Exception):
-    """A situation that a caller can be told about. `details` names the field and the rule wherever there is one."""
+    """An error that is reported to the caller. `details` names the field and the rule wherever there is one."""
 
     code: ClassVar[str] = "INTERNAL"
     default_message: ClassVar[str] = "something went wrong inside Orbit"
@@ -29,6 +29,11 @@ class OrbitError(Exception):
         self.details: list[Detail] = list(details)
         self.retry_after_ms = self.default_retry_after_ms if retry_after_ms is None else retry_after_ms
         super().__init__(self.message)
+
+    @classmethod
+    def about(cls, field: str, reason: str, message: str | None = None, **variables: Any) -> Self:
+        """An error whose one detail names a field and the rule that it broke."""
+        return cls(message, details=[{"field": field, "reason": reason, **variables}])
 
     def as_json(self) -> dict[str, Any]:
         body: dict[str, Any] = {"code": self.code, "message": self.message}
@@ -45,8 +50,8 @@ class InvalidArgument(OrbitError):
 
     @classmethod
     def field(cls, field: str, reason: str, **variables: Any) -> InvalidArgument:
-        """One field broke one rule."""
-        return cls(f"{field}: {reason}" if field else reason, details=[{"field": field, "reason": reason, **variables}])
+        """Like `about`, with a message made of field and reason."""
+        return cls.about(field, reason, f"{field}: {reason}" if field else reason, **variables)
 
 
 def require_range(field: str, value: int | None, lowest: int, highest: int) -> None:
@@ -104,56 +109,48 @@ class MethodNotAllowed(OrbitError):
     default_message = "the path does not know this method"
 
 
-class Conflict(OrbitError):
-    code = "FAILED_PRECONDITION"
-
-
-class IdempotencyConflict(Conflict):
+class IdempotencyConflict(OrbitError):
     code = "IDEMPOTENCY_CONFLICT"
     default_message = "the idempotency key was used with other content"
 
 
-class RevisionConflict(Conflict):
+class RevisionConflict(OrbitError):
     code = "REVISION_CONFLICT"
     default_message = "the object changed since the revision that was seen"
 
 
-class FailedPrecondition(Conflict):
+class FailedPrecondition(OrbitError):
     code = "FAILED_PRECONDITION"
     default_message = "the object is not in a state that allows this"
 
 
-class AlreadyExists(Conflict):
+class AlreadyExists(OrbitError):
     code = "ALREADY_EXISTS"
     default_message = "it exists already"
 
 
 class Exhausted(OrbitError):
-    code = "RATE_LIMITED"
+    default_retry_after_ms = RETRY_AFTER_MS
 
 
 class QueueFull(Exhausted):
     code = "QUEUE_FULL"
     default_message = "queue unfinished task limit reached; retry later using the original identity"
-    default_retry_after_ms = RETRY_AFTER_MS
 
 
 class ApplicationFull(Exhausted):
     code = "APPLICATION_FULL"
     default_message = "application unfinished task limit reached; retry later using the original identity"
-    default_retry_after_ms = RETRY_AFTER_MS
 
 
 class QuotaExceeded(Exhausted):
     code = "QUOTA_EXCEEDED"
     default_message = "the quota of this period is used up"
-    default_retry_after_ms = RETRY_AFTER_MS
 
 
 class RateLimited(Exhausted):
     code = "RATE_LIMITED"
     default_message = "too many failing requests from this address"
-    default_retry_after_ms = RETRY_AFTER_MS
 
 
 class UpstreamFailed(OrbitError):

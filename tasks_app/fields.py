@@ -38,8 +38,8 @@ class InstantField(models.DateTimeField):
         return instants.to_datetime(value) if isinstance(value, int) else super().to_python(value)
 
 
-class _CollatedText(models.CharField):
-    """Text that is an identity: compared byte for byte on every engine."""
+class ExactTextField(models.CharField):
+    """Text that is an identity (names, keys, handlers): any Unicode, compared byte for byte on every engine."""
 
     def _collation(self, connection: Any) -> str:
         return connection.collation_exact
@@ -48,13 +48,8 @@ class _CollatedText(models.CharField):
         column = super().db_type(connection)
         if connection.vendor != "mysql":
             return column  # SQLite compares bytes by default
-        return (
-            f"{column} CHARACTER SET {self._collation(connection).split('_')[0]} COLLATE {self._collation(connection)}"
-        )
-
-
-class ExactTextField(_CollatedText):
-    """Names, keys, handlers: any Unicode, byte-wise."""
+        collation = self._collation(connection)
+        return f"{column} CHARACTER SET {collation.split('_')[0]} COLLATE {collation}"
 
 
 def as_ascii(text: str) -> str:
@@ -65,7 +60,7 @@ def as_ascii(text: str) -> str:
     return text.encode("ascii", "backslashreplace").decode()
 
 
-class AsciiField(_CollatedText):
+class AsciiField(ExactTextField):
     """Enum words, ids, prefixes: ASCII, one byte a character in every index."""
 
     def _collation(self, connection: Any) -> str:

@@ -1,14 +1,11 @@
 """Group commit: requests that arrive while a transaction is under way share the next one.
 
-Ten connections that start one task each cost ten commits when served one by one and one or two when gathered, without
-any artificial delay: an idle lane serves a request at once, a busy lane serves together whatever queued meanwhile.
-A unit that takes longer than `patience_seconds` (a row lock, a slow disk) no longer holds the others back: the next one
-starts beside it. A unit that fails is taken apart, so that one poisoned request cannot fail its neighbours.
+No delay is added: an idle lane serves a request at once, a busy one serves together whatever queued meanwhile. If a
+unit takes longer than `patience_seconds` (a row lock, a slow disk), the next one starts beside it. A unit that fails is
+split, so that one bad request cannot fail the others.
 
-Only requests of one key (the application on whose behalf they are) share a unit: what one application's units wait for,
-a row lock say, can hold up nobody else's, and the pools give each application its fair share of their threads.
-
-The state belongs to one event loop; the units run in pools.
+Only requests with the same key (their application) share a unit, so one application's lock waits hold up no other. The
+state belongs to one event loop; the units run in pools.
 """
 
 from __future__ import annotations
@@ -17,6 +14,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from tasks_app import overload
@@ -42,34 +40,29 @@ def in_thread(work: Callable[[Sequence[Item]], Sequence[Answer]]) -> Unit[Item, 
     return unit
 
 
+@dataclass(slots=True)
 class _Request(Generic[Item, Answer]):
-    __slots__ = ("answers", "items")
-
-    def __init__(self, items: Sequence[Item], answers: asyncio.Future[Sequence[Answer]]) -> None:
-        self.items = items
-        self.answers = answers
+    items: Sequence[Item]
+    answers: asyncio.Future[Sequence[Answer]]
 
 
+@dataclass(slots=True)
 class _Line(Generic[Item, Answer]):
-    """The requests of one key: those that wait, and how many units are under way."""
+    """The waiting requests of one key, and how many of its units are under way."""
 
-    __slots__ = ("active", "key", "last_unit_at", "timer", "waiting")
-
-    def __init__(self, key: Hashable) -> None:
-        self.key = key
-        self.waiting: deque[_Request[Item, Answer]] = deque()
-        self.active = 0
-        self.last_unit_at = 0.0
-        self.timer: asyncio.TimerHandle | None = None
+    key: Hashable
+    waiting: deque[_Request[Item, Answer]] = field(default_factory=deque)
+    active: int = 0
+    last_unit_at: float = 0.0
+    timer: asyncio.TimerHandle | None = None
 
 
 class Gatherer(Generic[Item, Answer]):
-    """One lane of requests. `unit(items, pool, key)` commits them in a thread of the pool and gives one
-    answer per item, in order.
+    """One lane of requests. `unit(items, pool, key)` commits them in a thread and returns an answer for each.
 
-    `pools` are tried in order: a unit takes the first that has an idle thread for its key, so a lane can own one thread
-    and borrow more. At most `requests_max` requests wait, of each key no more than its share. `splits(error)` says
-    whether a unit that failed with `error` may be tried again in smaller parts; by default it never is.
+    A unit takes the first of `pools` with an idle thread for its key, so a lane can own one thread and borrow more. At
+    most `requests_max` requests wait, of each key no more than its share. `splits(error)` says whether a unit that
+    failed with `error` may be retried in smaller parts.
     """
 
     def __init__(
@@ -133,7 +126,7 @@ class Gatherer(Generic[Item, Answer]):
         self._pump(line)
 
     def _take(self, line: _Line[Item, Answer]) -> list[_Request[Item, Answer]]:
-        """The oldest requests whose items fit one unit; whoever stopped waiting is left out."""
+        """The oldest requests whose items fit into one unit, without those that were canceled."""
         batch: list[_Request[Item, Answer]] = []
         count = 0
         while line.waiting:
@@ -158,7 +151,7 @@ class Gatherer(Generic[Item, Answer]):
         self._tasks.discard(task)
         line.active -= 1
         if not task.cancelled():
-            task.result()  # a fault of this module must be heard, not dropped
+            task.result()  # raises a bug in this module, so that it is logged
         self._pump(line)
 
     async def _perform(self, batch: list[_Request[Item, Answer]], pool: BoundedPool, key: Hashable) -> None:
@@ -166,7 +159,6 @@ class Gatherer(Generic[Item, Answer]):
         try:
             answers = await self._unit(items, pool, key)
         except Exception as error:
-            # Delivered to everyone who waits for it, which is where it is judged.
             if len(batch) > 1 and self._splits(error):
                 middle = len(batch) // 2
                 await self._perform(batch[:middle], pool, key)

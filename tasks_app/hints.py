@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 
 class HintKind(Enum):
     WORK_ADDED = "work_added"  # a task became claimable in the queue
-    CAME_DUE = "came_due"  # something of the application did; another node may have made it claimable
+    CAME_DUE = "came_due"  # a task of the application is due; another node may have made it claimable
     PERMIT_FREED = "permit_freed"  # something of the queue or its application ended or was given back
     LIMITS_CHANGED = "limits_changed"  # of the queue, or of the whole namespace where none is named; a pause is one
     TASK_CHANGED = "task_changed"  # the revision of a task grew; detail: its state
@@ -56,5 +56,5 @@ def publish(*hints: Hint) -> None:
             try:
                 listener(hint)
             except Exception:
-                # The commit has happened: a listener's fault must not look like the verb's.
+                # The commit has happened: a listener's error must not make the operation look failed.
                 logger.exception("a listener failed on %s", hint)

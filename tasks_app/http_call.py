@@ -25,7 +25,7 @@ class CallFault(StrEnum):
     """Why there is no whole answer. Only the first two are certain to have reached nobody."""
 
     NOT_CONNECTED = "NOT_CONNECTED"
-    NOT_ALLOWED = "NOT_ALLOWED"  # every address of the host is one that the caller does not let it reach
+    NOT_ALLOWED = "NOT_ALLOWED"  # every address of the host is one that `may_reach` refuses
     TIMED_OUT = "TIMED_OUT"
     CONNECTION_BROKEN = "CONNECTION_BROKEN"
     NOT_HTTP = "NOT_HTTP"
@@ -43,7 +43,7 @@ class Answer:
 
     @property
     def is_taken(self) -> bool:
-        """2xx; a body that was cut or is too long does not matter to who only tells something."""
+        """2xx, even if the body was cut off or too long: enough for a notification."""
         return self.status is not None and 200 <= self.status <= 299
 
 
@@ -94,7 +94,7 @@ def call_once(
     except httpcore2.NetworkError:
         fault = CallFault.CONNECTION_BROKEN
     except httpcore2.ProtocolError:
-        # An end where an answer, or more of it, was due is no HTTP either; but it is the connection that broke.
+        # A connection that closes in the middle of the answer is reported as a protocol error too.
         fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
@@ -115,6 +115,12 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         self.connected = False
         self.ended = False  # by the peer
 
+    def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
+        seconds = self._deadline - time.monotonic()
+        if seconds <= 0:
+            raise error("the deadline of the call has passed")
+        return seconds
+
     def connect_tcp(
         self,
         host: str,
@@ -132,31 +138,31 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         addresses = [address for address in addresses if self._may_reach(address)]
         self.refused = not addresses
         for position, address in enumerate(addresses, start=1):
-            # One that swallows everything leaves the others their share of the time.
-            share = _remaining(self._deadline, httpcore2.ConnectTimeout) / (len(addresses) - position + 1)
+            # An address that never answers must leave the others their share of the time.
+            share = self.remaining(httpcore2.ConnectTimeout) / (len(addresses) - position + 1)
             try:
                 stream = self._inner.connect_tcp(address, port, share, local_address, socket_options)
             except (httpcore2.ConnectError, httpcore2.ConnectTimeout):
                 if position == len(addresses):
                     raise
             else:
-                return _DeadlineStream(stream, self._deadline, self)
+                return _DeadlineStream(stream, self)
         raise httpcore2.ConnectError("the name has no address that may be reached")
 
 
 class _DeadlineStream(httpcore2.NetworkStream):
-    def __init__(self, inner: httpcore2.NetworkStream, deadline: float, backend: _DeadlineBackend) -> None:
-        self._inner, self._deadline, self._backend = inner, deadline, backend
+    def __init__(self, inner: httpcore2.NetworkStream, backend: _DeadlineBackend) -> None:
+        self._inner, self._backend = inner, backend
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
-        data = self._inner.read(max_bytes, _remaining(self._deadline, httpcore2.ReadTimeout))
+        data = self._inner.read(max_bytes, self._backend.remaining(httpcore2.ReadTimeout))
         self._backend.ended = not data
         return data
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
         # From the first byte on, nobody but the peer knows what was done with the request.
         self._backend.connected = True
-        self._inner.write(buffer, _remaining(self._deadline, httpcore2.WriteTimeout))
+        self._inner.write(buffer, self._backend.remaining(httpcore2.WriteTimeout))
 
     def close(self) -> None:
         self._inner.close()
@@ -164,17 +170,8 @@ class _DeadlineStream(httpcore2.NetworkStream):
     def start_tls(
         self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
     ) -> httpcore2.NetworkStream:
-        remaining = _remaining(self._deadline, httpcore2.ConnectTimeout)
-        return _DeadlineStream(
-            self._inner.start_tls(ssl_context, server_hostname, remaining), self._deadline, self._backend
-        )
+        remaining = self._backend.remaining(httpcore2.ConnectTimeout)
+        return _DeadlineStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._backend)
 
     def get_extra_info(self, info: str) -> Any:
         return self._inner.get_extra_info(info)
-
-
-def _remaining(deadline: float, error: type[httpcore2.TimeoutException]) -> float:
-    remaining = deadline - time.monotonic()
-    if remaining <= 0:
-        raise error("the deadline of the call has passed")
-    return remaining

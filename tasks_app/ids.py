@@ -1,5 +1,4 @@
-"""Creates ids: 32 lower-case hex digits, ordered by time (UUIDv7, RFC 9562), so that inserts go to the end of an
-index."""
+"""Creates ids: 32 lower-case hex digits, time-ordered (UUIDv7, RFC 9562) so that inserts go to the end of an index."""
 
 import os
 import re
@@ -23,10 +22,9 @@ def new_id(at_us: int) -> str:
     global _last
     stamp = at_us * 4096 // 1000
     with _lock:
-        stamp = stamp if stamp > _last else _last + 1
-        # A clock far ahead once must not freeze the order for ever: more than a second behind counts as a new start.
-        if _last - at_us * 4096 // 1000 > 1000 * 4096:
-            stamp = at_us * 4096 // 1000
+        # A clock that was far ahead once must not freeze the order: more than a second behind counts as a new start.
+        if 0 <= _last - stamp <= 1000 * 4096:
+            stamp = _last + 1
         _last = stamp
     random_bits = int.from_bytes(os.urandom(8), "big") & ((1 << 62) - 1)
     value = ((stamp >> 12) % (1 << 48)) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | random_bits

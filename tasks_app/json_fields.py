@@ -1,7 +1,7 @@
 """Reads typed members from strict JSON documents, for HTTP bodies and for messages of both protocols.
 
 Everything refused here is a *structural* fault: unknown and missing members, JSON types, `null`, the
-encodings of ids and times. Ranges, lengths, characters and enums are judged by whoever knows the field.
+encodings of ids and times. Ranges, lengths, characters and enums are checked by the caller.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from tasks_app.ids import is_id
 from tasks_app.instants import parse_rfc3339
 from tasks_app.strict_json import Node, child_path
 
-# An integer with more digits than this stands for one far outside every range of Orbit: 64-bit columns end at 19
-# digits.
+# An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
 _UNKNOWN_MEMBERS_NAMED_MAX: Final = 20
 
@@ -192,9 +191,8 @@ class Faults:
 
 
 def _require(node: Node, kind: str, reason: str) -> None:
-    if node.kind == kind:
-        return
-    raise InvalidArgument.field(node.path, "must not be null" if node.kind == "null" else reason)
+    if node.kind != kind:
+        raise InvalidArgument.field(node.path, "must not be null" if node.kind == "null" else reason)
 
 
 def _unknown(key: str, known: Collection[str]) -> str:

@@ -13,7 +13,7 @@ BATCH_BODY_BYTES_MAX = 512 * KIB
 JSON_DEPTH_MAX = 64
 REQUEST_HEADER_KEY_LENGTH_MAX = 128
 
-REFUSAL_SECONDS = 1.0  # until a caller hears that there is no room for him: told at once he would be back at once
+REFUSAL_SECONDS = 1.0  # delay before a refusal for lack of room: an immediate one would be retried immediately
 
 # -- Tasks
 PAYLOAD_BYTES_MAX = 256 * KIB
@@ -83,7 +83,7 @@ NEXT_FIRE_TIMES_SHOWN = 5
 PLAN_PAGE_BYTES_MAX = 2048 * KIB  # of definitions that one page looks at; the last one may reach beyond it
 PLAN_PAGE_ROWS_MAX = 1_000  # plans that one page looks at, whether the credential may see them or not
 
-# -- Worker protocol (2)
+# -- Worker protocol
 FRAME_BYTES_MAX = 1024 * KIB
 CAPACITY_MIN, CAPACITY_MAX = 1, 1000
 HELLO_QUEUES_MAX = 64

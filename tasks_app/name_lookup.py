@@ -47,6 +47,6 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
 
 
 def _ask(host: str, port: int, flags: int = 0) -> list[str]:
-    # As bytes, because the codec of names refuses what no name server was ever asked, by an error of its own kind.
+    # As bytes: for text, the IDNA codec would refuse some names with a UnicodeError instead of an OSError.
     found = socket.getaddrinfo(host.encode("ascii"), port, type=socket.SOCK_STREAM, flags=flags)
     return [str(address[0]) for *_, address in found]

@@ -1,7 +1,6 @@
 """Periodic work: calls a function again and again, in a thread and with a database connection of its own.
 
-A loop that fails says so once, tries again with a growing pause, and says when it works again: an outage of the
-database is one line and not one per second.
+A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class Loop:
         self._wake = wake or threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
-        telemetry.LOOP_ERRORS.labels(loop=name)  # seen from its first failure on
+        telemetry.LOOP_ERRORS.labels(loop=name)  # exports the series before its first failure
 
     def start(self) -> None:
         self._thread.start()

@@ -9,8 +9,7 @@ BLANK = " "
 
 
 def printable_fault(text: str, *, length_max: int) -> str | None:
-    """Why `text` is not a printable name of 1 to `length_max` characters, as a sentence for the caller; None if it
-    is."""
+    """Why `text` is not a printable name of 1 to `length_max` characters, as a sentence; None if it is one."""
     if not text:
         return "must not be empty"
     if len(text) > length_max:

@@ -32,8 +32,7 @@ def register(name: str, check: Check) -> None:
 
 
 def findings() -> list[Finding]:
-    """Every check, in the order in which they were registered. A database that does not answer is a finding, not an
-    error."""
+    """Runs every check, in the order of registration. An unreachable database is a finding, not an error."""
     return [Finding(name, _run(check)) for name, check in _checks.items()]
 
 
@@ -41,14 +40,14 @@ def _run(check: Check) -> str | None:
     try:
         return check()
     except AWAY as error:
-        # The driver's words may hold host names and users: its class is enough for a page that is open to all.
+        # The page is public, and the driver's message may name hosts and users.
         return f"the database does not answer ({type(error).__name__})"
 
 
 def _database() -> str | None:
-    """A server that is cut off from its cluster, or is a replica by now, answers SELECT 1 and refuses to begin a
-    transaction that may write. As a unit it is asked again on a new connection: that this one was lost since the last
-    probe says nothing of the database, and would take every node away at once when the writer moves."""
+    """A server that is cut off from its cluster, or has become a replica, answers SELECT 1 but refuses to begin a
+    writing transaction. `unit` retries on a new connection: one that was lost since the last probe says nothing about
+    the database, and would make every node unready at once when the writer moves."""
     if connections[DATABASE].vendor == "mysql":
         unit(lambda tx: tx.execute("START TRANSACTION READ WRITE"))
     else:
@@ -58,8 +57,7 @@ def _database() -> str | None:
 
 
 def _server() -> str | None:
-    """Looked at until it is right: a node may have started before its database. What is wrong is told to who starts a
-    node, not on a page that is open to all."""
+    """Checked until it passes, since a node may start before its database. The details are not for a public page."""
     if not _sound.is_set():
         try:
             require_sound(connections[DATABASE])
@@ -70,7 +68,7 @@ def _server() -> str | None:
 
 
 def _migrations() -> str | None:
-    """Looked at until they are applied, then never again: they are not taken back under a running node."""
+    """Checked until it passes: migrations are not reverted under a running node."""
     if not _migrated.is_set():
         executor = MigrationExecutor(connections[DATABASE])
         missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))

@@ -12,10 +12,10 @@ from tasks_app.states import RetryMode
 
 @dataclass(frozen=True)
 class RetryPolicy:
-    """What may be done after an attempt failed, every default filled in.
+    """Whether and when a failed attempt is repeated, with every default filled in.
 
-    `mode` is a `RetryMode`, or the text that was sent where that is none: `submission_request.semantic_fault` refuses
-    it before it goes anywhere. `written` names the members that the request had.
+    `mode` is the text that was sent; `submission_request.semantic_fault` refuses one that is no `RetryMode`. `written`
+    names the members that the request had.
     """
 
     mode: str
@@ -26,34 +26,20 @@ class RetryPolicy:
     written: frozenset[str] = field(default=frozenset(), compare=False)
 
     @classmethod
-    def never(cls, *, max_attempts: int = 1) -> RetryPolicy:
-        return cls(
-            mode=RetryMode.NEVER, max_attempts=max_attempts, initial_backoff_ms=0, max_backoff_ms=0, multiplier=1
-        )
-
-    @classmethod
     def safe(
         cls,
         *,
-        max_attempts: int | None = None,
-        initial_backoff_ms: int | None = None,
+        max_attempts: int = limits.RETRY_ATTEMPTS_DEFAULT,
+        initial_backoff_ms: int = limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT,
         max_backoff_ms: int | None = None,
-        multiplier: int | None = None,
+        multiplier: int = limits.RETRY_MULTIPLIER_DEFAULT,
     ) -> RetryPolicy:
-        """SAFE, with the default for what is None."""
-        initial = limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT if initial_backoff_ms is None else initial_backoff_ms
-        return cls(
-            mode=RetryMode.SAFE,
-            max_attempts=limits.RETRY_ATTEMPTS_DEFAULT if max_attempts is None else max_attempts,
-            initial_backoff_ms=initial,
-            max_backoff_ms=max(limits.RETRY_MAX_BACKOFF_MS_DEFAULT, initial)
-            if max_backoff_ms is None
-            else max_backoff_ms,
-            multiplier=limits.RETRY_MULTIPLIER_DEFAULT if multiplier is None else multiplier,
-        )
+        if max_backoff_ms is None:
+            max_backoff_ms = max(limits.RETRY_MAX_BACKOFF_MS_DEFAULT, initial_backoff_ms)
+        return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
 
 
-NEVER: Final = RetryPolicy.never()
+NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0, max_backoff_ms=0, multiplier=1)
 
 
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
@@ -63,7 +49,7 @@ def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
     """
     if attempt_n < 1 or not 0 <= random_unit <= 1:
         raise ValueError("attempts count from 1 and the random unit lies in [0, 1]")
-    # Whole numbers of any size until the cap: 10^99 ms is no problem for them, and would be one for a float.
+    # Integers until the cap is applied: the power may be too large for a float.
     capped = min(policy.initial_backoff_ms * policy.multiplier ** (attempt_n - 1), policy.max_backoff_ms)
     return round(capped * (1 + limits.RETRY_JITTER_RATIO * (2 * random_unit - 1)))
 

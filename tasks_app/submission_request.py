@@ -1,9 +1,9 @@
 """Parses and validates a submitted task, and computes the digest by which a repeated one is recognised.
 
-Faults come in three kinds, judged at three moments:
+Faults come in three kinds, checked at three moments:
 - *structural* (`read_task`, `read_batch`): members, JSON types, `null`, encodings. They refuse a whole batch.
 - *semantic* (`semantic_fault`): ranges, lengths, characters, enums, rules across fields. They refuse one item.
-- *of time* (`time_fault`): what depends on now. Judged after the receipt was looked up, so that a repeat is answered
+- *of time* (`time_fault`): what depends on now. Checked after the receipt was looked up, so that a repeat is answered
   with its receipt however late it comes.
 """
 
@@ -71,8 +71,7 @@ class SubmitRequest:
 
 
 def read_task(node: Node, *, without: Collection[str] = ()) -> SubmitRequest:
-    """The task object at `node`; `without` names members that this place does not know. Raises InvalidArgument for
-    structural faults only."""
+    """The task object at `node`, which may not have the members `without`. Raises for structural faults only."""
     fields = read_object(node, required=REQUIRED, optional=[name for name in OPTIONAL if name not in without])
     payload = fields.required_node("payload")
     return SubmitRequest(
@@ -127,24 +126,15 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     """What is wrong with the request in a namespace of that policy, whatever the time; every fault in one refusal."""
     if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
-        return PayloadTooLarge(
-            f"payload: must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent",
-            details=[
-                {
-                    "field": child_path(request.path, "payload"),
-                    "reason": f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent",
-                    "limit": limits.PAYLOAD_BYTES_MAX,
-                }
-            ],
-        )
+        place, rule = child_path(request.path, "payload"), f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
+        return PayloadTooLarge.about(place, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
     faults = Faults(request.path)
     for name in _NAMES:
         value: str | None = getattr(request, name)
         reason = None if value is None else printable_fault(value, length_max=limits.NAME_LENGTH_MAX)
         if reason is not None:
             faults.add(name, reason)
-    lowest, highest = priority_range(policy)
-    faults.range("priority", request.priority, lowest, highest)
+    faults.range("priority", request.priority, *priority_range(policy))
     faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
     faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
     faults.range(
@@ -155,7 +145,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
         faults.add(missing, "parent_task_id and parent_fencing_token go together")
-    _judge_retry(request.retry, faults.inside("retry"))
+    _check_retry(request.retry, faults.inside("retry"))
     return faults.refusal()
 
 
@@ -182,6 +172,7 @@ def resolve_times(request: SubmitRequest, now_us: int) -> tuple[int, int | None]
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
     """SHA-256 (32 bytes) of the request's normal form: two requests with one digest ask for the same."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
+    retry = request.retry
     normal = {
         "queue_id": request.queue_id,
         "handler": request.handler,
@@ -193,13 +184,7 @@ def digest(request: SubmitRequest, policy: Policy) -> bytes:
         "delay_ms": request.delay_ms or None,  # 0 is what an omitted one stands for: now
         "expires_in_ms": request.expires_in_ms,
         "attempt_timeout_ms": request.attempt_timeout_ms,
-        "retry": [
-            request.retry.mode,
-            request.retry.max_attempts,
-            request.retry.initial_backoff_ms,
-            request.retry.max_backoff_ms,
-            request.retry.multiplier,
-        ],
+        "retry": [retry.mode, retry.max_attempts, retry.initial_backoff_ms, retry.max_backoff_ms, retry.multiplier],
         "resource_key": request.resource_key,
         "parent_task_id": request.parent_task_id,
     }
@@ -224,19 +209,13 @@ def _read_retry(fields: Fields | None) -> RetryPolicy:
     if fields is None:
         return NEVER
     mode = fields.required_string("mode")
-    numbers = {name: fields.integer(name) for name in _RETRY_OPTIONAL}
-    filled = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**numbers)
-    return RetryPolicy(
-        mode=mode,
-        max_attempts=filled.max_attempts if numbers["max_attempts"] is None else numbers["max_attempts"],
-        initial_backoff_ms=filled.initial_backoff_ms,
-        max_backoff_ms=filled.max_backoff_ms,
-        multiplier=filled.multiplier,
-        written=fields.names(),
-    )
+    given = {name: number for name in _RETRY_OPTIONAL if (number := fields.integer(name)) is not None}
+    full = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
+    attempts = given.get("max_attempts", full.max_attempts)
+    return RetryPolicy(mode, attempts, full.initial_backoff_ms, full.max_backoff_ms, full.multiplier, fields.names())
 
 
-def _judge_retry(retry: RetryPolicy, faults: Faults) -> None:
+def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
     if retry.mode == RetryMode.NEVER:
         for name in sorted(retry.written - {"mode", "max_attempts"}):
             faults.add(name, "must not be given with mode NEVER")

@@ -13,7 +13,7 @@ from tasks_app.instants import US_PER_MS, US_PER_SECOND, process_now_us
 from tasks_app.states import EventType
 
 MINUTE_US: Final = 60 * US_PER_SECOND
-KEYS_MAX: Final = 50_000  # nobody stores them, or the database has been away for long: what is new is not counted
+KEYS_MAX: Final = 50_000  # reached only if they are not being stored; new keys are then dropped
 COUNTED: Final = (
     EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
 )  # fmt: skip
@@ -61,7 +61,7 @@ def taken() -> Tallies:
 
 
 def give_back(tallies: Tallies) -> None:
-    """They could not be stored: they are among those of the next `taken`."""
+    """Returns counts that could not be stored, for the next `taken`."""
     with _lock:
         for key, numbers in tallies.items():
             now = _tallies.get(key)

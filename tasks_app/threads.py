@@ -1,9 +1,8 @@
-"""Bounded pools of threads for database work: one connection per thread, a bounded queue, a fair share for each key.
+"""Bounded thread pools for database work: one connection per thread, a bounded queue, a fair share for each key.
 
-Why our own: Channels runs the database work of all sockets of a process in one thread, so one
-stuck query would stop everybody's renewals; the standard executor queues without a bound and is joined at exit, so one
-stuck query would also stop the process from leaving. The threads here are daemons: what they held when the process
-leaves is a broken connection for the database, which rolls it back, exactly as in a crash.
+Channels runs the database work of all sockets in one thread, so one stuck query would stop all renewals. The standard
+executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These threads
+are daemons: at exit the database sees a broken connection and rolls back, exactly as in a crash.
 """
 
 from __future__ import annotations
@@ -14,9 +13,9 @@ import time
 from collections import deque
 from collections.abc import Callable, Hashable
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from queue import SimpleQueue
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 from django.db import close_old_connections, connections
 
@@ -49,23 +48,19 @@ class PoolFigures:
         return self.running / self.threads + min(queued, 1.0)
 
 
-class _Unit(Generic[T]):
-    __slots__ = ("future", "work")
-
-    def __init__(self, work: Callable[[], T]) -> None:
-        self.work = work
-        self.future: Future[T] = Future()
+@dataclass(slots=True, eq=False)
+class _Unit:
+    work: Callable[[], Any]
+    future: Future[Any]
 
 
+@dataclass(slots=True)
 class _Line:
-    """The units of one key: those that wait, and how many run."""
+    """The waiting units of one key, and how many run."""
 
-    __slots__ = ("key", "running", "waiting")
-
-    def __init__(self, key: Hashable) -> None:
-        self.key = key
-        self.waiting: deque[_Unit[Any]] = deque()
-        self.running = 0
+    key: Hashable
+    waiting: deque[_Unit] = field(default_factory=deque)
+    running: int = 0
 
     def may_hold(self, held: int, free: int) -> bool:
         """Whether the key may have one more of something of which it holds `held` and `free` are left."""
@@ -73,21 +68,20 @@ class _Line:
 
 
 # What a thread is to do next; None: nothing any more.
-_Inbox: TypeAlias = "SimpleQueue[tuple[_Unit[Any], _Line] | None]"
+_Inbox: TypeAlias = "SimpleQueue[tuple[_Unit, _Line] | None]"
 
 
 class BoundedPool:
     """`threads` daemon threads that do database work; at most `waiting_max` units wait for one of them.
 
-    **Keys.** A unit may be submitted for a key: the application on whose behalf it is done. Keys take turns: a free
-    thread goes to the waiting key that runs the fewest units, and among equals to the one that was served longest ago.
-    Of the threads and of the places a key has no more than its share (`tasks_app.shares`), so that units of one key
-    that hang (a row lock, say) never hold all threads, and a flood of one key never fills the queue. A unit without a
-    key is the node's own work: it takes turns like a key, and no share holds it back. With `billed_as`, the
+    A unit may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
+    runs the fewest units, and among equals to the one served longest ago. No key gets more than its share
+    (`tasks_app.shares`) of the threads or the queue, so neither hanging units nor a flood of one key block the others.
+    A unit without a key is the node's own work: it takes turns like a key, but has no such limit. With `billed_as`, the
     processor time of a unit counts against its key in the node's throttle.
 
-    Every unit begins with `close_old_connections()`, so that a connection which the server dropped while the thread was
-    idle is replaced before it is used, and ends with it when the unit raised, so that a broken one is not kept.
+    `close_old_connections()` runs before every unit, to replace a connection that the server dropped while the thread
+    was idle, and after one that raised.
     """
 
     def __init__(self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None) -> None:
@@ -100,7 +94,7 @@ class BoundedPool:
         self._lock = threading.Lock()
         self._lines: dict[Hashable, _Line] = {}  # of keys with units, served longest ago first
         self._workers: list[threading.Thread] = []
-        self._free: list[_Inbox] = []  # of threads that wait, the one that worked last at the end
+        self._free: list[_Inbox] = []  # of idle threads, the most recently used last
         self._running = 0
         self._waiting = 0
         self._closed = False
@@ -110,7 +104,7 @@ class BoundedPool:
 
         Cancelling the future takes a waiting unit back and gives its place to another.
         """
-        unit: _Unit[T] = _Unit(work)
+        unit = _Unit(work, Future())
         with self._lock:
             line = self._lines.get(key) or _Line(key)
             free = self.threads + self.waiting_max - self._running - self._waiting
@@ -152,7 +146,7 @@ class BoundedPool:
             worker.join(max(0.0, end - time.monotonic()))
         return not any(worker.is_alive() for worker in workers)
 
-    def _take_back(self, unit: _Unit[Any], line: _Line) -> None:
+    def _take_back(self, unit: _Unit, line: _Line) -> None:
         with self._lock:
             if unit in line.waiting:
                 line.waiting.remove(unit)
@@ -190,7 +184,7 @@ class BoundedPool:
             self._waiting -= 1
             self._running += 1
             line.running += 1
-            # Who worked last has its connection, and the server's side of it, still at hand.
+            # The thread that worked last has the warmest connection.
             inbox = self._free.pop() if self._free else self._new_thread()
             inbox.put((unit, line))
 
@@ -202,7 +196,7 @@ class BoundedPool:
         return inbox
 
     def _whose_turn(self) -> _Line | None:
-        """The line that the next free thread is for. One that runs nothing ends the look, so it is short."""
+        """The line that gets the next free thread. The search ends at the first that runs nothing."""
         free = self.threads - self._running
         best: _Line | None = None
         for line in self._lines.values() if free else ():
@@ -219,7 +213,7 @@ class BoundedPool:
             del self._lines[line.key]
 
 
-def _perform(unit: _Unit[Any]) -> None:
+def _perform(unit: _Unit) -> None:
     # Whatever the work raises belongs to whoever awaits the future; the thread itself must outlive it.
     try:
         close_old_connections()

@@ -1,17 +1,15 @@
-"""Runs database transactions: `unit(fn)` commits what `fn` did, retries it where that is safe, and settles lost
-answers.
+"""Runs database transactions: `unit(fn)` commits what `fn` did, retries where that is safe, and resolves lost commits.
 
     error inside                         what happens
     1213 deadlock, 1205 lock wait,       the whole unit is rolled back and run again, a bounded number of times, with
     1020 record changed, locked (SQLite) jitter; 1213 at COMMIT is a definite rollback too
     connection lost before COMMIT, or    rolled back by the server: run again once, on a new connection
-    a server that takes no changes now
+    a server that refuses writes
     any other answer to COMMIT, or none  `CommitOutcomeUnknown`; with `on_unknown` the identity is looked up first
     any other error                      rolled back, raised
 
-A unit that failed in any way leaves nothing behind: `fn` must have no effect outside the database but
-`tx.after_commit`. A statement that failed dooms the unit even if `fn` goes on: a lock wait that timed out, for one,
-took back that statement alone, and half a unit must never be committed.
+`fn` must have no effect outside the database except through `tx.after_commit`. A failed statement dooms the unit even
+if `fn` goes on: a lock wait that timed out, for one, rolls back only that statement, and half a unit must never commit.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ from django.db import DatabaseError, Error, IntegrityError, InterfaceError, Oper
 from django.db.models import UniqueConstraint
 
 from tasks_app import dialect, telemetry
-from tasks_app.databases import lock_waits, time_limits
+from tasks_app.databases import time_limits
 from tasks_app.databases.error_codes import LOST_CODES, ROLLED_BACK_CODES
 from tasks_app.instants import process_now_us
 
@@ -44,7 +42,7 @@ DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
 UNIT_SECONDS_MAX = 30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
-assert time_limits.NEXT_STATEMENT_SECONDS + lock_waits.MYSQL_SECONDS < UNIT_SECONDS_MAX, (
+assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < UNIT_SECONDS_MAX, (
     "must exceed the time until the server frees a dead client's locks"
 )
 
@@ -72,9 +70,7 @@ class Tx:
     def now_us(self) -> int:
         """The database's clock, read once per unit (SQLite: the process's clock)."""
         if self._now_us is None:
-            self._now_us = (
-                int(self.row(f"SELECT {dialect.MYSQL_NOW_US}")[0]) if self.is_mysql else process_now_us()  # type: ignore[index]
-            )
+            self._now_us = int(self.rows(f"SELECT {dialect.MYSQL_NOW_US}")[0][0]) if self.is_mysql else process_now_us()
         return self._now_us
 
     @property
@@ -87,7 +83,7 @@ class Tx:
         return f"SELECT {self.now_sql}", ()
 
     def saw_now(self, now_us: Any, *, again: bool = False) -> None:
-        """`again`: rows were locked since, and what follows must not lie before what they say."""
+        """Sets the unit's clock if it is not set. `again` advances it: rows locked since may carry later times."""
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
 
@@ -120,9 +116,7 @@ class Tx:
 
         The first statement that fails ends the script with its error.
         """
-        if not statements:
-            return []
-        if not self.is_mysql or len(statements) == 1:
+        if not self.is_mysql or len(statements) <= 1:
             return [self.execute(sql, params) for sql, params in statements]
         return self._send(statements, lambda: self._cursor.rowcount)
 
@@ -149,7 +143,7 @@ class Tx:
         self._after_commit.append(action)
 
     def require_sound(self) -> None:
-        """Raises what a statement of this unit failed with, if `fn` did not."""
+        """Raises the error of a failed statement that `fn` swallowed."""
         if self._failure is not None:
             raise self._failure
         if self.connection.needs_rollback:
@@ -160,9 +154,11 @@ class Tx:
             action()
 
 
-def insert_statement(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> tuple[str, list[Any]]:
+def insert_statement(
+    table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, verb: str = "INSERT INTO"
+) -> tuple[str, list[Any]]:
     one = f"({dialect.placeholders(columns)})"
-    sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
+    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
     return sql, [value for row in rows for value in row]
 
 
@@ -235,6 +231,11 @@ def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) ->
     raise AssertionError("unreachable: the last try returns or raises")
 
 
+def idempotent_unit(fn: Callable[[Tx], T]) -> T:
+    """`unit` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not answered."""
+    return unit(fn, on_unknown=lambda: unit(fn))
+
+
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
     if on_unknown is None:
         raise CommitOutcomeUnknown(str(cause)) from cause
@@ -249,7 +250,7 @@ def error_code(error: Exception) -> int:
     return error.args[0] if error.args and isinstance(error.args[0], int) else 0
 
 
-# The name stands where no value of a row can: MariaDB and MySQL quote the duplicate value in front of it.
+# Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
 _BROKEN = re.compile(
     r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
     r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
@@ -259,8 +260,8 @@ _BROKEN = re.compile(
 
 
 def unit_with_insert(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
-    """`unit` for an `fn` that looks for a row and inserts it if there is none. Where another transaction inserted it
-    after that look, `fn` runs again and finds it; the constraint `unique` tells."""
+    """`unit` for an `fn` that looks for a row and inserts it if there is none. If another transaction inserts it in
+    between, which breaks the constraint `unique`, `fn` runs again and finds it."""
     while True:
         try:
             return unit(fn, on_unknown=on_unknown)
@@ -285,7 +286,7 @@ def violated(error: Exception, *constraints: str) -> bool:
 
 @cache
 def _unique_by_columns() -> dict[str, str]:
-    """What SQLite says of a broken unique constraint: it names the columns, and not the constraint."""
+    """Maps SQLite's messages to unique constraints: it names the columns, not the constraint."""
     found: dict[str, str] = {}
     for model in apps.get_models():
         table, fields = model._meta.db_table, model._meta.local_fields

@@ -1,7 +1,6 @@
 """Decides which unstarted reservations a worker gives back, and how many urgent tasks it may hold.
 
-Pure decisions: the row's transaction alone says whether a reservation still could be given back; a `start` that comes
-in meanwhile wins or loses there. What has started is never part of the input, so it can not be touched.
+Pure functions. Whether a reservation can still be given back is decided later, under the lock of its row.
 """
 
 from __future__ import annotations
@@ -43,22 +42,17 @@ def reservations_that_give_way(
 ) -> tuple[Yield, ...]:
     """What the session gives back so that more urgent tasks find a slot, in the order in which it goes.
 
-    `urgent_priorities` are those of the tasks that this session could claim now if it had a slot (handler and gates are
-    judged), in any order; more than there are reservations need not be told. One reservation goes for each task that is
-    more urgent than it by `yield_min_delta`: the most urgent task takes the place of the lowest priority, among equals
-    of the newest claim.
+    `urgent_priorities` are those of the tasks that this session could claim now if it had a slot in any order. One
+    reservation goes for each task that is more urgent than it by `yield_min_delta`: the most urgent task takes the
+    place of the lowest priority, and among equals that of the newest claim.
 
     `free_urgent_slots` is what `normal_reserved_slots` leaves for priorities above 0 (`free_urgent_slots()`; None: no
     such bound). Where none is left, a task above 0 can only take the place of another above 0.
     """
-    candidates = sorted(
-        (reservation for reservation in reservations if reservation.yieldable),
-        key=lambda reservation: (reservation.priority, -reservation.claimed_order),
-    )
-    normal = [reservation for reservation in candidates if reservation.priority <= 0]
-    urgent = [reservation for reservation in candidates if reservation.priority > 0]
-    normal.reverse()  # so that the next one to go is at the end
-    urgent.reverse()
+    # Sorted so that the next one to go is at the end.
+    candidates = sorted(reservations, key=lambda one: (-one.priority, one.claimed_order))
+    normal = [one for one in candidates if one.yieldable and one.priority <= 0]
+    urgent = [one for one in candidates if one.yieldable and one.priority > 0]
     giving_way: list[Reservation] = []
     for priority in sorted(urgent_priorities, reverse=True):
         may_take_normal = priority <= 0 or free_urgent_slots is None or free_urgent_slots > 0
@@ -68,14 +62,7 @@ def reservations_that_give_way(
         if pool is normal and priority > 0 and free_urgent_slots is not None:
             free_urgent_slots -= 1
         giving_way.append(pool.pop())
-    return tuple(
-        Yield(
-            attempt_id=reservation.attempt_id,
-            yields=reservation.yields + 1,
-            yieldable=reservation.yields + 1 < max_yields,
-        )
-        for reservation in giving_way
-    )
+    return tuple(Yield(one.attempt_id, one.yields + 1, yieldable=one.yields + 1 < max_yields) for one in giving_way)
 
 
 def free_urgent_slots(*, capacity: int, normal_reserved_slots: int, urgent_held: int) -> int:

@@ -16,8 +16,7 @@ SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on the disk before it is answere
 
 
 def require_sound(connection: BaseDatabaseWrapper) -> None:
-    """Raises ImproperlyConfigured with everything that is wrong, a line for each; OperationalError where no server
-    answers."""
+    """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers."""
     faults = server_faults(connection, relaxed_durability=settings.ORBIT.accept_relaxed_durability)
     if faults:
         raise ImproperlyConfigured("the database is not as it must be:\n" + "\n".join(f"- {fault}" for fault in faults))
@@ -28,9 +27,9 @@ def server_faults(connection: BaseDatabaseWrapper, *, relaxed_durability: bool) 
 
     `relaxed_durability` (ORBIT_ACCEPT_RELAXED_DURABILITY) accepts a server that may lose its last second of commits.
     """
-    return (
-        _sqlite_faults(connection) if connection.vendor == "sqlite" else _mysql_faults(connection, relaxed_durability)
-    )
+    if connection.vendor == "sqlite":
+        return _sqlite_faults(connection)
+    return _mysql_faults(connection, relaxed_durability)
 
 
 def _mysql_faults(connection: BaseDatabaseWrapper, relaxed_durability: bool) -> list[str]:
@@ -66,8 +65,7 @@ def _mysql_faults(connection: BaseDatabaseWrapper, relaxed_durability: bool) -> 
 
 
 def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """Columns take the character set of the database when they are made; one that is not Unicode refuses what people
-    write."""
+    """Columns take the database's character set when they are created; anything but utf8mb4 refuses some text."""
     faults: list[str] = []
     quoted = connection.ops.quote_name
     (database, character_set) = _row(connection, "SELECT DATABASE(), @@character_set_database")
@@ -84,9 +82,9 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
         )
         for table, column, kind, is_nullable, comment in cursor.fetchall():
             null = "NULL" if is_nullable == "YES" else "NOT NULL"
-            said = comment.replace("'", "''")
+            escaped = comment.replace("'", "''")
             changes.setdefault(table, []).append(
-                f"MODIFY {quoted(column)} {kind} CHARACTER SET utf8mb4 {null} COMMENT '{said}'"
+                f"MODIFY {quoted(column)} {kind} CHARACTER SET utf8mb4 {null} COMMENT '{escaped}'"
             )
     if changes:
         statements = "; ".join(f"ALTER TABLE {quoted(table)} {', '.join(made)}" for table, made in changes.items())

@@ -7,11 +7,10 @@ is migrated by processes of one machine only, so a lock on a file beside it is e
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
+from contextlib import AbstractContextManager, closing, contextmanager
 from typing import Any, Final
 
 from django.db import OperationalError
@@ -20,74 +19,60 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 WAIT_SECONDS_MAX: Final = 1_800.0
 HOLD_SECONDS_MAX: Final = 86_400
 FILE_POLL_SECONDS: Final = 0.2
-SOMEBODY_ELSE: Final = (1205, 1213)  # waited for too long; or several were let go at once, and one was chosen
+BUSY_CODES: Final = (1205, 1213)  # the wait timed out; or several waiters were released at once, and another won
 TABLE: Final = "orbit_migration_lock"
 
 
 class MigrationLockTimeout(Exception):
-    """Somebody else has been migrating for longer than anybody should wait."""
+    """Another process has been migrating for longer than `WAIT_SECONDS_MAX`."""
 
 
-@contextlib.contextmanager
-def migration_lock(connection: BaseDatabaseWrapper, *, waiting: Callable[[], None]) -> Iterator[None]:
-    """Hold the lock of the connection's database; `waiting` is called once if another process has it.
+def migration_lock(connection: BaseDatabaseWrapper, *, waiting: Callable[[], None]) -> AbstractContextManager[None]:
+    """Holds the database's lock; `waiting` is called once if another process has it. Raises MigrationLockTimeout."""
+    return _file_lock(connection, waiting) if connection.vendor == "sqlite" else _row_lock(connection, waiting)
 
-    Raises MigrationLockTimeout.
-    """
-    lock = _file_lock(connection, waiting) if connection.vendor == "sqlite" else _row_lock(connection, waiting)
-    with lock:
+
+def _tries(waiting: Callable[[], None]) -> Iterator[None]:
+    """Yields once for each try to get the lock, until the time is up."""
+    deadline = time.monotonic() + WAIT_SECONDS_MAX
+    yield
+    waiting()
+    while time.monotonic() <= deadline:
         yield
+    raise MigrationLockTimeout
 
 
-@contextlib.contextmanager
+@contextmanager
 def _file_lock(connection: Any, waiting: Callable[[], None]) -> Iterator[None]:
     if connection.is_in_memory_db():
         yield
         return
-    path = Path(f"{connection.settings_dict['NAME']}.migrating")
-    with path.open("w") as file:
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        told = False
-        while True:
+    with open(f"{connection.settings_dict['NAME']}.migrating", "w") as file:
+        for _ in _tries(waiting):
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                if not told:
-                    waiting()
-                    told = True
-                if time.monotonic() > deadline:
-                    raise MigrationLockTimeout from None
                 time.sleep(FILE_POLL_SECONDS)
         yield
 
 
-@contextlib.contextmanager
+@contextmanager
 def _row_lock(connection: BaseDatabaseWrapper, waiting: Callable[[], None]) -> Iterator[None]:
-    holder = connection.copy()
-    try:
+    with closing(connection.copy()) as holder:
         with holder.cursor() as cursor:
             cursor.execute(f"CREATE TABLE IF NOT EXISTS {TABLE} (id INT PRIMARY KEY) ENGINE=InnoDB")
             # It idles in its transaction while the other connection migrates.
             cursor.execute(f"SET wait_timeout = {HOLD_SECONDS_MAX} /*M! , idle_transaction_timeout = 0 */")
-            deadline = time.monotonic() + WAIT_SECONDS_MAX
-            told = False
-            while True:
+            for _ in _tries(waiting):
                 cursor.execute("START TRANSACTION")
                 try:
                     # Inserting waits for the holder just as locking does; the row itself need never be committed.
-                    cursor.execute(f"INSERT IGNORE INTO {TABLE} (id) VALUES (1)")  # noqa: S608  (a constant)
-                    cursor.execute(f"SELECT id FROM {TABLE} WHERE id = 1 FOR UPDATE")  # noqa: S608  (a constant)
+                    cursor.execute(f"INSERT IGNORE INTO {TABLE} (id) VALUES (1)")
+                    cursor.execute(f"SELECT id FROM {TABLE} WHERE id = 1 FOR UPDATE")
                     break
                 except OperationalError as error:
                     cursor.execute("ROLLBACK")
-                    if error.args[0] not in SOMEBODY_ELSE:
+                    if error.args[0] not in BUSY_CODES:
                         raise
-                    if not told:
-                        waiting()
-                        told = True
-                    if time.monotonic() > deadline:
-                        raise MigrationLockTimeout from None
         yield
-    finally:
-        holder.close()

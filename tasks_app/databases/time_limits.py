@@ -1,11 +1,12 @@
-"""How long the database's server and its clients wait for each other before one takes the other for gone.
+"""How long the database server and its clients wait for locks, and for each other before they give up the connection.
 
-A power cut, a paused machine or a firewall that drops a flow tells nobody: what is not bounded here is held until
-somebody comes. The numbers, and how they depend on each other, are reasoned in `docs/decisions/silence.md`.
+A power cut, a paused machine or a firewall that drops a flow sends no notice, so whatever is not bounded here would be
+held for ever. `docs/decisions/silence.md` explains the numbers and how they depend on each other.
 """
 
 from __future__ import annotations
 
+import math
 import socket
 import sys
 from collections.abc import Iterator
@@ -14,7 +15,8 @@ from typing import Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from tasks_app.databases import lock_waits
+MYSQL_LOCK_SECONDS: Final = 5  # for each row lock
+SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
 
 NEXT_STATEMENT_SECONDS: Final = 10  # the server, for a client that holds locks; then it rolls back
 ANSWER_SECONDS: Final = 12  # a client, for the answer to each statement; then its connection is lost
@@ -22,22 +24,27 @@ PEER_SILENCE_SECONDS: Final = 10  # a client's kernel, for any packet of the ser
 IDLE_SECONDS: Final = 600  # MariaDB, for a client that holds nothing but a connection
 STATEMENT_SECONDS_MAX: Final = 86_400  # a change of a table of ten million rows is one statement
 
-assert lock_waits.MYSQL_SECONDS * 2 < ANSWER_SECONDS, "who waits for locks must hear that he got none"
-assert NEXT_STATEMENT_SECONDS < ANSWER_SECONDS, "who looks up what became of a lost COMMIT finds no locks of it"
+assert MYSQL_LOCK_SECONDS * 2 < ANSWER_SECONDS, "a client must still be listening when its lock wait times out"
+assert NEXT_STATEMENT_SECONDS < ANSWER_SECONDS, "a lost transaction must have ended before its outcome is looked up"
 
-# Two kinds of comments that only one server reads each. MySQL knows one time-out for all sessions, whether they hold
-# locks or not; an idle thread connects again there.
+# Each server reads only its own kind of comment. MySQL has one time-out for all sessions, whether they hold locks or
+# not, so an idle thread reconnects there.
 SESSION: Final = (
     f"net_write_timeout = {NEXT_STATEMENT_SECONDS} /*!80000 , wait_timeout = {NEXT_STATEMENT_SECONDS} */"
     f" /*M! , wait_timeout = {IDLE_SECONDS}, idle_transaction_timeout = {NEXT_STATEMENT_SECONDS} */"
 )
 
 
+def lock_seconds(left: float, *, usual: int) -> int:
+    """The usual lock time-out, or the time `left` if shorter. Rounded up: servers take no fractions, and 0 no wait."""
+    return max(1, min(usual, math.ceil(left)))
+
+
 def notice_silence(descriptor: int) -> None:
-    """Has the kernel end a TCP connection whose other end acknowledges nothing any more, also while nothing is said."""
+    """Makes the kernel close a TCP connection whose peer stops acknowledging, even while it is idle."""
     if sys.platform != "linux":
         return
-    line = socket.socket(fileno=descriptor)  # and no copy of it: the process may have none left
+    line = socket.socket(fileno=descriptor)  # not a duplicate: the process may have no descriptor left
     try:
         if line.family != socket.AF_UNIX:
             line.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -50,8 +57,7 @@ def notice_silence(descriptor: int) -> None:
 
 @contextmanager
 def long_statements(connection: BaseDatabaseWrapper) -> Iterator[None]:
-    """A session that is opened meanwhile waits for each answer as long as it takes: for commands that change or read
-    whole tables."""
+    """Sessions opened inside have no practical time-out for answers: for commands that change or read whole tables."""
     usual = connection.settings_dict["OPTIONS"]
     if connection.vendor == "mysql":
         limits = {"read_timeout": STATEMENT_SECONDS_MAX, "write_timeout": STATEMENT_SECONDS_MAX}

@@ -1,6 +1,6 @@
-"""What failed lately is left alone for a while, longer with every failure, so that it holds up nothing else.
+"""Backs off from rows on which maintenance failed, longer with every failure, so that they hold up nothing else.
 
-For the loops of maintenance: each process remembers by itself, and a process that starts knows of nothing.
+Each process keeps its own list, in memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tasks_app.transactions import DATABASE, CommitOutcomeUnknown, error_code, g
 
 LOCK_SECONDS_MAX: Final = 2.0
 PAUSE_SECONDS_MAX: Final = 300.0
-KEPT_MAX: Final = 1000  # more of them are no fault of single rows
+KEPT_MAX: Final = 1000  # with more failures than this, single rows are not the cause
 
 T = TypeVar("T", bound=Hashable)
 
@@ -39,14 +39,13 @@ class SetAside(Generic[T]):
         now = time.monotonic()
         known = list(self._failures.items())
         for one, (_, until) in known:
-            if until + PAUSE_SECONDS_MAX < now:  # it did not come again: somebody else did it
+            if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node did it
                 self.worked(one)
         return {one for one, (_, until) in known if until > now}
 
     def failed(self, one: T, error: BaseException, **names: Any) -> None:
-        """Tells it. The first failure may have been chance: the next try may come at once. Raises `error` where it is
-        not of this thing: the database does not answer, or everything fails.
-        """
+        """Logs the failure; after the first one the next try may come at once. Raises `error` if this row is not its
+        cause: the database is unreachable, or everything fails."""
         if not is_of_a_row(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(one, (0, 0.0))[0] + 1
@@ -59,9 +58,7 @@ class SetAside(Generic[T]):
 
 
 def short_patience() -> AbstractContextManager[None]:
-    """On a server, a lock that is held for long is in the way of one tenant: it is not waited for while the others are.
-    SQLite has one lock for all.
-    """
+    """Shortens lock waits, so that one tenant's held lock does not delay the others. SQLite has one lock for all."""
     if connections[DATABASE].vendor == "sqlite":
         return nullcontext()
     return give_up_at(time.monotonic() + LOCK_SECONDS_MAX)

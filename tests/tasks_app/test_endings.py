@@ -7,13 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Ending, Report, Running, asked_of, ending_of
-from tasks_app.retries import RetryPolicy
+from tasks_app.retries import NEVER, RetryPolicy
 from tasks_app.states import MOVES, AttemptState, EventType, RetryMode, TaskState
 
 NOW = 1_800_000_000_000_000
 MAX_LOSSES = 3
 SAFE = RetryPolicy.safe(max_attempts=5)
-NEVER = RetryPolicy.never()
 
 
 def running(*, retry: RetryPolicy = SAFE, asked: Asked = Asked.NOTHING, **values: object) -> Running:

@@ -26,8 +26,9 @@ from django.db.backends.mysql import base as mysql_base
 from django.db.backends.mysql import schema as mysql_schema
 from MySQLdb import OperationalError
 
-from tasks_app.databases import lock_waits, time_limits
+from tasks_app.databases import time_limits
 from tasks_app.databases.error_codes import LOST_CODES
+from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
 assert IDLE_SECONDS_BEFORE_PING < time_limits.NEXT_STATEMENT_SECONDS, "MySQL ends idle sessions after that"
@@ -40,9 +41,7 @@ class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
     def _iter_column_sql(self, *args: Any, **kwargs: Any) -> Iterator[str]:
         # Django writes COMMENT before GENERATED ALWAYS, which the servers refuse: a comment goes last.
         parts = list(super()._iter_column_sql(*args, **kwargs))  # type: ignore[misc]
-        comments = [part for part in parts if part.lstrip().startswith("COMMENT ")]
-        yield from (part for part in parts if not part.lstrip().startswith("COMMENT "))
-        yield from comments
+        yield from sorted(parts, key=lambda part: part.lstrip().startswith("COMMENT "))
 
 
 def _with_plain_values(query: str, args: list[Any]) -> tuple[str, list[Any]]:
@@ -66,7 +65,7 @@ def _with_plain_values(query: str, args: list[Any]) -> tuple[str, list[Any]]:
 
 
 class CursorWrapper(mysql_base.CursorWrapper):
-    """Sends what the session must be told ahead of a statement, in the same packet, and leaves a lost connection."""
+    """Sends pending session settings in the packet of the next statement, and marks a lost connection."""
 
     def __init__(self, cursor: Any, connection: DatabaseWrapper) -> None:
         super().__init__(cursor)
@@ -87,19 +86,19 @@ class CursorWrapper(mysql_base.CursorWrapper):
         packet = "; ".join([*ahead, query]) if ahead else query
         if type(args) is list and packet.count("%") == packet.count("%s") == len(args):
             packet, args = _with_plain_values(packet, args)
-        self._ask(self.cursor.execute, packet, args)
+        self._call(self.cursor.execute, packet, args)
         for _ in ahead:
             self.nextset()
         return self.cursor.rowcount
 
     def executemany(self, query: Any, args: Any) -> Any:
         for statement in self._connection.take_preamble():
-            self._ask(self.cursor.execute, statement)
-        return self._ask(self.cursor.executemany, query, args)
+            self._call(self.cursor.execute, statement)
+        return self._call(self.cursor.executemany, query, args)
 
     def nextset(self) -> Any:
         """The answer to the next statement of the packet; None behind the last one."""
-        return self._ask(self._nextset)
+        return self._call(self._nextset)
 
     def _nextset(self) -> Any:
         found = self.cursor.nextset()
@@ -109,14 +108,14 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return found
 
     def close(self) -> None:
-        """Reads what is left of the answers; where the connection has ended nothing is, and whoever asked was told."""
+        """Reads the remaining results. A lost connection has none, and its error was raised already."""
         try:
-            self._ask(self.cursor.close)
+            self._call(self.cursor.close)
         except OperationalError:
             if not self._connection.is_lost:
                 raise
 
-    def _ask(self, call: Callable[..., Any], *args: Any) -> Any:
+    def _call(self, call: Callable[..., Any], *args: Any) -> Any:
         try:
             return call(*args)
         except OperationalError as error:
@@ -133,10 +132,10 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
     _used_at = 0.0
     is_lost = False  # not to be used again, once the transaction in which that was found out has ended
     _begin_pending = False  # a transaction of which the server has not heard
-    _lock_wait = _lock_wait_wanted = lock_waits.MYSQL_SECONDS  # as the session was told, and for the next transaction
+    _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as the session was told, and for the next transaction
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        self._lock_wait = lock_waits.MYSQL_SECONDS
+        self._lock_wait = MYSQL_LOCK_SECONDS
         self.is_lost = False
         made = super().get_new_connection(conn_params)
         time_limits.notice_silence(made.fileno())
@@ -144,7 +143,7 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
 
     def wait_for_locks(self, seconds: float) -> None:
         """The next transaction waits for each lock no longer than `seconds`, and no longer than usual."""
-        self._lock_wait_wanted = lock_waits.whole_seconds(seconds, usual=lock_waits.MYSQL_SECONDS)
+        self._lock_wait_wanted = time_limits.lock_seconds(seconds, usual=MYSQL_LOCK_SECONDS)
 
     def _set_autocommit(self, autocommit: bool) -> None:
         """Nothing: the session is told with its next statement."""
@@ -186,8 +185,8 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
         super().close()
 
     def get_autocommit(self) -> bool:
-        """Django asks before and after every request whether the connection is as it should be. The answer is known
-        here: a request that needs no database must not fail, nor wait, because of one."""
+        """Django checks this before and after every request. It is answered without the server, so that a request
+        that needs no database neither fails nor waits during an outage."""
         if self.connection is None:
             self.ensure_connection()
         return bool(self.autocommit)

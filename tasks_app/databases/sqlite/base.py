@@ -5,20 +5,20 @@ from typing import Any
 
 from django.db.backends.sqlite3 import base as sqlite_base
 
-from tasks_app.databases import lock_waits
+from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
 
 class DatabaseWrapper(sqlite_base.DatabaseWrapper):
-    _lock_wait = lock_waits.SQLITE_SECONDS  # as the connection was told
+    _lock_wait = SQLITE_LOCK_SECONDS  # as the connection was told
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
-        self._lock_wait = lock_waits.SQLITE_SECONDS
+        self._lock_wait = SQLITE_LOCK_SECONDS
         Path(conn_params["database"]).parent.mkdir(parents=True, exist_ok=True)
         return super().get_new_connection(conn_params)
 
     def wait_for_locks(self, seconds: float) -> None:
         """The next transaction waits for its turn no longer than `seconds`, and no longer than usual."""
-        wanted = lock_waits.whole_seconds(seconds, usual=lock_waits.SQLITE_SECONDS)
+        wanted = lock_seconds(seconds, usual=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:
             self.ensure_connection()
             self.connection.execute(f"PRAGMA busy_timeout = {wanted * 1000}")

@@ -79,7 +79,7 @@ class Outbox:
             except OrbitError as error:
                 self._note(entry_id, attempts, error)
         if wanted:
-            outcomes = accept_some(principal, [(submission, SYSTEM) for _, _, submission in wanted])
+            outcomes = accept_some(principal, [submission for _, _, submission in wanted])
             # Those that it did not come to are still due.
             for (entry_id, attempts, _), outcome in zip(wanted, outcomes, strict=False):
                 self._note(entry_id, attempts, outcome)
@@ -101,7 +101,7 @@ class Outbox:
         members["queue_id"] = json.dumps(queue if queue in known.values() else _queue_id(principal, known, queue))
         text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
         submit = read_task(parse_document(f"{{{text}}}"))
-        return Submission(key=key, request=submit, digest=digest(submit, principal.policy))
+        return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
     def _note(self, entry_id: int, attempts: int, outcome: Outcome) -> None:
         """Guarded by the state: what another relay has ended meanwhile stays ended."""

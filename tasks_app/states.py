@@ -14,10 +14,7 @@ class TaskState(models.TextChoices):
     SCHEDULED = "SCHEDULED", "Scheduled"  # in: accept (not due), retry with back-off. out: due, cancel, deadline
     READY = "READY", "Ready"  # in: accept (due), due, give back, yield, reconcile. out: claim, cancel, deadline
     RESERVED = "RESERVED", "Reserved"  # in: claim. out: start, give back, cancel, deadline
-    RUNNING = (
-        "RUNNING",
-        "Running",
-    )  # in: start, or a claim that starts at once. out: finish, lease end, give back unsent
+    RUNNING = "RUNNING", "Running"  # in: start, or a claim that starts at once. out: finish, lease end, release
     UNKNOWN = "UNKNOWN", "Unknown"  # in: lease end of work that is not safe to repeat, an open step. out: reconcile
     SUCCEEDED = "SUCCEEDED", "Succeeded"
     FAILED = "FAILED", "Failed"
@@ -47,10 +44,6 @@ MOVES: dict[TaskState, frozenset[TaskState]] = {
 }
 assert set(MOVES) == set(S)
 assert all(not MOVES[end] for end in ENDS)
-
-
-def is_move(before: TaskState, after: TaskState) -> bool:
-    return after in MOVES[before]
 
 
 class Lane(models.IntegerChoices):

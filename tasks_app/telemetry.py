@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from django.db import Error
@@ -32,16 +32,9 @@ STEPS = Counter("orbit_steps_total", "Steps that workers recorded, by event", ["
 SIGNALS = Counter("orbit_signals_total", "Signals that were recorded")
 WAITS = Counter("orbit_waits_total", "Attempts that ended in a wait")
 YIELDS = Counter("orbit_yields_total", "Reservations that gave way to more urgent work")
-WAIT_SECONDS = Histogram(
-    "orbit_task_wait_seconds",
-    "From available to started",
-    buckets=(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200),
-)
-RUN_SECONDS = Histogram(
-    "orbit_task_run_seconds",
-    "From started to reported",
-    buckets=(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200),
-)
+_TASK_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200)
+WAIT_SECONDS = Histogram("orbit_task_wait_seconds", "From available to started", buckets=_TASK_BUCKETS)
+RUN_SECONDS = Histogram("orbit_task_run_seconds", "From started to reported", buckets=_TASK_BUCKETS)
 CLAIM_SECONDS = Histogram(
     "orbit_claim_seconds",
     "Time of one claim operation",
@@ -62,8 +55,7 @@ OUTBOX_ENTRIES = Counter(
 
 
 def is_news(*failure: str) -> bool:
-    """The database may be away, and for hours: the same failure is logged again after half a minute, not ten times a
-    second."""
+    """Whether to log this failure now. An outage may last for hours, so each is logged twice a minute at most."""
     now = time.monotonic()
     with _lock:
         told_at = _told.get(failure)
@@ -80,7 +72,7 @@ def database_retried(code: int) -> None:
 
 
 def database_failed(what: str, error: BaseException) -> None:
-    """Only class and number of the error: the driver's words may hold hosts and users."""
+    """Only class and number of the error: the driver's message may name hosts and users."""
     kind = type(error).__name__
     code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
     if is_news(what, kind, str(code)):
@@ -107,11 +99,6 @@ def database_retries() -> dict[str, int]:
 def commit_outcome_unknown() -> None:
     COMMITS_UNKNOWN.inc()
     logger.warning("the outcome of a COMMIT is unknown; the identity is looked up on a new connection")
-
-
-def task_ended(states: Iterable[str]) -> None:
-    for state in states:
-        ENDED.labels(state=state).inc()
 
 
 def api_refused(code: str) -> None:
@@ -177,5 +164,5 @@ def more_tiers(*, began: bool, count: int) -> None:
 
 
 def look_unreadable(error: BaseException) -> None:
-    """Only the class of the error: the driver's words may hold hosts and users."""
+    """Only the class of the error: the driver's message may name hosts and users."""
     logger.warning("the last look could not be read for /metrics", extra={"error": type(error).__name__})

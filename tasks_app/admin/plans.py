@@ -41,9 +41,7 @@ def _resume(operator: Operator, plan: Plan, said: dict[str, Any]) -> Outcome:
 
 
 def _trigger(operator: Operator, plan: Plan, said: dict[str, Any]) -> Outcome:
-    accepted, _request = trigger(
-        allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, key=said["key"], actor=operator.actor
-    )
+    accepted = trigger(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, key=said["key"], actor=operator.actor)
     return Outcome(_("Fired: task %(task)s.") % {"task": accepted.receipt.task_id})
 
 

@@ -281,7 +281,7 @@ def _replay(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
 def _replay_as(operator: Operator, task: Task, **more: Any) -> str:
     """The id of the new task."""
     principal = allowed(operator, Right.REPLAY, task)
-    return replays.replay(principal, task.task_id, actor=operator.actor, **more).accepted.receipt.task_id
+    return replays.replay(principal, task.task_id, actor=operator.actor, **more).task_id
 
 
 def _dismiss(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:

@@ -14,7 +14,6 @@ from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.schema_components import STRING, page, ref
 from tasks_app.domain.tasks import event_feed, logs
-from tasks_app.domain.tasks import events as event_reads
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
@@ -45,7 +44,7 @@ class TaskEvents(_Events):
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer_page(
             ["task events", self.principal.namespace_id, task_id],
-            lambda limit, after: event_reads.of_task(self.principal, task_id, limit=limit, after=after),
+            lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),
             self.shown,
         )
 
@@ -95,4 +94,4 @@ class Feed(_Events):
         if cursor is None:
             return 0
         place: int | str = unseal(cursor, self.feed, field="after")
-        return place if isinstance(place, int) else event_reads.start_after(self.principal, place)
+        return place if isinstance(place, int) else event_feed.start_after(self.principal, place)

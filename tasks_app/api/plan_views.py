@@ -15,7 +15,6 @@ from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tasks import reads
 from tasks_app.states import Action
 
 _PLAN: Final = shown(plan=ref("Plan"))
@@ -174,7 +173,7 @@ class PlanTrigger(TaskEndpoint):
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
         self.fields()
-        accepted, submit = plan_firing.trigger(
+        accepted = plan_firing.trigger(
             self.principal, plan_id, key=key, actor=self.actor, traceparent=self.context.traceparent
         )
-        return self.accepted(accepted.receipt, reads.as_accepted(accepted, submit, plan_id=plan_id))
+        return self.accepted(accepted.receipt, accepted.task)

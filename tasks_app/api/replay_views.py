@@ -38,7 +38,7 @@ class TaskReplay(TaskEndpoint):
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
         key, fields = self.idempotency_key(), self.fields()
-        replayed = replays.replay(
+        receipt = replays.replay(
             self.principal,
             task_id,
             key=key,
@@ -48,7 +48,7 @@ class TaskReplay(TaskEndpoint):
             actor=self.actor,
             traceparent=self.context.traceparent,
         )
-        return self.accepted(replayed.accepted.receipt, None)
+        return self.accepted(receipt, None)
 
 
 class TasksReplay(TaskEndpoint):

@@ -66,7 +66,7 @@ class TaskEndpoint(Endpoint):
 
     def submission(self, key: str, submit: SubmitRequest) -> Submission:
         content = digest(submit, self.principal.policy)
-        return Submission(key=key, request=submit, digest=content, traceparent=self.context.traceparent)
+        return Submission(key, submit, content, actor=self.actor, traceparent=self.context.traceparent)
 
     @contextlib.contextmanager
     def batch_budget(self) -> Iterator[Callable[[], bool]]:
@@ -99,8 +99,8 @@ class Tasks(TaskEndpoint):
     )
     def post(self, request: Request) -> HttpResponse:
         key, submit = self.idempotency_key(), read_task(self.document)
-        accepted = accept_with_others(self.principal, self.submission(key, submit), actor=self.actor)
-        return self.accepted(accepted.receipt, reads.as_accepted(accepted, submit))
+        accepted = accept_with_others(self.principal, self.submission(key, submit))
+        return self.accepted(accepted.receipt, accepted.task)
 
     @operation(
         "list_tasks",
@@ -156,7 +156,7 @@ class TaskBatch(TaskEndpoint):
         items = read_batch(self.document)
         with self.batch_budget() as is_over:
             submissions = [self.submission(key, submit) for key, submit in items]
-            results = batches.accept_all(self.principal, submissions, is_over=is_over, actor=self.actor)
+            results = batches.accept_all(self.principal, submissions, is_over=is_over)
         return self.answer(batch_document(results, "idempotency_key", [key for key, _ in items]))
 
 

@@ -246,8 +246,8 @@ def accept(tenant: Tenant, *, key: str | None = None, principal: Principal | Non
 def submit_together(tenant: Tenant, *tasks: dict[str, Any]) -> None:
     """Many tasks in one transaction, each with the fields of `SubmitRequest`."""
     wanted = [request(tenant, **fields) for fields in tasks]
-    keyed = [Submission(f"key-{next(_numbers)}", one, digest(one, tenant.policy)) for one in wanted]
-    outcomes = submission.accept_some(tenant.principal, [(one, SYSTEM) for one in keyed])
+    keyed = [Submission(f"key-{next(_numbers)}", one, digest(one, tenant.policy), SYSTEM) for one in wanted]
+    outcomes = submission.accept_some(tenant.principal, keyed)
     assert all(isinstance(outcome, Accepted) for outcome in outcomes) and len(outcomes) == len(tasks)
 
 

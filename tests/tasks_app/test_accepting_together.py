@@ -175,7 +175,7 @@ def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(
 
     def poisoned(tx: Any, principal: Any, wanted: Any) -> Any:
         outcomes = real(tx, principal, wanted)
-        if any(one.submission.key == KEYS[5] for one in wanted):
+        if any(one.key == KEYS[5] for one, _ in wanted):
             raise ZeroDivisionError("a fault of ours")
         return outcomes
 

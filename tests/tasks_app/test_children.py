@@ -128,7 +128,7 @@ def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, 
 def test_a_replayed_child_is_a_child_of_the_same_parent(tenant: Tenant, parents: Parents):
     parent_id, (first, second) = family(tenant, 2)
     f.finish(first, Report.FAILED)
-    again = replays.replay(tenant.principal, first.task.task_id, key="again").accepted.receipt.task_id
+    again = replays.replay(tenant.principal, first.task.task_id, key="again").task_id
     f.finish(second)
     parents.step()
     assert f.state(parent_id) is TaskState.SCHEDULED
@@ -146,7 +146,7 @@ def test_a_child_is_replayed_without_a_parent_once_that_has_ended(tenant: Tenant
     child = f.run_one(tenant)
     f.finish(child, Report.FAILED)
     f.finish(parent)
-    again = replays.replay(tenant.principal, child.task.task_id, key="again").accepted.receipt.task_id
+    again = replays.replay(tenant.principal, child.task.task_id, key="again").task_id
     assert f.row(again).parent_task_id is None
 
 

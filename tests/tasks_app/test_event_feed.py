@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 
 from tasks_app import ids
 from tasks_app.domain.tasks import event_feed
-from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, in_order, read_feed, sequence
-from tasks_app.domain.tasks.events import head_position
+from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
 from tasks_app.transactions import Tx, unit
@@ -277,9 +276,7 @@ def test_two_givers_of_positions_take_turns(tenant: Tenant, points: Any) -> None
 
 
 @pytest.mark.mariadb_only("asks the server for its plan")
-@pytest.mark.parametrize(
-    "look", [event_feed._unplaced, lambda tx, namespace, limit: event_feed._has_unplaced(tx, namespace)]
-)
+@pytest.mark.parametrize("look", [event_feed._unplaced, event_feed._unplaced_ids])
 def test_looking_for_events_without_a_position_sorts_nothing(
     tenant: Tenant, look: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

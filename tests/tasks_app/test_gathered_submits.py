@@ -105,7 +105,7 @@ def test_a_transaction_that_fails_is_taken_apart(
     real = submission._accept_in
 
     def poisoned(tx: Any, principal: Any, wanted: Any) -> Any:
-        if any(one.submission.key == "k-2" for one in wanted):
+        if any(one.key == "k-2" for one, _ in wanted):
             raise ZeroDivisionError("a fault of ours")
         return real(tx, principal, wanted)
 

@@ -542,11 +542,11 @@ def test_trigger_is_one_firing_now(tenant: Tenant) -> None:
     plan = make(tenant, overlap="SKIP")
     before = get(tenant, plan)
 
-    accepted, request = trigger(tenant.principal, plan.plan_id, key="now")
+    accepted = trigger(tenant.principal, plan.plan_id, key="now")
 
     (task,) = tasks_of(plan)
     assert accepted.receipt.task_id == task.task_id and not accepted.receipt.deduplicated
-    assert request.queue_id == tenant.queue_id and accepted.task is not None
+    assert accepted.task is not None and accepted.task.queue_id == tenant.queue_id
     assert fire_times(tenant, plan) == [(task.created_at, "ACCEPTED")]
     after = get(tenant, plan)
     assert after.plan.last_fired_at == to_datetime(task.created_at)
@@ -557,10 +557,10 @@ def test_trigger_is_one_firing_now(tenant: Tenant) -> None:
 
 def test_same_key_gives_the_same_receipt_whatever_version_is_active(tenant: Tenant) -> None:
     plan = make(tenant)
-    first, _ = trigger(tenant.principal, plan.plan_id, key="now")
+    first = trigger(tenant.principal, plan.plan_id, key="now")
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, task={"payload": "two"}), actor=SYSTEM)
     plans.activate(tenant.principal, plan.plan_id, version=2, revision=2, actor=SYSTEM)
-    second, _ = trigger(tenant.principal, plan.plan_id, key="now")
+    second = trigger(tenant.principal, plan.plan_id, key="now")
     assert second.receipt.deduplicated and second.receipt.task_id == first.receipt.task_id
     assert len(tasks_of(plan)) == 1
 

@@ -76,7 +76,7 @@ def canceled(tenant: Tenant) -> str:
 
 def replay(tenant: Tenant, source_id: str, *, key: str = "again", **more: Any) -> str:
     """The id of the new task."""
-    return replays.replay(more.pop("principal", tenant.principal), source_id, key=key, **more).accepted.receipt.task_id
+    return replays.replay(more.pop("principal", tenant.principal), source_id, key=key, **more).task_id
 
 
 def refusal(act: Callable[[], Any], kind: type[OrbitError]) -> OrbitError:
@@ -98,15 +98,14 @@ def test_a_task_that_ended_without_success_is_submitted_again(tenant: Tenant, en
 
     replayed = replays.replay(tenant.principal, source_id, key="again")
 
-    new_id = replayed.accepted.receipt.task_id
-    assert not replayed.accepted.receipt.deduplicated
+    new_id = replayed.task_id
+    assert not replayed.deduplicated
     new, old = row(new_id), row(source_id)
     assert (new.state, new.revision, new.attempts, new.replayed_from) == (TaskState.READY, 1, 0, source_id)
     assert (old.state, old.replayed_as, old.revision) == (before.state, new_id, before.revision + 1)
     assert old.attention is None, "it left the dead letters"
     assert events_of(source_id)[-1] == "REPLAYED"
     assert events_of(new_id) == ["ACCEPTED"]
-    assert replayed.accepted.task is not None and replayed.request is not None
 
 
 def test_the_new_task_asks_for_what_the_old_one_asked_for(tenant: Tenant) -> None:
@@ -162,7 +161,7 @@ def test_receipt_outlives_the_old_task(tenant: Tenant) -> None:
     new_id = replay(tenant, source_id)
     delete_task(source_id)
     replayed = replays.replay(tenant.principal, source_id, key="again")
-    assert replayed.accepted.receipt.task_id == new_id and replayed.request is None
+    assert replayed.task_id == new_id
     with pytest.raises(NotFound):
         replay(tenant, source_id, key="another")
     delete_records(source_id)
@@ -367,12 +366,12 @@ def test_a_replayed_task_is_no_dead_letter(tenant: Tenant) -> None:
 
 def test_a_replay_is_taken_back_until_the_new_task_starts(tenant: Tenant):
     source = failed(tenant)
-    first = replays.replay(tenant.principal, source, key="one", delay_ms=10_000, actor=SYSTEM).accepted.receipt.task_id
+    first = replays.replay(tenant.principal, source, key="one", delay_ms=10_000, actor=SYSTEM).task_id
     replays.undo(tenant.principal, source, actor=SYSTEM)
     assert (row(first).state, row(source).replayed_as, row(source).attention) == ("CANCELED", None, "DEAD")
     with pytest.raises(FailedPrecondition):
         replays.undo(tenant.principal, source, actor=SYSTEM)
-    second = replays.replay(tenant.principal, source, key="two", actor=SYSTEM).accepted.receipt.task_id
+    second = replays.replay(tenant.principal, source, key="two", actor=SYSTEM).task_id
     run_one(tenant)
     before = snapshot()
     with pytest.raises(FailedPrecondition, match="has started"):

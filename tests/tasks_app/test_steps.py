@@ -238,7 +238,7 @@ def test_a_replay_takes_over_what_is_done_unless_told_otherwise(tenant: Tenant, 
     task_id = left_open(tenant)
     f.reconcile(tenant, task_id, Decision.FAILED)
     replayed = replays.replay(tenant.principal, task_id, key="again", steps=taken)
-    assert f.claim_ids(tenant) == ([] if taken else [replayed.accepted.receipt.task_id])
+    assert f.claim_ids(tenant) == ([] if taken else [replayed.task_id])
     if taken:
         _, started = next_attempt(tenant)
         assert started.steps == (RecordedStep("price", False, "5"),)

@@ -12,7 +12,7 @@ from tasks_app.attempt_items import Answer
 from tasks_app.domain.tasks import releases
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.tasks.rows import lock_one
+from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
 from tasks_app.endings import Report
 from tasks_app.states import MOVES, Lane, TaskState
@@ -238,8 +238,7 @@ def test_an_illegal_move_raises_and_changes_nothing(tenant: Tenant, before: Task
     seen = f.snapshot()
 
     def move(tx: Tx, after: TaskState) -> None:
-        task = lock_one(tx, subject.task_id)
-        assert task is not None
+        task = lock_own(tx, tenant.principal, subject.task_id)
         ledger = Ledger(tx)
         ledger.move(task, after)
         ledger.flush()
@@ -258,7 +257,7 @@ def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: L
     task_id = f.submit(tenant, resource_key=key)
     assert f.row(task_id).lane == lane
     with pytest.raises(IllegalMove):
-        unit(lambda tx: Ledger(tx).enter_line(lock_one(tx, task_id)))
+        unit(lambda tx: Ledger(tx).enter_line(lock_own(tx, tenant.principal, task_id)))
 
 
 # -- the guard: id, expected state, fencing token
@@ -273,8 +272,7 @@ def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant
     def move(tx: Tx) -> None:
         ledger = Ledger(tx)
         for task_id in (first, second):
-            task = lock_one(tx, task_id)
-            assert task is not None
+            task = lock_own(tx, tenant.principal, task_id)
             if task_id == second:
                 if stale == "state":
                     task.state = S.SCHEDULED

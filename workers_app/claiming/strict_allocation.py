@@ -22,7 +22,7 @@ class Allocation:
     ) -> list[Candidate]:
         """Share `limit` among the queues, the most urgent tier first. Runs in the thread of the claim."""
         by_place: dict[tuple[int, str], list[Candidate]] = defaultdict(list)
-        for candidate in sorted(candidates, key=lambda one: one.place):
+        for candidate in sorted(candidates):
             by_place[-candidate.tier, candidate.queue_id].append(candidate)
         priorities = sorted({priority for priority, _ in by_place}, reverse=True)
         plan = allocate(

@@ -1,11 +1,10 @@
 """Counters and limits of queues and applications: unfinished tasks, running tasks, start rates.
 
-All are one row a queue and one row an application, updated last before COMMIT, queues before applications (measured:
-1.7 times the throughput of counters first). A limit is part of the update's WHERE: the row count says whether there
-was room.
+They are columns of the queue's and the application's row, updated last before COMMIT, queues first (measured: 1.7 times
+the throughput of the reverse). A limit is part of the update's WHERE: the row count says whether there was room.
 
-What is given back is never refused: a counter that says too little stays at 0, and the end of a task stands. That it is
-wrong is seen by comparing it with the tasks (`observation.py`, `orbit_check`).
+A decrement is never refused: a counter that is too low stays at 0, and the task still ends. `observation.py` and
+`orbit_check` find wrong counters by comparing them with the tasks.
 """
 
 from __future__ import annotations
@@ -15,8 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from tasks_app.errors import ApplicationFull, QueueFull
-
-Statement = tuple[str, Sequence[Any]]
+from tasks_app.transactions import Query
 
 
 class RunningLimit(Exception):
@@ -25,13 +23,13 @@ class RunningLimit(Exception):
 
 def counter_statements(
     queues: Mapping[str, Sequence[int]], applications: Mapping[str, Sequence[int]]
-) -> tuple[list[Statement], Callable[[Sequence[int]], None]]:
-    """Statements that add (unfinished, running) deltas, and the function that judges their row counts.
+) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
+    """Statements that add (unfinished, running) deltas, and the function that checks their row counts.
 
-    Only what grows is held against its limit: a lowered limit takes nothing away. The judge raises QueueFull,
+    Only increments are checked against a limit: a lowered limit takes nothing away. The function raises QueueFull,
     ApplicationFull or RunningLimit.
     """
-    statements: list[Statement] = []
+    statements: list[Query] = []
     refusals: list[Exception] = []
     for table, key, rows, full in (
         ("orbit_queue", "queue_id", queues, QueueFull),
@@ -55,19 +53,17 @@ def counter_statements(
             statements.append((f"UPDATE {table} SET {', '.join(changes)} WHERE {key} = %s{guard}", params))
             refusals.append(full() if unfinished > 0 else RunningLimit(table))
 
-    def judge(counts: Sequence[int]) -> None:
+    def check(counts: Sequence[int]) -> None:
         for count, refusal in zip(counts, refusals, strict=True):
             if count != 1:
                 raise refusal
 
-    return statements, judge
+    return statements, check
 
 
 @dataclass(frozen=True, slots=True)
 class StartBudget:
-    """A bucket of `starts`, refilled evenly over `per_ms`. The level is counted in start x microsecond: whole
-    numbers.
-    """
+    """A token bucket of `starts`, refilled evenly over `per_us`. Its level is in start x microsecond, an integer."""
 
     starts: int
     per_us: int
@@ -110,7 +106,7 @@ def start_rate_columns(rate: tuple[int, int] | None, budget: StartBudget | None,
     }
 
 
-def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Statement:
+def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
     """Spends `amount` starts of a row that has a start rate; matches no row when the budget is too small."""
     # A full bucket needs no more than per_us to fill: cutting the time there keeps every product inside 64 bits.
     elapsed = (

@@ -1,13 +1,12 @@
 """Resource keys: at most `resource_limit` tasks of a namespace that name the same key run at once.
 
-READY tasks of a key stand in lane KEYED (claims see them) or HELD (claims do not). For every queue and handler at most
-as many waiters of a key are KEYED as it has free permits, and they are the first in order: held work costs claims
-nothing, and a freed permit goes to the task that the order puts first.
+READY tasks of a key are in lane KEYED (visible to claims) or HELD (hidden). For every queue and handler only the first
+waiters are KEYED, as many as the key has free permits. So held work costs claims nothing, and a freed permit goes to
+the task that is first in order.
 
-The row of the key is the lock: acceptance, claim, finish and every other giver-back of a permit changes lanes under
-it, so that no waiter that commits just after a releaser looked can be forgotten. Other tasks' rows are only ever taken
-with SKIP LOCKED here, which keeps the lock order free of cycles; what had to be skipped is looked at again by
-maintenance.
+Lanes change only under the lock of the key's row, so a waiter that commits just after a permit was freed cannot be
+forgotten. Other tasks' rows are taken with SKIP LOCKED here, which keeps the lock order free of cycles; maintenance
+rechecks a key whose waiters had to be skipped.
 """
 
 from __future__ import annotations
@@ -17,6 +16,7 @@ from collections.abc import Iterable, Sequence
 
 from tasks_app import dialect
 from tasks_app.hints import Hint, HintKind, publish
+from tasks_app.models import ResourceKey
 from tasks_app.states import Lane, TaskState
 from tasks_app.transactions import Tx
 
@@ -26,11 +26,7 @@ _READY = TaskState.READY.value
 
 
 class NoPermit(Exception):
-    """The key of a task has no free permit: an answer to a claim, not an error."""
-
-    def __init__(self, resource_ref: int) -> None:
-        super().__init__(resource_ref)
-        self.resource_ref = resource_ref
+    """A unit takes more permits of a key than are free."""
 
 
 class Changes:
@@ -60,39 +56,33 @@ def settle_one(tx: Tx, resource_ref: int, *, held: int, groups: Iterable[Group])
     now_held, limit = _lock_key(tx, resource_ref)
     if held > 0 and now_held + held > limit:
         raise NoPermit(resource_ref)
-    will_be_held = max(0, now_held + held)  # a counter that says too little must not stop the end of a task
+    will_be_held = max(0, now_held + held)  # a counter that is too low must not stop the end of a task
     if held:
         tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [will_be_held, resource_ref])
     free = max(0, limit - will_be_held)
     if held < 0:
-        # A freed permit concerns every group that waits for the key.
-        complete = _open_best(tx, resource_ref, set(_waiting_groups(tx, resource_ref)) | set(groups), free)
-    else:
-        if held > 0:
-            _close_beyond(tx, resource_ref, free)
-        complete = not free or _open_best(tx, resource_ref, groups, free)
-    if not complete:
-        tx.execute(
-            "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL",
-            [tx.now_us, resource_ref],
-        )
+        groups = {*_waiting_groups(tx, resource_ref), *groups}  # a freed permit concerns all waiters
+    elif held > 0:
+        _close_beyond(tx, resource_ref, free)
+    if (free or held < 0) and not _open_best(tx, resource_ref, groups, free):
+        sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
+        tx.execute(sql, [tx.now_us, resource_ref])
 
 
 def recheck(tx: Tx, resource_ref: int) -> None:
-    """Looks again at all waiters of a key (maintenance; also after the limit of a namespace was changed) and tells that
-    some may have been let in.
-    """
-    now_held, limit = _lock_key(tx, resource_ref)
-    free = max(0, limit - now_held)
+    """Reassigns the lanes of all waiters of a key: after some were skipped, or the namespace's limit was changed."""
+    held, limit = _lock_key(tx, resource_ref)
+    free = max(0, limit - held)
     _close_beyond(tx, resource_ref, free)
+    key = ResourceKey.objects.filter(pk=resource_ref)
     if _open_best(tx, resource_ref, set(_waiting_groups(tx, resource_ref)), free):
-        tx.execute("UPDATE orbit_resource_key SET recheck_at = NULL WHERE resource_ref = %s", [resource_ref])
-    ((namespace_id,),) = tx.rows("SELECT namespace_id FROM orbit_resource_key WHERE resource_ref = %s", [resource_ref])
-    tx.after_commit(lambda: publish(Hint(HintKind.PERMIT_FREED, namespace_id=namespace_id)))
+        key.update(recheck_at=None)
+    hint = Hint(HintKind.PERMIT_FREED, namespace_id=key.get().namespace_id)
+    tx.after_commit(lambda: publish(hint))
 
 
 def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
-    """Has every key of the namespace that READY tasks wait for looked at again."""
+    """Schedules a recheck of every key of the namespace that READY tasks wait for."""
     tx.execute(
         "UPDATE orbit_resource_key SET recheck_at = %s WHERE namespace_id = %s AND recheck_at IS NULL AND EXISTS"
         " (SELECT 1 FROM orbit_task t WHERE t.resource_ref = orbit_resource_key.resource_ref AND t.state = %s)",
@@ -101,16 +91,13 @@ def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
 
 
 def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int | None:
-    """Locks the key and tells how many permits are free: for a claim, before it takes one.
-
-    `skip_locked` is for a key out of the documented order: None when somebody else is at it.
-    """
+    """Locks the key and returns its free permits; with `skip_locked`, None if another transaction has locked it."""
     row = _key_row(tx, resource_ref, skip_locked=skip_locked)
     return None if row is None else max(0, row[1] - row[0])
 
 
 def wanted_permits(tx: Tx, task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
-    """task_id -> (key, how many permits of it are free) of those tasks that have a key. A look, without locks."""
+    """task_id -> (resource_ref, its free permits) of the tasks that have a key. Takes no locks."""
     rows = tx.rows(
         "SELECT t.task_id, k.resource_ref, n.resource_limit - k.held FROM orbit_task t"
         " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref"
@@ -121,9 +108,9 @@ def wanted_permits(tx: Tx, task_ids: Sequence[str]) -> dict[str, tuple[int, int]
     return {task_id: (int(resource_ref), int(free)) for task_id, resource_ref, free in rows}
 
 
-def hold_back(tx: Tx, task_ids: Sequence[str]) -> None:
-    """Puts locked KEYED tasks whose key turned out to be busy out of the claims' sight. The key must be locked."""
-    _set_lane(tx, task_ids, Lane.KEYED, Lane.HELD)
+def hold_back(tx: Tx, task_id: str) -> None:
+    """Hides a locked KEYED task whose key turned out to be busy. The key must be locked."""
+    _set_lane(tx, [task_id], Lane.KEYED, Lane.HELD)
 
 
 def _lock_key(tx: Tx, resource_ref: int) -> tuple[int, int]:
@@ -165,7 +152,7 @@ def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
 
 
 def _open_best(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) -> bool:
-    """Makes the first `free` waiters of each group KEYED and the others HELD; False if a locked one was passed over."""
+    """Makes the first `free` waiters of each group KEYED and the others HELD; False if a locked one was skipped."""
     complete = True
     for queue_id, handler_ref in sorted(groups):
         index = dialect.force_index(tx.connection, "task_waiting_for_resource")
@@ -181,12 +168,8 @@ def _open_best(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) ->
         first = {task_id for task_id, *_ in rows[:free]}
         close = [task_id for task_id, lane, *_ in rows if lane == Lane.KEYED and task_id not in first]
         to_open = [task_id for task_id, lane, *_ in rows if lane == Lane.HELD and task_id in first]
-        if close:
-            _set_lane(tx, _skip_locked(tx, close, Lane.KEYED), Lane.KEYED, Lane.HELD)
-        if to_open:
-            unlocked = _skip_locked(tx, to_open, Lane.HELD)
-            _set_lane(tx, unlocked, Lane.HELD, Lane.KEYED)
-            complete = complete and len(unlocked) == len(to_open)
+        _move_unlocked(tx, close, Lane.KEYED, Lane.HELD)
+        complete &= _move_unlocked(tx, to_open, Lane.HELD, Lane.KEYED)
     return complete
 
 
@@ -204,19 +187,21 @@ def _close_beyond(tx: Tx, resource_ref: int, free: int) -> None:
         seen[queue_id, handler_ref] += 1
         if seen[queue_id, handler_ref] > free:
             close.append(task_id)
-    # Whoever holds the lock of a skipped one finds out at the key's row that there is no permit for it.
-    _set_lane(tx, _skip_locked(tx, close, Lane.KEYED), Lane.KEYED, Lane.HELD)
+    # A claim that has locked a skipped task finds out at the key's row that there is no permit for it.
+    _move_unlocked(tx, close, Lane.KEYED, Lane.HELD)
 
 
-def _skip_locked(tx: Tx, task_ids: Sequence[str], lane: Lane) -> list[str]:
+def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> bool:
+    """Moves the tasks that can be locked without waiting to another lane; False if any was skipped."""
     if not task_ids:
-        return []
+        return True
     rows = tx.rows(
         f"SELECT task_id FROM orbit_task WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = %s"
         f" AND lane = %s ORDER BY task_id{dialect.for_update(tx.connection, skip_locked=True)}",
-        [*sorted(task_ids), _READY, lane.value],
+        [*sorted(task_ids), _READY, before.value],
     )
-    return [row[0] for row in rows]
+    _set_lane(tx, [task_id for (task_id,) in rows], before, after)
+    return len(rows) == len(task_ids)
 
 
 def _set_lane(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> None:

@@ -155,8 +155,7 @@ def _act(operation: Operation, principal: Principal, task_id: str, revision: int
         replays.dismiss(principal, task_id, revision=revision, reason=operation.reason, actor=actor)
         return ""
     key = f"{operation.bulk_id}-{task_id}"
-    replayed = replays.replay(principal, task_id, key=key, priority=operation.priority, actor=actor)
-    return replayed.accepted.receipt.task_id
+    return replays.replay(principal, task_id, key=key, priority=operation.priority, actor=actor).task_id
 
 
 def _note(bulk_id: str, batch: dict[str, Result]) -> Operation:

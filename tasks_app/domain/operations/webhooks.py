@@ -13,7 +13,7 @@ from tasks_app import ids, instants
 from tasks_app.domain import audit
 from tasks_app.domain.operations.operators import Operator, Right, require_own_namespace
 from tasks_app.domain.operations.webhook_deliveries import TOLD_STATES, Delivery, send
-from tasks_app.domain.tasks.events import head_position
+from tasks_app.domain.tasks.event_feed import head_position
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WEBHOOKS_MAX

@@ -26,13 +26,14 @@ from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import Due, Misfire, Overlap, due
 from tasks_app.domain.set_aside import SetAside, is_lock, short_patience
-from tasks_app.domain.tasks.submission import Accepted, AcceptedTask, Submission, accept
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
 from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.states import Action
-from tasks_app.submission_request import SubmitRequest, digest
+from tasks_app.submission_request import digest
 from tasks_app.transactions import Tx, insert_statement, reading, unit, violated
 
 PLANS_PER_PASS: Final = 50
@@ -167,7 +168,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     unit(lambda tx: _advance(tx, plan, found, not_fired))
 
 
-def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> AcceptedTask | _NotFired | None:
+def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
     """The new task; None if it was there already. The unit that accepts it also sets the next fire time of `then`.
 
     Raises _Superseded, and Unavailable for an unknown outcome.
@@ -177,12 +178,13 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
         key=f"{plan.plan_id}:{format_rfc3339(at)}",
         request=request,
         digest=digest(request, principal.policy),
+        actor=SYSTEM,
         operation=Operation.PLAN_FIRE,
         plan_id=plan.plan_id,
         before_rows=lambda tx, task: _record_fired(tx, plan, at, task, then),
     )
     try:
-        return accept(principal, submission, actor=SYSTEM).task
+        return accept(principal, submission).task
     except _Overlapping:
         return _NotFired(at, FiringStatus.SKIPPED)
     except Unavailable:
@@ -198,7 +200,7 @@ def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None
     return None
 
 
-def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: AcceptedTask, then: Due | None) -> None:
+def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | None) -> None:
     version, next_fire_at = _lock(tx, plan.plan_id)
     if version != plan.version or next_fire_at is None or next_fire_at > at:
         raise _Superseded
@@ -215,7 +217,7 @@ def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
     return tx.row(sql, [plan_id]) or (None, None)
 
 
-def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: AcceptedTask) -> None:
+def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: TaskView) -> None:
     columns = ("plan_id", "version", "fire_time", "status", "task_id", "created_at")
     row = (plan_id, version, at, FiringStatus.ACCEPTED.value, task.task_id, tx.now_us)
     latest = "UPDATE orbit_plan SET last_fired_at = %s WHERE plan_id = %s AND COALESCE(last_fired_at, 0) < %s"
@@ -255,7 +257,7 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
 
 def trigger(
     principal: Principal, plan_id: str, *, key: str, traceparent: str | None = None, actor: Actor | None = None
-) -> tuple[Accepted, SubmitRequest]:
+) -> Accepted:
     """One firing of the active version now, also of a paused plan and beside an unfinished task of it.
 
     Answers and is refused like a submit, besides NotFound for the plan. The key stands for the plan, not for the
@@ -267,6 +269,7 @@ def trigger(
             key=key,
             request=definition.task,
             digest=hashlib.sha256(_TRIGGER_FORM + plan_id.encode()).digest(),
+            actor=actor,
             operation=Operation.PLAN_TRIGGER,
             action=Action.PLANS_MANAGE,
             plan_id=plan_id,
@@ -274,13 +277,13 @@ def trigger(
             before_rows=partial(_record_triggered, plan),
         )
         try:
-            return accept(principal, submission, actor=actor), definition.task
+            return accept(principal, submission)
         except _Superseded:
             continue  # another version was activated between our read and our transaction
     raise Unavailable()
 
 
-def _record_triggered(plan: Plan, tx: Tx, task: AcceptedTask) -> None:
+def _record_triggered(plan: Plan, tx: Tx, task: TaskView) -> None:
     version, _ = _lock(tx, plan.plan_id)
     if version is None or version != plan.active_version:
         raise _Superseded

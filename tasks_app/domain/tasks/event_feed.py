@@ -1,62 +1,98 @@
-"""Puts the events of a namespace into one order that no reader can miss a part of.
+"""Reads the events of a task, and the feed of a namespace: one order in which no reader can miss an event.
 
-An event gets its position after the commit that wrote it, from whoever reads the feed next, one reader at a time under
-the row lock of the namespace's `EventHead`. A reader goes on behind the last position it saw, so what commits late gets
-a later position and is read later, however long its transaction was open (docs/decisions/event-feed.md).
+An event gets its position after the commit that wrote it, from the next reader of the feed, under the row lock of the
+namespace's `EventHead`. A reader continues behind the last position it saw, so an event that commits late gets a later
+position and is read later, however long its transaction was open (docs/decisions/event-feed.md).
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from tasks_app import dialect, faults
-from tasks_app.domain.tasks import events as event_reads
-from tasks_app.domain.tasks.events import FeedPage
+from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.transactions import Tx, reading, unit
+from tasks_app.models import Event, EventHead
+from tasks_app.transactions import Query, Tx, reading, unit
 
 SEQUENCE_BATCH: Final = 1000  # events that get their position in one unit
 _ROUNDS_MAX: Final = 20  # batches that one read works through for a credential that may see few of the events
-_STATEMENT_ROWS: Final = 100  # rows of one UPDATE: a CASE is looked through arm by arm
-_INDEX: Final = "event_position_unique"
+_STATEMENT_ROWS: Final = 100  # rows of one UPDATE: a CASE is searched arm by arm
+
+
+class FeedPage(NamedTuple):
+    events: Sequence[Event]
+    next_position: int  # where to continue, also at the end of the feed
+
+
+def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None) -> tuple[list[Event], str | None]:
+    """Up to `limit` events of a task, oldest first, and the event id to continue after (None at the end)."""
+    require_own(principal, task_id)
+    events = list(Event.objects.filter(task_id=task_id, event_id__gt=after or "").order_by("event_id")[: limit + 1])
+    return events[:limit], events[limit - 1].event_id if len(events) > limit else None
 
 
 def read_feed(principal: Principal, *, after: int, limit: int) -> FeedPage:
-    """Up to `limit` events behind position `after` that the credential may see, and where to go on.
+    """Up to `limit` events behind position `after` that the credential may see.
 
-    What GET /v1/events calls. Positions are given first, and only when the events that have one do not fill the page:
-    a reader that is behind locks nothing. The cursor advances past events outside the credential's scope. An empty page
-    is the end of the feed, but for a credential that may see less than one event in `SEQUENCE_BATCH * _ROUNDS_MAX`: it
-    asks again from `next_position`.
+    Positions are assigned only when the events that have one do not fill the page, so a reader that is behind locks
+    nothing. An empty page is the end of the feed, unless the credential sees less than one event in
+    `SEQUENCE_BATCH * _ROUNDS_MAX`: it then asks again from `next_position`.
     """
-    page = event_reads.feed(principal, limit=limit, after=after)
+    page = _page(principal, after, limit)
     for _ in range(_ROUNDS_MAX):
         if len(page.events) == limit or not sequence(principal.namespace_id):
             break
-        page = event_reads.feed(principal, limit=limit, after=after)
+        page = _page(principal, after, limit)
     return page
 
 
+def _page(principal: Principal, after: int, limit: int) -> FeedPage:
+    wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=after)
+    if principal.queue_scope is not None:
+        wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
+    # The head first: an event that gets its position between the two reads is then read next time, not skipped.
+    head = head_position(principal.namespace_id)
+    events = list(wanted.order_by("position")[:limit])
+    last = max((event.position or 0 for event in events), default=0)
+    return FeedPage(events, last if len(events) == limit else max(head, after, last))
+
+
+def start_after(principal: Principal, event_id: str) -> int:
+    """A position from which everything behind that event is read: nothing is skipped, some events may be repeated.
+
+    An event without a position will get one behind the head; all kept events lie behind one that was pruned.
+    """
+    head = head_position(principal.namespace_id)
+    found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
+    if found is None:
+        return 0
+    return head if found.position is None else found.position
+
+
+def head_position(namespace_id: str) -> int:
+    """The last position that was assigned."""
+    return EventHead.objects.filter(namespace_id=namespace_id).values_list("position", flat=True).first() or 0
+
+
 def has_news(namespace_id: str, *, after: int) -> bool:
-    """Whether a reader that has seen the feed up to `after` would find more: one cheap look, no lock."""
+    """Whether a reader that has seen the feed up to `after` would find more. Takes no lock."""
     with reading() as tx:
-        return event_reads.head_position(namespace_id) > after or _has_unplaced(tx, namespace_id)
+        return head_position(namespace_id) > after or bool(_unplaced_ids(tx, namespace_id, 1))
 
 
 def sequence(namespace_id: str, *, limit: int = SEQUENCE_BATCH) -> int:
-    """Gives positions to the first `limit` (or a few more) committed events that have none. Returns how many."""
+    """Assigns positions to the first `limit` (or a few more) committed events that have none. Returns how many."""
     with reading() as tx:
-        if not _has_unplaced(tx, namespace_id):
+        if not _unplaced_ids(tx, namespace_id, 1):
             return 0
-    # Run again after a lost COMMIT, it finds what it placed and goes on behind it.
+    # After a lost COMMIT the caller reads and calls again, which continues behind whatever was placed.
     return unit(lambda tx: _sequence_in(tx, namespace_id, limit), on_unknown=lambda: 1)
 
 
-@dataclass(frozen=True, slots=True)
-class _Unplaced:
+class _Unplaced(NamedTuple):
     created_at: int
     event_id: str
     task_id: str
@@ -64,91 +100,56 @@ class _Unplaced:
 
 
 def _sequence_in(tx: Tx, namespace_id: str, limit: int) -> int:
-    # Held to the end: the next giver of positions starts behind ours, and only once ours are visible to readers.
-    ((head,),) = tx.rows(
-        f"SELECT position FROM orbit_event_head WHERE namespace_id = %s{dialect.for_update(tx.connection)}",
-        [namespace_id],
-    )
+    # Locked until COMMIT: the next positions are assigned behind ours, and only once ours are visible to readers.
+    head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     placed = in_order(_unplaced(tx, namespace_id, limit))
     if not placed:
         return 0
-    positions = [(event.event_id, head + number) for number, event in enumerate(placed, start=1)]
+    positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
     tx.script([_place(positions[i : i + _STATEMENT_ROWS]) for i in range(0, len(positions), _STATEMENT_ROWS)])
-    tx.execute(
-        "UPDATE orbit_event_head SET position = %s WHERE namespace_id = %s", [head + len(positions), namespace_id]
-    )
+    EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
     faults.point("event_feed.before_commit")
     return len(positions)
 
 
-def _index(tx: Tx) -> str:
-    # SQLite gives the index of a UNIQUE a name of its own, and takes it unasked.
-    return dialect.force_index(tx.connection, _INDEX) if tx.is_mysql else ""
+def _unplaced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
+    """No ORDER BY, which would sort the whole backlog for each batch. The index returns the oldest rows first, though
+    no engine promises it and nothing depends on it."""
+    # SQLite gives the index of a UNIQUE a name of its own, and uses it without being told.
+    index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
+    sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}"
+    return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
 
 
-def _has_unplaced(tx: Tx, namespace_id: str) -> bool:
-    index = _index(tx)
-    sql = f"SELECT 1 FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT 1"
-    return tx.row(sql, [namespace_id]) is not None
-
-
-def _unplaced(tx: Tx, namespace_id: str, limit: int) -> list[_Unplaced]:
-    """The oldest events without a position, and with each of their tasks all of them.
-
-    There is no ORDER BY: the index gives the rows as they were written, an order that no engine promises and that
-    nothing depends on, while a promised one would sort the whole backlog for each batch of it. Because every visible
-    event of a task that is not placed yet is among them, the order of one task's events does not depend on where the
-    batch ends.
-    """
-    index = _index(tx)
-    first = tx.rows(
-        f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}",
-        [namespace_id],
-    )
-    if not first:
-        return []
-    event_ids = [event_id for (event_id,) in first]
-    columns = "created_at, event_id, task_id, revision"
-    found = {
-        values[1]: _Unplaced(*values)
-        for values in tx.rows(
-            f"SELECT {columns} FROM orbit_event"
-            f" WHERE event_id IN ({dialect.placeholders(event_ids)}) AND position IS NULL",
-            event_ids,
-        )
-    }
-    task_ids = sorted({event.task_id for event in found.values()})
-    for values in tx.rows(
-        f"SELECT {columns} FROM orbit_event"
-        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s AND position IS NULL",
-        [*task_ids, min(event_ids)],
-    ):
-        found[values[1]] = _Unplaced(*values)
-    return list(found.values())
+def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
+    """A batch of events without a position, plus all later ones of the same tasks, so that the order of one task's
+    events does not depend on where the batch ends."""
+    event_ids = _unplaced_ids(tx, namespace_id, limit)
+    if not event_ids:
+        return set()
+    select = "SELECT created_at, event_id, task_id, revision FROM orbit_event WHERE position IS NULL"
+    rows = tx.rows(f"{select} AND event_id IN ({dialect.placeholders(event_ids)})", event_ids)
+    task_ids = sorted({task_id for _, _, task_id, _ in rows})
+    of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
+    rows += tx.rows(f"{select} AND {of_tasks}", [*task_ids, min(event_ids)])
+    return {_Unplaced(*row) for row in rows}
 
 
 def in_order(events: Iterable[_Unplaced]) -> list[_Unplaced]:
     """By time, and the events of one task by revision.
 
-    A unit reads the clock before it waits for a row's lock, so the later of two changes of a task may have the earlier
-    time. Such events change places among themselves; the places stay where time put them.
+    A unit may read the clock before it waits for a row's lock, so the later of two changes of a task may have the
+    earlier time. Such events swap places among themselves.
     """
-    by_time = sorted(events, key=lambda event: (event.created_at, event.event_id))
-    of_task: dict[str, list[_Unplaced]] = defaultdict(list)
-    for event in by_time:
-        of_task[event.task_id].append(event)
-    next_of_task = {
-        task_id: iter(sorted(mine, key=lambda event: (event.revision, event.created_at, event.event_id)))
-        for task_id, mine in of_task.items()
-    }
-    return [next(next_of_task[event.task_id]) for event in by_time]
+    by_time = sorted(events)
+    by_task: dict[str, deque[_Unplaced]] = defaultdict(deque)
+    for event in sorted(by_time, key=lambda event: event.revision):
+        by_task[event.task_id].append(event)
+    return [by_task[event.task_id].popleft() for event in by_time]
 
 
-def _place(positions: Sequence[tuple[str, int]]) -> tuple[str, list[object]]:
-    """An event that retention deleted meanwhile leaves a gap, which no reader minds."""
+def _place(positions: Sequence[tuple[str, int]]) -> Query:
+    """An event that retention deleted meanwhile leaves a gap, which is harmless."""
     case, params = dialect.case_by_id("event_id", positions)
-    sql = (
-        f"UPDATE orbit_event SET position = {case}"
-        f" WHERE event_id IN ({dialect.placeholders(positions)}) AND position IS NULL"
-    )
-    return sql, [*params, *(event_id for event_id, _ in positions)]
+    where = f"event_id IN ({dialect.placeholders(positions)}) AND position IS NULL"
+    return f"UPDATE orbit_event SET position = {case} WHERE {where}", [*params, *dict(positions)]

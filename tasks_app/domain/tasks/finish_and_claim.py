@@ -1,9 +1,7 @@
-"""Ends attempts and claims the next tasks for the worker that ran them, in one transaction.
+"""Finishes attempts and claims the next tasks for the same worker, in one transaction.
 
-A durable commit costs the same for both as for one of them, and a worker that ends one task after the other needs both
-each time. Nothing else is different: each task that ends is judged by itself, and the claim obeys the same limits,
-order and locks as any other. Where they cannot share a transaction they have two, so that what waits in line can never
-hold back what has ended.
+A durable commit costs the same for both as for one, and a busy worker needs both each time. The rules are those of a
+separate finish and claim. If the shared transaction fails they run separately, so that a claim never holds up a finish.
 """
 
 from __future__ import annotations
@@ -18,13 +16,10 @@ from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason,
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.transactions import CommitOutcomeUnknown, Tx, is_lost, unit
 
-Both = tuple[list[Result], ClaimOutcome]
-
 
 def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome | None]:
-    """What `attempts.finish(items, wait=False)` and then `claims.claim(order)` answer; None: nothing was claimed, and
-    nobody knows why. `order.limit` counts the slots that these attempts leave.
-    """
+    """The results of `attempts.finish(items, wait=False)` and then of `claims.claim(order)`, or None if the claim
+    failed. `order.limit` includes the slots that these attempts free."""
     try:
         results, outcome = _together(items, order)
     except Exception as error:
@@ -38,10 +33,10 @@ def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[li
     return results, outcome
 
 
-def _together(items: Sequence[FinishItem], order: ClaimOrder) -> Both:
+def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome]:
     reserved: list[Offer] = []
 
-    def run(tx: Tx) -> Both:
+    def run(tx: Tx) -> tuple[list[Result], ClaimOutcome]:
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
         if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in results):
@@ -63,6 +58,6 @@ def _together(items: Sequence[FinishItem], order: ClaimOrder) -> Both:
 def _claim_alone(order: ClaimOrder) -> ClaimOutcome | None:
     try:
         return claims.claim(order)
-    except Exception as error:  # what has ended is committed, and that is what must be told
+    except Exception as error:  # the finish is committed, and its results must be returned
         telemetry.database_failed("a claim after the end of attempts", error)
         return None

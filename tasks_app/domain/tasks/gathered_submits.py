@@ -1,10 +1,8 @@
 """Lets single submits that arrive together share a transaction.
 
-A submit that finds nothing of its credential under way goes to the database at once. Those that come meanwhile wait for
-that transaction to end and share the next one: no delay is added to an idle node, and a busy one commits less often.
-
-    a transaction that takes longer than PATIENCE_SECONDS      the next one starts beside it
-    a transaction that fails, or does not come to a submit     whoever has no answer goes alone
+A submit goes to the database at once if its credential has no transaction under way. Those that arrive meanwhile share
+the next one, so an idle node adds no delay and a busy one commits less often. After `PATIENCE_SECONDS` the next
+transaction starts beside a slow one. A submit that a shared transaction did not answer is tried again alone.
 
 Each credential has a line of its own, so what one tenant locks or sends delays no other.
 """
@@ -13,10 +11,10 @@ from __future__ import annotations
 
 import threading
 import time
+from dataclasses import dataclass, field
 from typing import Final
 
 from tasks_app import telemetry
-from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
@@ -26,35 +24,31 @@ PATIENCE_SECONDS: Final = 0.025
 SHARED_SECONDS_MAX: Final = 1.0  # a lock that one submit meets holds the others up no longer
 
 
+@dataclass(slots=True, eq=False)
 class _Request:
-    """A submit in the hands of the thread that serves it, or of another one that took it along."""
+    """A submit that is run by its own thread, or by another one that takes it along."""
 
-    __slots__ = ("actor", "answered", "outcome", "submission", "turn")
-
-    def __init__(self, submission: Submission, actor: Actor) -> None:
-        self.submission, self.actor = submission, actor
-        self.outcome: Outcome | None = None
-        self.turn = threading.Event()  # there is nothing more to wait for in line
-        self.answered = threading.Event()
+    submission: Submission
+    outcome: Outcome | None = None
+    turn: threading.Event = field(default_factory=threading.Event)  # it need not wait in line any longer
+    answered: threading.Event = field(default_factory=threading.Event)
 
 
+@dataclass(slots=True)
 class _Line:
-    """The submits of one credential that wait, and how many transactions are under way."""
+    """The waiting submits of one credential, and how many of its transactions are under way."""
 
-    __slots__ = ("under_way", "waiting")
-
-    def __init__(self) -> None:
-        self.waiting: list[_Request] = []
-        self.under_way = 0
+    waiting: list[_Request] = field(default_factory=list)
+    under_way: int = 0
 
 
 _lock = threading.Lock()
 _lines: dict[str, _Line] = {}  # by credential, while there is anything
 
 
-def accept_with_others(principal: Principal, submission: Submission, *, actor: Actor | None = None) -> Accepted:
+def accept_with_others(principal: Principal, submission: Submission) -> Accepted:
     """What `accept` does, in one transaction with what else the credential submits at the moment."""
-    mine = _Request(submission, actor or principal.actor)
+    mine = _Request(submission)
     with _lock:
         line = _lines.setdefault(principal.credential_id, _Line())
         line.waiting.append(mine)
@@ -69,7 +63,7 @@ def accept_with_others(principal: Principal, submission: Submission, *, actor: A
     else:
         mine.answered.wait()
     if mine.outcome is None:
-        return accept(principal, submission, actor=mine.actor)
+        return accept(principal, submission)
     if isinstance(mine.outcome, OrbitError):
         raise mine.outcome
     return mine.outcome
@@ -82,18 +76,18 @@ def _take(line: _Line) -> list[_Request]:
 
 
 def _accept_all(principal: Principal, line: _Line, together: list[_Request]) -> None:
-    """Gives an outcome to those that the transaction comes to. The first in line goes on when it has ended."""
+    """Sets the outcomes of the submits that the transaction covers, then wakes the first in line."""
     outcomes: list[Outcome] = []
     try:
         if len(together) > 1:
             with give_up_at(time.monotonic() + SHARED_SECONDS_MAX):
-                outcomes = accept_some(principal, [(one.submission, one.actor) for one in together])
+                outcomes = accept_some(principal, [one.submission for one in together])
         else:
-            outcomes = accept_some(principal, [(together[0].submission, together[0].actor)])
+            outcomes = accept_some(principal, [together[0].submission])
     except Exception as error:
         if len(together) == 1:
             raise
-        # Whose fault it was is found out when each goes alone.
+        # Which of them caused it shows when each is tried alone.
         telemetry.database_failed("submits that share a transaction", error)
     finally:
         with _lock:

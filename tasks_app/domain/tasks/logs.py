@@ -1,13 +1,16 @@
-"""Keeps what handlers write while they run, and reads it.
+"""Stores what handlers log while they run, and reads it.
 
-Each attempt has one row with its newest lines. Whoever may write has been checked: a worker writes to attempts that it
-holds. Lines come late or not at all where a worker or a node dies; no task depends on them.
+Each attempt has one row with its newest lines. The caller has checked that the worker holds the attempt. Lines may be
+late or lost when a worker or a node dies; no task depends on them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from tasks_app import dialect
@@ -29,15 +32,9 @@ class Lines:
 
 
 def append(items: Sequence[Lines]) -> None:
-    """Adds lines to the logs of attempts."""
-
     def run(tx: Tx) -> None:
-        by_attempt: dict[str, Lines] = {}
-        for one in items:
-            before = by_attempt.get(one.attempt_id)
-            by_attempt[one.attempt_id] = one if before is None else joined(before, one)
-        for attempt_id in sorted(by_attempt):
-            _append(tx, by_attempt[attempt_id])
+        for _, of_attempt in groupby(sorted(items, key=attrgetter("attempt_id")), attrgetter("attempt_id")):
+            _append(tx, reduce(joined, of_attempt))
 
     if items:
         unit(run)
@@ -46,15 +43,11 @@ def append(items: Sequence[Lines]) -> None:
 def _append(tx: Tx, more: Lines) -> None:
     insert = f"{dialect.insert_ignore(tx.connection)} orbit_task_log (attempt_id, content, dropped, written_at)"
     tx.execute(f"{insert} VALUES (%s, '', 0, %s)", [more.attempt_id, tx.now_us])
-    ((text, dropped),) = tx.rows(
-        f"SELECT content, dropped FROM orbit_task_log WHERE attempt_id = %s{dialect.for_update(tx.connection)}",
-        [more.attempt_id],
-    )
-    now = joined(Lines(more.attempt_id, text, dropped), more)
-    tx.execute(
-        "UPDATE orbit_task_log SET content = %s, dropped = %s, written_at = %s WHERE attempt_id = %s",
-        [now.text, now.dropped, tx.now_us, more.attempt_id],
-    )
+    select = f"SELECT content, dropped FROM orbit_task_log WHERE attempt_id = %s{dialect.for_update(tx.connection)}"
+    (stored,) = tx.rows(select, [more.attempt_id])
+    log = joined(Lines(more.attempt_id, *stored), more)
+    update = "UPDATE orbit_task_log SET content = %s, dropped = %s, written_at = %s WHERE attempt_id = %s"
+    tx.execute(update, [log.text, log.dropped, tx.now_us, more.attempt_id])
 
 
 def joined(before: Lines, more: Lines) -> Lines:
@@ -87,8 +80,8 @@ class AttemptLog:
 
 def of_task(principal: Principal, task_id: str) -> list[AttemptLog]:
     """The logs of the newest `ATTEMPTS_MAX` attempts, oldest first. Raises NotFound, PermissionDenied."""
+    require_own(principal, task_id)
     with reading() as tx:
-        require_own(tx, principal, task_id)
         rows = tx.rows(
             "SELECT a.attempt_id, a.number, l.content, l.dropped, l.written_at FROM orbit_attempt a"
             " JOIN orbit_task_log l ON l.attempt_id = a.attempt_id WHERE a.task_id = %s"

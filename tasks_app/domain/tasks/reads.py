@@ -1,7 +1,6 @@
 """Reads tasks: one by id, or a page of a filtered list. Takes no locks.
 
-What belongs to another namespace is not found: its row is looked for by id and tenant together, which is the same work
-as for an id that was never issued.
+A task is looked up by id and namespace together, so another tenant's id costs the same as one that was never issued.
 """
 
 from __future__ import annotations
@@ -12,22 +11,20 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tasks_app import dialect, ids
-from tasks_app.domain.tasks.submission import Accepted
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SECONDS_MAX, LIST_STRETCH_ROWS
+from tasks_app.models import Handler, ResourceKey
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import WAITING, TaskState
-from tasks_app.submission_request import SubmitRequest
-from tasks_app.transactions import Tx, reading
+from tasks_app.transactions import Query, Tx, reading
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TaskView:
-    """A task as it is shown. Instants are microseconds; `payload`, `result` and `error` are JSON text, exactly as kept,
-    and None in a summary (`error` is kept there too: its code and message are shown)."""
+    """A task as it is shown. `payload`, `result` and `error` are JSON text; a summary lacks the first two."""
 
     task_id: str
     queue_id: str
@@ -87,8 +84,7 @@ def _view(row: Sequence[Any]) -> TaskView:
 
 def get(principal: Principal, task_id: str) -> TaskView:
     """Raises NotFound; PermissionDenied for a task of a queue outside the credential's scope."""
-    with reading() as tx:
-        task = _find(tx, principal.namespace_id, task_id)
+    task = find(principal, task_id)
     if task is None:
         raise NotFound("no such task")
     principal.require_queue(task.queue_id)
@@ -96,46 +92,11 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
-    """The task if it is still kept, for an answer that has checked the scope already."""
+    """The task if it is still kept, for a caller that has checked the scope already."""
+    sql = f"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
-        return _find(tx, principal.namespace_id, task_id)
-
-
-def as_accepted(accepted: Accepted, request: SubmitRequest, *, plan_id: str | None = None) -> TaskView | None:
-    """The task that `accept` has just written, without a look at the database; None for a repeated acceptance."""
-    task = accepted.task
-    if task is None:
-        return None
-    return TaskView(
-        task_id=task.task_id,
-        queue_id=request.queue_id,
-        handler=request.handler,
-        handler_version=request.handler_version,
-        payload_version=request.payload_version,
-        payload=request.payload,
-        priority=task.priority,
-        state=task.state,
-        available_at=task.available_at,
-        deadline_at=task.deadline_at,
-        attempt_timeout_ms=request.attempt_timeout_ms,
-        resource_key=request.resource_key,
-        plan_id=plan_id,
-        parent_task_id=request.parent_task_id,
-        created_at=task.created_at,
-        updated_at=task.created_at,
-        retry=request.retry,
-    )
-
-
-def _find(tx: Tx, namespace_id: str, task_id: str) -> TaskView | None:
-    row = tx.row(
-        f"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s",
-        [task_id, namespace_id],
-    )
+        row = tx.row(sql, [task_id, principal.namespace_id])
     return None if row is None else _view(row)
-
-
-# -- pages
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +104,7 @@ class TaskFilter:
     """What a page of tasks is narrowed to; None and empty mean everything. Instants are microseconds."""
 
     queue_id: str | None = None
-    states: Sequence[TaskState] = field(default_factory=tuple)
+    states: Sequence[TaskState] = ()
     handler: str | None = None
     priority: int | None = None
     resource_key: str | None = None
@@ -155,40 +116,55 @@ class TaskFilter:
 
 
 def page(
-    principal: Principal, narrowed: TaskFilter, *, limit: int, before: str | None
+    principal: Principal, wanted: TaskFilter, *, limit: int, before: str | None
 ) -> tuple[list[TaskView], str | None]:
-    """Up to `limit` summaries in the credential's scope, newest first, and the id to go on before (None at the end).
+    """Up to `limit` summaries in the credential's scope, newest first, and the id to continue before (None at the end).
 
-    Where a filter matches little among very many tasks the page is short, or empty, and still there is an id to go on.
-
+    If a filter matches few of very many tasks, the page may be short or empty although there is an id to continue at.
     Raises NotFound or PermissionDenied for the queue of the filter.
     """
+    if wanted.queue_id is not None:
+        queues.get(principal, wanted.queue_id)
+    plan = _plan(principal, wanted)
+    if plan is None:
+        return [], None
     with reading() as tx:
-        if narrowed.queue_id is not None:
-            queues.get(principal, narrowed.queue_id)
-        conditions = _conditions(tx, principal, narrowed)
-        if conditions is None:
-            return [], None
-        if narrowed.parent_task_id is not None:
-            return _children(tx, narrowed, conditions, limit=limit, before=before)
-        # Ids first; the rows of the page alone are then read whole.
-        found, last = _look_through(tx, conditions, before=before, count=limit + 1)
-        if len(found) > limit:
-            found, last = found[:limit], found[limit - 1]
-        return _summaries(tx, found), last
+        # Ids first; only the rows of the page are then read whole.
+        if wanted.parent_task_id is not None:
+            found, last = _children(tx, wanted, plan, limit=limit, before=before)
+        else:
+            found, last = _search(tx, plan, before=before, count=limit + 1)
+            if len(found) > limit:
+                found, last = found[:limit], found[limit - 1]
+        if not found:
+            return [], last
+        where, params = _where([_among("t.task_id", found)])
+        columns = _WITH_RESULT if wanted.with_results else _SUMMARY
+        rows = tx.rows(f"SELECT {columns} FROM orbit_task t{_JOINS} WHERE {where} ORDER BY t.task_id DESC", params)
+    return [_view(row) for row in rows], last
+
+
+@dataclass(slots=True)
+class _Plan:
+    """The conditions of a filter, grouped by the index that serves them."""
+
+    walk: list[Query]  # served by `walk_index`, in the order of ids
+    walk_index: str = "task_in_namespace"
+    rest: list[Query] = field(default_factory=list)  # all others
+    indexed: list[Query] = field(default_factory=list)  # those of `rest` that `index` serves, in another order
+    index: str = "task_to_claim"
 
 
 def _children(
-    tx: Tx, narrowed: TaskFilter, asked: _Conditions, *, limit: int, before: str | None
-) -> tuple[list[TaskView], str | None]:
-    wanted = asked.walk.and_all(asked.narrow).and_("c.parent_id = %s", narrowed.parent_task_id)
-    if before is not None:
-        wanted = wanted.and_("c.child_id < %s", before)
-    size = "COALESCE(LENGTH(t.result), 0)" if narrowed.with_results else "0"
+    tx: Tx, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
+) -> tuple[list[str], str | None]:
+    family: list[Query] = [("c.parent_id = %s", [wanted.parent_task_id]), *_before("c.child_id", before)]
+    where, params = _where([*plan.walk, *plan.rest, *family])
+    size = "COALESCE(LENGTH(t.result), 0)" if wanted.with_results else "0"
     rows = tx.rows(
         f"SELECT c.child_id, {size} FROM orbit_child c JOIN orbit_task t ON t.task_id = c.child_id"
-        f" WHERE {wanted.where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
-        wanted.values,
+        f" WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
+        params,
     )
     found, left = [], CHILD_RESULTS_BYTES_MAX
     for child_id, taken in rows[:limit]:
@@ -196,146 +172,98 @@ def _children(
         left -= taken
         if left <= 0:
             break
-    last = found[-1] if len(rows) > len(found) else None
-    return _summaries(tx, found, _WITH_RESULT if narrowed.with_results else _SUMMARY), last
+    return found, found[-1] if len(rows) > len(found) else None
 
 
-def _look_through(tx: Tx, asked: _Conditions, *, before: str | None, count: int) -> tuple[list[str], str | None]:
-    """Up to `count` ids, newest first, and the id where the look was broken off because it took too long, or None.
+def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int) -> tuple[list[str], str | None]:
+    """Up to `count` ids, newest first, and the id at which the search stopped if it took too long.
 
-    Where another index finds few rows, they are all looked at. Else the rows of `walk` are looked through in their
-    order, stretch by stretch: a filter that matches nothing never reads a table of millions in one statement.
+    If the second index finds few rows, all of them are read. Otherwise the first is walked stretch by stretch, so that
+    a filter that matches nothing never reads a table of millions in one statement.
     """
-    walk, narrow = asked.walk, asked.narrow
-    if before is not None:
-        walk = walk.and_("t.task_id < %s", before)
-    if asked.index is not None:
-        index = dialect.force_index(tx.connection, asked.index)
-        few = f"SELECT 1 FROM orbit_task t{index} WHERE {asked.indexed.where} LIMIT {LIST_STRETCH_ROWS + 1}"
-        (rows,) = tx.row(f"SELECT COUNT(*) FROM ({few}) few", asked.indexed.values) or (0,)
-        if rows <= LIST_STRETCH_ROWS:
-            return _ids(tx, asked.index, walk.and_all(narrow), count), None
+    walk = [*plan.walk, *_before("t.task_id", before)]
+    if plan.indexed:
+        where, params = _where(plan.indexed)
+        index = dialect.force_index(tx.connection, plan.index)
+        few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_STRETCH_ROWS + 1}"
+        if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_STRETCH_ROWS:
+            return _ids(tx, plan.index, walk + plan.rest, count), None
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
     while True:
-        edge = None
-        if narrow.texts:
-            edge = next(iter(_ids(tx, asked.walk_index, walk, 1, offset=LIST_STRETCH_ROWS - 1)), None)
-        stretch = walk if edge is None else walk.and_("t.task_id >= %s", edge)
-        found += _ids(tx, asked.walk_index, stretch.and_all(narrow), count - len(found))
-        if edge is None or len(found) == count:
+        edge = _ids(tx, plan.walk_index, walk, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
+        stretch = [*walk, ("t.task_id >= %s", edge)] if edge else walk
+        found += _ids(tx, plan.walk_index, stretch + plan.rest, count - len(found))
+        if not edge or len(found) == count:
             return found, None
         if time.monotonic() >= ends_at:
-            return found, edge
-        walk = asked.walk.and_("t.task_id < %s", edge)
+            return found, edge[0]
+        walk = [*plan.walk, ("t.task_id < %s", edge)]
 
 
-def _ids(tx: Tx, index: str, wanted: _Clauses, count: int, *, offset: int = 0) -> list[str]:
+def _ids(tx: Tx, index: str, conditions: list[Query], count: int, *, offset: int = 0) -> list[str]:
     """Newest first. The index is named: left to themselves, the optimisers read a whole namespace for a short range."""
-    forced = dialect.force_index(tx.connection, index)
-    sql = f"SELECT t.task_id FROM orbit_task t{forced} WHERE {wanted.where} ORDER BY t.task_id DESC"
-    return [task_id for (task_id,) in tx.rows(f"{sql} LIMIT {count} OFFSET {offset}", wanted.values)]
+    where, params = _where(conditions)
+    sql = f"SELECT t.task_id FROM orbit_task t{dialect.force_index(tx.connection, index)} WHERE {where}"
+    return [task_id for (task_id,) in tx.rows(f"{sql} ORDER BY t.task_id DESC LIMIT {count} OFFSET {offset}", params)]
 
 
-def _summaries(tx: Tx, task_ids: Sequence[str], columns: str = _SUMMARY) -> list[TaskView]:
-    if not task_ids:
-        return []
-    rows = tx.rows(
-        f"SELECT {columns} FROM orbit_task t{_JOINS} WHERE t.task_id IN ({dialect.placeholders(task_ids)})"
-        " ORDER BY t.task_id DESC",
-        task_ids,
-    )
-    return [_view(row) for row in rows]
-
-
-@dataclass(frozen=True, slots=True)
-class _Clauses:
-    """Conditions that must all hold, with their values."""
-
-    texts: tuple[str, ...] = ()
-    values: tuple[Any, ...] = ()
-
-    def and_(self, text: str, *values: Any) -> _Clauses:
-        return _Clauses((*self.texts, text), self.values + values)
-
-    def among(self, column: str, values: Sequence[Any]) -> _Clauses:
-        return self.and_(f"{column} IN ({dialect.placeholders(values)})", *values)
-
-    def and_all(self, others: _Clauses) -> _Clauses:
-        return _Clauses(self.texts + others.texts, self.values + others.values)
-
-    @property
-    def where(self) -> str:
-        return " AND ".join(self.texts)
-
-
-@dataclass(frozen=True, slots=True)
-class _Conditions:
-    """`walk`: what `walk_index` gives in the order of ids. `narrow`: all else. `indexed`: what `index` finds in another
-    order."""
-
-    walk_index: str
-    walk: _Clauses
-    narrow: _Clauses
-    index: str | None
-    indexed: _Clauses
-
-
-def _conditions(tx: Tx, principal: Principal, narrowed: TaskFilter) -> _Conditions | None:
-    """None where nothing can match."""
-    walk = _Clauses().and_("t.namespace_id = %s", principal.namespace_id)
-    narrow = _Clauses()
-    index, indexed = None, _Clauses()
-    if narrowed.queue_id is not None:
-        indexed = indexed.and_("t.queue_id = %s", narrowed.queue_id)
+def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
+    """None if nothing can match."""
+    namespace_id = principal.namespace_id
+    plan = _Plan(walk=[("t.namespace_id = %s", [namespace_id])])
+    if wanted.queue_id is not None:
+        plan.indexed.append(("t.queue_id = %s", [wanted.queue_id]))
     elif principal.queue_scope is not None:
         if not principal.queue_scope:
             return None
-        indexed = indexed.among("t.queue_id", sorted(principal.queue_scope))
-    is_walked_by_attention = narrowed.dead is True or set(narrowed.states) == {TaskState.UNKNOWN}
-    if narrowed.dead is True:
-        walk = walk.and_("t.attention = 'DEAD'")
-    elif narrowed.dead is False:
-        narrow = narrow.and_("(t.attention IS NULL OR t.attention <> 'DEAD')")
-    if set(narrowed.states) == {TaskState.UNKNOWN}:
-        walk = walk.and_("t.attention = 'UNKNOWN'")  # the same rows, by the index of what waits for a person
-    elif narrowed.states:
-        if not indexed.texts:
-            queues = "t.queue_id IN (SELECT queue_id FROM orbit_queue WHERE namespace_id = %s)"
-            indexed = indexed.and_(queues, principal.namespace_id)
-        indexed = indexed.among("t.state", [state.value for state in narrowed.states])
-    if indexed.texts:
-        index, narrow = "task_to_claim", narrow.and_all(indexed)
-    if narrowed.priority is not None:
-        narrow = narrow.and_("t.priority = %s", narrowed.priority)
-    if narrowed.handler is not None:
-        refs = tx.rows(
-            "SELECT handler_ref FROM orbit_handler WHERE namespace_id = %s AND handler = %s",
-            [principal.namespace_id, narrowed.handler],
-        )
-        if not refs:
+        plan.indexed.append(_among("t.queue_id", sorted(principal.queue_scope)))
+    only_unknown = set(wanted.states) == {TaskState.UNKNOWN}
+    if wanted.dead or only_unknown:
+        plan.walk_index = "task_needing_attention"
+    if wanted.dead:
+        plan.walk.append(("t.attention = 'DEAD'", []))
+    elif wanted.dead is False:
+        plan.rest.append(("(t.attention IS NULL OR t.attention <> 'DEAD')", []))
+    if only_unknown:
+        plan.walk.append(("t.attention = 'UNKNOWN'", []))
+    elif wanted.states:
+        if not plan.indexed:
+            all_queues = "t.queue_id IN (SELECT queue_id FROM orbit_queue WHERE namespace_id = %s)"
+            plan.indexed.append((all_queues, [namespace_id]))
+        plan.indexed.append(_among("t.state", [state.value for state in wanted.states]))
+    plan.rest += plan.indexed
+    if wanted.priority is not None:
+        plan.rest.append(("t.priority = %s", [wanted.priority]))
+    if wanted.handler is not None:
+        handlers = Handler.objects.filter(namespace_id=namespace_id, handler=wanted.handler)
+        if not handlers:
             return None
-        narrow = narrow.among("t.handler_ref", [ref for (ref,) in refs])
-    if narrowed.resource_key is not None:
-        ref = tx.row(
-            "SELECT resource_ref FROM orbit_resource_key WHERE namespace_id = %s AND resource_key = %s",
-            [principal.namespace_id, narrowed.resource_key],
-        )
-        if ref is None:
+        plan.rest.append(_among("t.handler_ref", [handler.pk for handler in handlers]))
+    if wanted.resource_key is not None:
+        key = ResourceKey.objects.filter(namespace_id=namespace_id, resource_key=wanted.resource_key).first()
+        if key is None:
             return None
-        index, indexed = "task_waiting_for_resource", _Clauses().and_("t.resource_ref = %s", ref[0])
-        narrow = narrow.and_all(indexed)
+        plan.index, plan.indexed = "task_waiting_for_resource", [("t.resource_ref = %s", [key.pk])]
+        plan.rest += plan.indexed
     # Ids begin with the moment of acceptance: the range of ids spares the rows outside, the column decides exactly.
-    if narrowed.created_from is not None:
-        walk = walk.and_("t.task_id >= %s", _id_floor(narrowed.created_from))
-        narrow = narrow.and_("t.created_at >= %s", narrowed.created_from)
-    if narrowed.created_to is not None:
-        slack = narrowed.created_to + 2 * US_PER_SECOND  # ids of one burst may run ahead of the clock by a second
-        walk = walk.and_("t.task_id < %s", _id_floor(slack))
-        narrow = narrow.and_("t.created_at < %s", narrowed.created_to)
-    walk_index = "task_needing_attention" if is_walked_by_attention else "task_in_namespace"
-    return _Conditions(walk_index, walk, narrow, index, indexed)
+    if wanted.created_from is not None:
+        plan.walk.append(("t.task_id >= %s", [ids.id_floor(max(0, wanted.created_from))]))
+        plan.rest.append(("t.created_at >= %s", [wanted.created_from]))
+    if wanted.created_to is not None:
+        slack = wanted.created_to + 2 * US_PER_SECOND  # ids of one burst may run ahead of the clock by a second
+        plan.walk.append(("t.task_id < %s", [ids.id_floor(max(0, slack))]))
+        plan.rest.append(("t.created_at < %s", [wanted.created_to]))
+    return plan
 
 
-def _id_floor(at_us: int) -> str:
-    return ids.id_floor(max(0, at_us))
+def _among(column: str, values: Sequence[Any]) -> Query:
+    return f"{column} IN ({dialect.placeholders(values)})", values
+
+
+def _before(column: str, task_id: str | None) -> list[Query]:
+    return [] if task_id is None else [(f"{column} < %s", [task_id])]
+
+
+def _where(conditions: Sequence[Query]) -> Query:
+    return " AND ".join(sql for sql, _ in conditions), [value for _, values in conditions for value in values]

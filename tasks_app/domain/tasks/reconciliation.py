@@ -8,16 +8,16 @@ from enum import Enum
 from typing import Any
 
 from tasks_app import faults
-from tasks_app.attempt_items import Answer, error_json
+from tasks_app.attempt_items import error_json
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import steps
-from tasks_app.domain.tasks.cancellation import require_revision
-from tasks_app.domain.tasks.rows import TaskRow, lock_own
+from tasks_app.domain.tasks import recorded_steps, steps
+from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition
-from tasks_app.states import EventType, Steps, TaskState
-from tasks_app.transactions import Tx, unit
+from tasks_app.models import AuditEntry
+from tasks_app.states import EventType, StepState, TaskState
+from tasks_app.transactions import Tx, idempotent_unit, unit
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
 
@@ -44,68 +44,89 @@ class Verdict:
 
 
 def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
-    """Settles an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition (not UNKNOWN),
-    RevisionConflict.
+    """Settles an UNKNOWN task. Raises NotFound, PermissionDenied, FailedPrecondition and RevisionConflict."""
 
-    A decision whose commit answer was lost is looked up in the audit: the same decision of the same actor on the same
-    revision is this one; anybody else's is told as what it is.
-    """
-
-    def run(tx: Tx) -> TaskRow:
-        return reconcile_locked(tx, lock_own(tx, principal, task_id), verdict, revision=revision, actor=actor)
-
-    def confirmed(tx: Tx) -> TaskRow:
+    def run(tx: Tx, *, may_be_done: bool = False) -> TaskRow:
         row = lock_own(tx, principal, task_id)
-        if _was_decided(tx, row, verdict, revision=revision, actor=actor):
+        if may_be_done and _was_decided(task_id, verdict, revision=revision, actor=actor):
             return row
-        return reconcile_locked(tx, row, verdict, revision=revision, actor=actor)
+        if row.state is not TaskState.UNKNOWN:
+            message = f"only an UNKNOWN task can be reconciled; this one is {row.state.value}"
+            raise wrong_state(row, "must be UNKNOWN", message)
+        require_revision(row, revision)
+        ledger = Ledger(tx)
+        state, changes = _outcome(ledger, row, verdict, actor)
+        data = {"decision": verdict.decision.value}
+        ledger.move(row, state, event=EventType.RECONCILED, data={**data, "reason": verdict.reason}, changes=changes)
+        ledger.write_audit(actor, "task.reconcile", row, revision=revision, reason=verdict.reason, data=data)
+        ledger.flush()
+        return row
 
-    row = unit(run, on_unknown=lambda: unit(confirmed))
+    row = unit(run, on_unknown=lambda: unit(lambda tx: run(tx, may_be_done=True)))
     faults.point("reconcile.committed")
     return row
 
 
-def reconcile_locked(tx: Tx, row: TaskRow, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
-    if row.state is not TaskState.UNKNOWN:
-        raise FailedPrecondition(
-            f"only an UNKNOWN task can be reconciled; this one is {row.state.value}",
-            details=[{"field": "state", "reason": "must be UNKNOWN", "state": row.state.value}],
-        )
-    require_revision(row, revision)
-    ledger = Ledger(tx)
-    data: dict[str, Any] = {"decision": verdict.decision.value, "reason": verdict.reason}
-    changes: dict[str, Any]
-    if verdict.decision in (Decision.RETRY, Decision.CONTINUE):
-        settled = _settle_step(ledger, row, verdict, actor)
-        if settled and row.cancel_requested_at is not None:
-            # It could not be canceled while nobody knew; the wish is not forgotten.
-            changes = {**settled, "error": None, "error_code": None}
-            ledger.move(row, TaskState.CANCELED, event=EventType.RECONCILED, data=data, changes=changes)
-            return _decided(ledger, row, verdict, revision=revision, actor=actor)
-        changes = {
-            "available_at": tx.now_us, "cancel_requested_at": None, "error": None, "error_code": None,
-            "max_attempts": row.max_attempts + 1 if settled else max(row.max_attempts, row.attempts + 1), **settled,
-        }  # fmt: skip
-        if row.deadline_at is not None and row.deadline_at <= tx.now_us:
-            # An operator's word stands above a deadline that passed while nobody knew.
-            changes["deadline_at"] = None
-        ledger.move(row, TaskState.READY, event=EventType.RECONCILED, data=data, changes=changes)
-    elif verdict.decision is Decision.SUCCEEDED:
-        changes = {"result": verdict.result or "null", "error": None, "error_code": None}
-        ledger.move(row, TaskState.SUCCEEDED, event=EventType.RECONCILED, data=data, changes=changes)
-    else:
+def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
+    """Whether the audit trail has this very decision. A revision has at most one, which may be somebody else's."""
+    entries = AuditEntry.objects.filter(object_id=task_id, action="task.reconcile", revision_before=revision)
+    ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
+    return any(
+        (entry.actor_kind, entry.actor, entry.request_id, entry.reason, json.loads(entry.data or "")["decision"])
+        == ours
+        for entry in entries
+    )
+
+
+def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tuple[TaskState, dict[str, Any]]:
+    """The state that the decision leads to, and the columns that change with it."""
+    if verdict.decision is Decision.FAILED:
         code, message, details = verdict.error or (RECONCILED_AS_FAILED, verdict.reason, None)
-        changes = {"error": error_json(code, message, details), "error_code": code}
-        ledger.move(row, TaskState.FAILED, event=EventType.RECONCILED, data=data, changes=changes)
-    return _decided(ledger, row, verdict, revision=revision, actor=actor)
+        return TaskState.FAILED, {"error": error_json(code, message, details), "error_code": code}
+    changes: dict[str, Any] = {"error": None, "error_code": None}
+    if verdict.decision is Decision.SUCCEEDED:
+        return TaskState.SUCCEEDED, {**changes, "result": verdict.result or "null"}
+    settled = _settle_open_step(ledger, row, verdict, actor)
+    changes |= settled
+    if settled and row.cancel_requested_at is not None:
+        return TaskState.CANCELED, changes  # the cancel had to wait while the outcome was unknown
+    changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
+    changes["max_attempts"] = row.max_attempts + 1 if settled else max(row.max_attempts, row.attempts + 1)
+    if row.is_past_deadline(ledger.tx.now_us):
+        changes["deadline_at"] = None  # the decision overrides a deadline that passed while the outcome was unknown
+    return TaskState.READY, changes
+
+
+def _settle_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
+    """Records the open step as done (CONTINUE) or forgets it (RETRY). Returns the task's columns that change."""
+    step = recorded_steps.open_step(row.task_id)
+    name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
+    if happened and (name is None or name != verdict.step):
+        message = "the task has no open step of that name"
+        raise FailedPrecondition.about("step.name", "must be the open step", message, step=name)
+    if name is None:
+        return {}
+    book = steps.open_books(ledger.tx, [row], [name])[row.task_id]
+    if happened:
+        _set_result(book, name, verdict.result or "null", actor)
+    else:
+        book.put(name, StepState.UNDONE, None).decided_by = None
+    return steps.write(ledger, [book])[row.task_id]
+
+
+def _set_result(book: steps.Book, name: str, result: str, actor: Actor) -> None:
+    try:
+        book.put(name, StepState.DONE, result).decided_by = actor.name
+    except steps.StepRefused as refused:
+        raise FailedPrecondition.about("step.result", refused.message, refused.message) from None
 
 
 def correct_step(
     principal: Principal, task_id: str, name: str, result: str, *, revision: int, reason: str, actor: Actor
 ) -> TaskRow:
-    """Writes anew what a person said that a step gave back: a replay then goes on behind the right result.
+    """Replaces the result that an operator gave a step, so that a replay continues with the right one. Idempotent.
 
-    Only of a dead letter, which no worker reads, and never what a worker reported. Repeatable. Raises NotFound,
+    Only for a dead letter, which no worker reads, and never for a result that a worker reported. Raises NotFound,
     PermissionDenied, FailedPrecondition and RevisionConflict.
     """
 
@@ -119,10 +140,8 @@ def correct_step(
         if step is None or step.decided_by is None:
             raise FailedPrecondition("only what a person said of a step can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
-            return row  # sent again
-        answer = book.settle(name, result, tx=tx, decided_by=actor.name)
-        if not isinstance(answer, Answer):
-            raise FailedPrecondition(answer[1], details=[{"field": "step.result", "reason": answer[1]}])
+            return row
+        _set_result(book, name, result, actor)
         ledger = Ledger(tx)
         steps.write(ledger, [book])
         ledger.note(row, event=EventType.STEP_DONE, data={"attempt": row.attempts, "step": name})
@@ -130,48 +149,4 @@ def correct_step(
         ledger.flush()
         return row
 
-    return unit(run, on_unknown=lambda: unit(run))
-
-
-def _settle_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
-    """The open step happened (CONTINUE), or is forgotten (RETRY); the columns that change with it. Raises
-    FailedPrecondition for a CONTINUE that names no open step."""
-    tx = ledger.tx
-    found = None
-    if row.steps == Steps.OPEN:
-        found = tx.row("SELECT name FROM orbit_step WHERE task_id = %s AND state = 'OPEN'", [row.task_id])
-    if verdict.decision is Decision.CONTINUE and (found is None or found[0] != verdict.step):
-        raise FailedPrecondition(
-            "the task has no open step of that name",
-            details=[{"field": "step.name", "reason": "must be the open step", "step": found and found[0]}],
-        )
-    if found is None:
-        return {}
-    name = found[0]
-    books = steps.open_books(tx, [row], [name])
-    result = (verdict.result or "null") if verdict.decision is Decision.CONTINUE else None
-    answer = books[row.task_id].settle(name, result, tx=tx, decided_by=actor.name)
-    if not isinstance(answer, Answer):
-        raise FailedPrecondition(answer[1], details=[{"field": "step.result", "reason": answer[1]}])
-    return steps.write(ledger, books.values())[row.task_id]
-
-
-def _decided(ledger: Ledger, row: TaskRow, verdict: Verdict, *, revision: int, actor: Actor) -> TaskRow:
-    data = {"decision": verdict.decision.value}
-    ledger.write_audit(actor, "task.reconcile", row, revision=revision, reason=verdict.reason, data=data)
-    ledger.flush()
-    return row
-
-
-def _was_decided(tx: Tx, row: TaskRow, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
-    """Whether this very decision took effect; at most one can on one revision."""
-    found = tx.row(
-        "SELECT actor_kind, actor, request_id, reason, data FROM orbit_audit_entry"
-        " WHERE object_id = %s AND action = 'task.reconcile' AND revision_before = %s",
-        [row.task_id, revision],
-    )
-    if found is None:
-        return False
-    *who_and_why, data = found
-    expected = [actor.kind.value, actor.name, actor.request_id, verdict.reason]
-    return who_and_why == expected and json.loads(data)["decision"] == verdict.decision.value
+    return idempotent_unit(run)

@@ -1,7 +1,7 @@
 """Replays and dismisses tasks that ended without success.
 
 A replay is a submit: the task is accepted again as a new one, and in the same unit the old one gets `replayed_as` and
-leaves the dead letters. The row of the old task is locked first, so a task is replayed once, whoever asks.
+leaves the dead letters. The row of the old task is locked first, so a task is replayed only once.
 """
 
 from __future__ import annotations
@@ -9,19 +9,20 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from datetime import timedelta
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, NamedTuple
 
-from tasks_app import dialect, faults, ids, telemetry
+from tasks_app import faults, ids, telemetry
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import waits
-from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult, Verdict
-from tasks_app.domain.tasks.cancellation import cancel_locked, require_revision
-from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own
+from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
+from tasks_app.domain.tasks.cancellation import cancel_locked
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.steps import mark_of_done, take_over
-from tasks_app.domain.tasks.submission import Accepted, AcceptedTask, Submission, accept, find_receipt, handler_refs
+from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_receipt, handler_refs
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, current
@@ -32,29 +33,18 @@ from tasks_app.errors import (
     InvalidArgument,
     NotFound,
     OrbitError,
-    Unauthenticated,
     Unavailable,
+    require_range,
 )
 from tasks_app.limits import REPLAY_LIMIT_MAX, REPLAY_LIMIT_MIN, RETRY_ATTEMPTS_MAX
-from tasks_app.models import Handler, Operation, Task
+from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.retries import NEVER, RetryPolicy
 from tasks_app.states import ENDS, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 from tasks_app.submission_request import SubmitRequest, priority_range
-from tasks_app.transactions import CommitOutcomeUnknown, Tx, unit, unit_with_insert
+from tasks_app.transactions import CommitOutcomeUnknown, Tx, idempotent_unit, unit, unit_with_insert
 
 _ONE_FORM: Final = b"orbit replay 1\n"  # a change of the normal form would need another name
 _MANY_FORM: Final = b"orbit replay many 1\n"
-
-
-# -- one task
-
-
-@dataclass(frozen=True, slots=True)
-class Replayed:
-    """`request` is what was submitted for the new task; None where the old one was pruned since (a repeat)."""
-
-    accepted: Accepted
-    request: SubmitRequest | None
 
 
 def replay(
@@ -67,129 +57,121 @@ def replay(
     steps: bool = True,
     traceparent: str | None = None,
     actor: Actor | None = None,
-) -> Replayed:
-    """Submits a FAILED, EXPIRED or CANCELED task again. The priority is the old one unless given. What is recorded as
-    done is taken over, unless `steps` is False.
+    operation: Operation = Operation.TASK_REPLAY,
+) -> Receipt:
+    """Submits a FAILED, EXPIRED or CANCELED task again, with its priority and finished steps unless told otherwise.
 
-    Answers and is refused like a submit; besides NotFound, PermissionDenied (queue out of scope), FailedPrecondition
-    (not in such a state) and AlreadyExists (replayed before under another key; `details` name the new task).
+    Raises what a submit raises, and NotFound, FailedPrecondition (not in such a state) and AlreadyExists (replayed
+    before under another key; `details` name the new task).
     """
-    order = _Order(source_id, priority, delay_ms, traceparent=traceparent, steps=steps)
-    return _replay(principal, order, Operation.TASK_REPLAY, key, actor or principal.actor)
+    content = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
+    digest = _digest(_ONE_FORM, content if steps else {**content, "steps": False})
 
+    def earlier_receipt(otherwise: OrbitError) -> Receipt:
+        receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
+        if receipt is None:
+            raise otherwise
+        return receipt
 
-@dataclass(frozen=True, slots=True)
-class _Order:
-    source_id: str
-    priority: int | None = None
-    delay_ms: int | None = None
-    traceparent: str | None = None
-    steps: bool = True
-
-    def digest(self) -> bytes:
-        content: dict[str, Any] = {
-            "task_id": self.source_id, "priority": self.priority, "delay_ms": self.delay_ms or None,
-        }  # fmt: skip
-        if not self.steps:
-            content["steps"] = False
-        return _digest(_ONE_FORM, content)
-
-
-def _replay(principal: Principal, order: _Order, operation: Operation, key: str, actor: Actor) -> Replayed:
-    def receipt_of_the_key() -> Accepted | None:
-        receipt = find_receipt(
-            principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=order.digest()
-        )
-        return None if receipt is None else Accepted(receipt, None)
-
-    request = _request_again(principal, order)
-    if request is None:
-        # Pruned, or never there: only a receipt can still answer.
-        if (repeated := receipt_of_the_key()) is None:
-            raise NotFound("no such task")
-        return Replayed(repeated, None)
-    mark, with_steps = mark_of_done(order.source_id) if order.steps else Steps.NONE, None
+    own = Task.objects.filter(task_id=source_id, namespace_id=principal.namespace_id)
+    source = own.select_related("handler", "resource").first()
+    if source is None:
+        return earlier_receipt(otherwise=NotFound("no such task"))  # it may have been pruned since
+    request = _request_again(source, priority, delay_ms)
+    mark, handler_ref = mark_of_done(source_id) if steps else Steps.NONE, None
     if mark is Steps.RECORDED:
         handler = (request.handler, request.handler_version)
-        with_steps = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
+        handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
     submission = Submission(
         key=key,
         request=request,
-        digest=order.digest(),
+        digest=digest,
+        actor=actor,
         operation=operation,
         action=Action.TASKS_REPLAY,
-        replayed_from=order.source_id,
-        traceparent=order.traceparent,
-        before_rows=lambda tx, task: _mark_replayed(tx, order.source_id, principal, task, actor),
-        after_rows=lambda tx, task: _inherit(tx, order.source_id, task.task_id, mark),
-        handler_ref=with_steps,
+        replayed_from=source_id,
+        traceparent=traceparent,
+        before_rows=lambda tx, task: _mark_replayed(tx, source_id, task, actor or principal.actor),
+        after_rows=lambda tx, task: _inherit(tx, source_id, task.task_id, mark),
+        handler_ref=handler_ref,
     )
     try:
-        return Replayed(accept(principal, submission, actor=actor), request)
-    except AlreadyExists:
-        # It may be this very key that replayed it, while this call waited for the row: then that is the receipt.
-        if (repeated := receipt_of_the_key()) is None:
-            raise
-        return Replayed(repeated, request)
+        return accept(principal, submission).receipt
+    except AlreadyExists as error:
+        return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
-def _inherit(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
-    """What a new task takes over from the one that it replays: its steps, and its parent while that is unfinished."""
-    if mark:
-        take_over(tx, source_id, task_id, mark)
-    for row in _with_parent(tx, source_id).values():
-        if row.task_id != source_id and row.state not in ENDS:
-            tx.execute("UPDATE orbit_task SET parent_task_id = %s WHERE task_id = %s", [row.task_id, task_id])
-            tx.insert("orbit_child", ("child_id", "parent_id"), [(task_id, row.task_id)])
-            waits.follow(tx, row.task_id, task_id)
+def _request_again(task: Task, priority: int | None, delay_ms: int | None) -> SubmitRequest:
+    retry = NEVER
+    if task.retry_mode == RetryMode.SAFE:
+        attempts = min(task.max_attempts, RETRY_ATTEMPTS_MAX)  # an operator's RETRY may have raised it past the limit
+        retry = RetryPolicy(RetryMode.SAFE, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
+    lasts = None if task.deadline_at is None else task.deadline_at - task.created_at
+    return SubmitRequest(
+        queue_id=task.queue_id,
+        handler=task.handler.handler,
+        handler_version=task.handler.handler_version,
+        payload_version=task.payload_version,
+        payload=task.payload,
+        priority=task.priority if priority is None else priority,
+        delay_ms=delay_ms,
+        expires_in_ms=None if lasts is None else lasts // timedelta(milliseconds=1),
+        attempt_timeout_ms=task.attempt_timeout_ms,
+        retry=retry,
+        resource_key=None if task.resource is None else task.resource.resource_key,
+    )
 
 
-def _with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
-    """That task and the one that submitted it, locked in the order of their ids."""
-    found = tx.row("SELECT parent_id FROM orbit_child WHERE child_id = %s", [task_id])
-    return lock(tx, [task_id] if found is None else [task_id, found[0]])
+def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
+    return lock(tx, [task_id, *Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)])
 
 
-def _mark_replayed(tx: Tx, source_id: str, principal: Principal, task: AcceptedTask, actor: Actor) -> None:
-    row = _with_parent(tx, source_id).get(source_id)
-    if row is None or row.namespace_id != principal.namespace_id:
+def _mark_replayed(tx: Tx, source_id: str, task: TaskView, actor: Actor) -> None:
+    row = _lock_with_parent(tx, source_id).get(source_id)
+    if row is None:
         raise NotFound("no such task")
     if row.replayed_as is not None:
-        raise AlreadyExists(
-            "the task was replayed before",
-            details=[{"field": "task_id", "reason": "was replayed before", "task_id": row.replayed_as}],
-        )
+        message = "the task was replayed before"
+        raise AlreadyExists.about("task_id", "was replayed before", message, task_id=row.replayed_as)
     if row.state not in REPLAYABLE:
-        raise FailedPrecondition(
-            f"a task that is {row.state.value} cannot be replayed",
-            details=[{"field": "state", "reason": "must be FAILED, EXPIRED or CANCELED", "state": row.state.value}],
-        )
+        message = f"a task that is {row.state.value} cannot be replayed"
+        raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}
-    ledger.note(row, event=EventType.REPLAYED, data=data, changes={"replayed_as": task.task_id})
+    ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
     ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, data=data)
     ledger.flush()
 
 
-def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
-    """Takes a replay back as long as the new task has not started: it is canceled, and the old one can be replayed.
+def _inherit(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
+    """A replay takes over the steps of its source, and its parent while that is unfinished."""
+    if mark:
+        take_over(tx, source_id, task_id, mark)
+    for parent in _lock_with_parent(tx, source_id).values():
+        if parent.task_id != source_id and parent.state not in ENDS:
+            Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
+            Child.objects.create(child_id=task_id, parent_id=parent.task_id)
+            # A parent that waits for its children watches the newest one.
+            Wait.objects.filter(task_id=parent.task_id, child_id__lt=task_id).update(child_id=task_id)
 
-    Raises NotFound, PermissionDenied, and FailedPrecondition (not replayed, or started since).
+
+def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
+    """Takes a replay back while the new task has not started: that is canceled, and the old one can be replayed again.
+
+    Raises PermissionDenied, and FailedPrecondition (not replayed, or started since).
     """
 
     def run(tx: Tx) -> None:
-        ((new_id,),) = tx.rows("SELECT replayed_as FROM orbit_task WHERE task_id = %s", [source_id]) or [(None,)]
+        new_id = Task.objects.filter(task_id=source_id).values_list("replayed_as", flat=True).first()
         rows = {} if new_id is None else lock(tx, [source_id, new_id])
-        source, new = rows.get(source_id), rows.get(new_id)
+        source, new = rows.get(source_id), rows.get(new_id or "")
         if source is None or new is None or source.namespace_id != principal.namespace_id:
             raise FailedPrecondition("the task was not replayed")
         principal.require_queue(source.queue_id)
         if source.replayed_as != new.task_id or new.state not in NOT_STARTED:
-            raise FailedPrecondition(
-                "the new task has started: cancel it instead",
-                details=[{"field": "task_id", "reason": "has started", "task_id": new.task_id}],
-            )
-        if tx.row("SELECT 1 FROM orbit_child WHERE child_id = %s", [new.task_id]) is not None:
+            message = "the new task has started: cancel it instead"
+            raise FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
+        if Child.objects.filter(child_id=new.task_id).exists():
             raise FailedPrecondition("another task waits for the new one: cancel it instead")
         cancel_locked(tx, new, revision=new.revision, reason="the replay was taken back", actor=actor)
         ledger = Ledger(tx)
@@ -199,31 +181,28 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
     unit(run)
 
 
-def _request_again(principal: Principal, order: _Order) -> SubmitRequest | None:
-    """What the source was submitted with, as far as it still means something; None if it is not there."""
-    own = Task.objects.filter(task_id=order.source_id, namespace_id=principal.namespace_id)
-    task = own.select_related("handler", "resource").first()
-    if task is None:
-        return None
-    # An operator's RETRY may have added an attempt: beyond what a submit may ask for it is not asked for again.
-    retry = NEVER
-    if task.retry_mode == RetryMode.SAFE:
-        attempts = min(task.max_attempts, RETRY_ATTEMPTS_MAX)
-        retry = RetryPolicy(RetryMode.SAFE, attempts, task.initial_backoff_ms, task.max_backoff_ms, task.multiplier)
-    lasts = None if task.deadline_at is None else task.deadline_at - task.created_at
-    return SubmitRequest(
-        queue_id=task.queue_id,
-        handler=task.handler.handler,
-        handler_version=task.handler.handler_version,
-        payload_version=task.payload_version,
-        payload=task.payload,
-        priority=task.priority if order.priority is None else order.priority,
-        delay_ms=order.delay_ms,
-        expires_in_ms=None if lasts is None else lasts // timedelta(milliseconds=1),
-        attempt_timeout_ms=task.attempt_timeout_ms,
-        retry=retry,
-        resource_key=None if task.resource is None else task.resource.resource_key,
-    )
+def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
+    """Takes a FAILED task out of the dead letters. Idempotent.
+
+    Raises NotFound, PermissionDenied, FailedPrecondition (not FAILED, or replayed; checked first) and RevisionConflict.
+    """
+
+    def run(tx: Tx) -> None:
+        row = lock_own(tx, principal, task_id)
+        if row.state is not TaskState.FAILED:
+            message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
+            raise wrong_state(row, "must be FAILED", message)
+        if row.replayed_as is not None:
+            message = "the task was replayed: it is no dead letter"
+            raise FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
+        if Task.objects.filter(task_id=task_id, dismissed_at=None).exists():
+            require_revision(row, revision)
+            ledger = Ledger(tx)
+            ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
+            ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
+            ledger.flush()
+
+    idempotent_unit(run)
 
 
 # -- many tasks
@@ -231,7 +210,7 @@ def _request_again(principal: Principal, order: _Order) -> SubmitRequest | None:
 
 @dataclass(frozen=True, slots=True)
 class SelectionOrder:
-    """Which tasks of a queue: in those states, of that handler (any version; None: any), the oldest `limit` of them.
+    """The oldest `limit` tasks of a queue in those states and of that handler (any version; None: any handler).
 
     Tasks that were replayed or dismissed are never among them. `priority` None keeps that of each.
     """
@@ -242,75 +221,65 @@ class SelectionOrder:
     limit: int = REPLAY_LIMIT_MAX
     priority: int | None = None
 
-    def digest(self) -> bytes:
-        content = {
-            "queue_id": self.queue_id,
-            "states": sorted(self.states),
-            "handler": self.handler,
-            "limit": self.limit,
-            "priority": self.priority,
-        }
-        return _digest(_MANY_FORM, content)
 
-
-@dataclass(frozen=True, slots=True)
-class ReplayedItem:
-    """What became of one task of the selection; the result is told as that of a batch item."""
-
+class ReplayedItem(NamedTuple):
     source_task_id: str
     result: ItemResult
 
 
 def replay_many(
-    principal: Principal,
-    order: SelectionOrder,
-    *,
-    key: str,
-    is_over: Callable[[], bool],
-    actor: Actor | None = None,
+    principal: Principal, order: SelectionOrder, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """Replays a selection, oldest first, each task in a transaction of its own.
+    """Replays a selection, oldest first, each task in a transaction of its own, until `is_over()`.
 
     The selection is frozen under the key before the first replay: the same key again covers the same tasks, gives the
-    same receipts and tries again what was refused or not reached. `is_over` says between two items that time is up.
-    Raises InvalidArgument, NotFound, PermissionDenied, IdempotencyConflict, Unavailable, all before any replay.
+    same receipts and retries what was refused or not reached. Raises InvalidArgument, NotFound, PermissionDenied,
+    IdempotencyConflict and Unavailable, all before any replay.
     """
-    actor = actor or principal.actor
-    sources = _frozen_selection(principal, order, key=key, actor=actor)
-    results: list[ReplayedItem] = []
+    sources = _frozen_selection(principal, order, key, actor or principal.actor)
+    replay_item = partial(replay, principal, priority=order.priority, actor=actor, operation=Operation.TASKS_REPLAY)
+    results = dict.fromkeys(sources, NOT_ATTEMPTED)
     for source_id in sources:
         if is_over():
             break
-        item = _Order(source_id, order.priority)
-        result = _replay_item(principal, item, _item_key(key, source_id), actor)
-        results.append(ReplayedItem(source_id, result))
-        if result.verdict is Verdict.UNKNOWN or isinstance(result.error, Unauthenticated):
+        # The blank keeps the key of an item apart from every key that a caller can send.
+        item_key = f"{hashlib.sha256(key.encode()).hexdigest()} {source_id}"
+        outcome: Receipt | OrbitError
+        try:
+            outcome = replay_item(source_id, key=item_key)
+        except OrbitError as error:
+            outcome = error
+        except Exception as error:  # what was committed before this item must be reported all the same
+            telemetry.batch_item_failed(error)
+            outcome = Unavailable()
+        results[source_id] = ItemResult.of(outcome)
+        if results[source_id].ends_batch:
             break
-    return results + [ReplayedItem(source_id, NOT_ATTEMPTED) for source_id in sources[len(results) :]]
+    return [ReplayedItem(*item) for item in results.items()]
 
 
-def _frozen_selection(principal: Principal, order: SelectionOrder, *, key: str, actor: Actor) -> list[str]:
-    """The tasks that the key stands for: those of its first call, selected and frozen now if this is it."""
-    fault = _selection_fault(principal, order)
+def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, actor: Actor) -> list[str]:
+    """The tasks that the key stands for. Its first use selects and stores them."""
+    namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(order.states)
+    identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
+    digest = _digest(_MANY_FORM, {**asdict(order), "states": states})
 
     def run(tx: Tx) -> list[str]:
-        now = current(tx, principal)
-        now.require(Action.TASKS_REPLAY)
-        found = tx.row(
-            "SELECT digest, selection FROM orbit_idempotency_record WHERE namespace_id = %s AND operation = %s"
-            f" AND idempotency_key = %s{dialect.for_update(tx.connection)}",
-            [now.namespace_id, Operation.TASKS_REPLAY.value, key],
-        )
-        if found is not None and bytes(found[0]) == order.digest():
-            now.require_queue(order.queue_id)
-            return list(json.loads(found[1]))
-        if fault is not None:
-            raise fault
-        queues.get(now, order.queue_id)
-        if found is not None:
-            rule = "was used with other content"
-            raise IdempotencyConflict(details=[{"field": "idempotency_key", "reason": rule}])
-        return _freeze(tx, now, order, key, actor)
+        caller = current(tx, principal)
+        caller.require(Action.TASKS_REPLAY)
+        record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
+        if record is not None and bytes(record.digest) == digest:
+            caller.require_queue(order.queue_id)
+            return list(json.loads(record.selection or ""))
+        _require_valid(caller, order)
+        if record is not None:
+            raise IdempotencyConflict.about("idempotency_key", "was used with other content")
+        selection = _select(caller, order)
+        stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
+        IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
+        data = {"selected": len(selection), "states": states, "handler": order.handler, "limit": order.limit}
+        audit.write(tx, actor, operation, "queue", order.queue_id, namespace_id=namespace_id, data=data)
+        return selection
 
     try:
         selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
@@ -320,37 +289,13 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, *, key: str, 
     return selection
 
 
-def _selection_fault(principal: Principal, order: SelectionOrder) -> InvalidArgument | None:
-    if not REPLAY_LIMIT_MIN <= order.limit <= REPLAY_LIMIT_MAX:
-        rule = f"must be {REPLAY_LIMIT_MIN} to {REPLAY_LIMIT_MAX}"
-        return InvalidArgument.field("limit", rule, minimum=REPLAY_LIMIT_MIN, maximum=REPLAY_LIMIT_MAX)
+def _require_valid(principal: Principal, order: SelectionOrder) -> None:
+    require_range("limit", order.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
     if not order.states or not order.states <= REPLAYABLE:
         allowed = sorted(state.value for state in REPLAYABLE)
-        return InvalidArgument.field("states", "must be some of CANCELED, EXPIRED and FAILED", allowed=allowed)
-    lowest, highest = priority_range(principal.policy)
-    if order.priority is not None and not lowest <= order.priority <= highest:
-        return InvalidArgument.field("priority", f"must be {lowest} to {highest}", minimum=lowest, maximum=highest)
-    return None
-
-
-def _freeze(tx: Tx, principal: Principal, order: SelectionOrder, key: str, actor: Actor) -> list[str]:
-    selection = _select(principal, order)
-    tx.insert(
-        "orbit_idempotency_record",
-        ("record_id", "namespace_id", "operation", "idempotency_key", "digest", "selection", "created_at"),
-        [
-            (
-                ids.new_id(tx.now_us), principal.namespace_id, Operation.TASKS_REPLAY.value, key, order.digest(),
-                json.dumps(selection), tx.now_us,
-            )
-        ],
-    )  # fmt: skip
-    asked = {"states": sorted(order.states), "handler": order.handler, "limit": order.limit}
-    audit.write(
-        tx, actor, Operation.TASKS_REPLAY.value, "queue", order.queue_id, namespace_id=principal.namespace_id,
-        data={"selected": len(selection), **asked},
-    )  # fmt: skip
-    return selection
+        raise InvalidArgument.field("states", "must be some of CANCELED, EXPIRED and FAILED", allowed=allowed)
+    require_range("priority", order.priority, *priority_range(principal.policy))
+    queues.get(principal, order.queue_id)
 
 
 def _select(principal: Principal, order: SelectionOrder) -> list[str]:
@@ -359,71 +304,13 @@ def _select(principal: Principal, order: SelectionOrder) -> list[str]:
         namespace_id=principal.namespace_id, queue_id=order.queue_id, replayed_as=None, dismissed_at=None
     )
     if order.states == {TaskState.FAILED}:
-        wanted = wanted.filter(attention="DEAD")  # the same rows, in order, by the index of what waits for a person
+        wanted = wanted.filter(attention="DEAD")  # the same rows, from an index that has them in order
     else:
         wanted = wanted.filter(state__in=sorted(order.states))
     if order.handler is not None:
         handlers = Handler.objects.filter(namespace_id=principal.namespace_id, handler=order.handler)
         wanted = wanted.filter(handler__in=list(handlers))
     return list(wanted.order_by("task_id").values_list("task_id", flat=True)[: order.limit])
-
-
-def _item_key(key: str, source_id: str) -> str:
-    """The identity of one replay of a selection. The blank in it keeps it apart from every key that callers send."""
-    return f"{hashlib.sha256(key.encode()).hexdigest()} {source_id}"
-
-
-def _replay_item(principal: Principal, item: _Order, key: str, actor: Actor) -> ItemResult:
-    try:
-        replayed = _replay(principal, item, Operation.TASKS_REPLAY, key, actor)
-    except Unavailable as error:
-        return ItemResult(Verdict.UNKNOWN, error=error)
-    except OrbitError as error:
-        return ItemResult(Verdict.REJECTED, error=error)
-    except Exception as error:
-        # The database failed, or we did: what was committed before this item must be told all the same.
-        telemetry.batch_item_failed(error)
-        return ItemResult(Verdict.UNKNOWN, error=Unavailable())
-    return ItemResult(Verdict.ACCEPTED, receipt=replayed.accepted.receipt)
-
-
-# -- dismiss
-
-
-def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> TaskRow:
-    """Takes a FAILED task out of the dead letters. Repeatable: dismissed twice is dismissed once.
-
-    Raises NotFound, PermissionDenied, FailedPrecondition (not FAILED, or replayed; judged before the revision) and
-    RevisionConflict.
-    """
-
-    def run(tx: Tx) -> TaskRow:
-        row = lock_own(tx, principal, task_id)
-        return dismiss_locked(tx, row, revision=revision, reason=reason, actor=actor)
-
-    return unit(run, on_unknown=lambda: unit(run))
-
-
-def dismiss_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str, actor: Actor) -> TaskRow:
-    if row.state is not TaskState.FAILED:
-        raise FailedPrecondition(
-            f"only a FAILED task can be dismissed; this one is {row.state.value}",
-            details=[{"field": "state", "reason": "must be FAILED", "state": row.state.value}],
-        )
-    if row.replayed_as is not None:
-        raise FailedPrecondition(
-            "the task was replayed: it is no dead letter",
-            details=[{"field": "task_id", "reason": "was replayed", "task_id": row.replayed_as}],
-        )
-    ((dismissed_at,),) = tx.rows("SELECT dismissed_at FROM orbit_task WHERE task_id = %s", [row.task_id])
-    if dismissed_at is not None:
-        return row
-    require_revision(row, revision)
-    ledger = Ledger(tx)
-    ledger.note(row, event=EventType.DISMISSED, data={"reason": reason}, changes={"dismissed_at": tx.now_us})
-    ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
-    ledger.flush()
-    return row
 
 
 def _digest(form: bytes, content: dict[str, Any]) -> bytes:

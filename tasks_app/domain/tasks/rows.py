@@ -1,15 +1,17 @@
-"""A task's row as plain values, read with or without a lock."""
+"""Locks tasks and reads their rows as plain values."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 
 from tasks_app import dialect
+from tasks_app.attempt_items import Answer, Held, Result
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.endings import Running
-from tasks_app.errors import NotFound
+from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
 from tasks_app.instants import US_PER_MS
+from tasks_app.models import Task
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import Steps, TaskState
 from tasks_app.transactions import Query, Tx
@@ -17,7 +19,7 @@ from tasks_app.transactions import Query, Tx
 
 @dataclass(slots=True)
 class TaskRow:
-    """Everything but payload, result and error, which the verbs that need them read by themselves."""
+    """A task without its payload, result and error, which are large and seldom needed."""
 
     task_id: str
     namespace_id: str
@@ -55,20 +57,29 @@ class TaskRow:
     parent_task_id: str | None
 
     @property
-    def retry(self) -> RetryPolicy:
-        return RetryPolicy(
-            self.retry_mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier
-        )
-
-    @property
     def attempt_timeout_at(self) -> int | None:
         if self.started_at is None or self.attempt_timeout_ms is None:
             return None
         return self.started_at + self.attempt_timeout_ms * US_PER_MS
 
+    def is_past_deadline(self, now_us: int) -> bool:
+        return self.deadline_at is not None and self.deadline_at <= now_us
+
+    def has_lease(self, now_us: int) -> bool:
+        """An expired lease is over even before a sweep has noticed."""
+        return self.lease_until is not None and self.lease_until > now_us
+
+    def is_held_by(self, held: Held, state: TaskState) -> bool:
+        """Whether the task is in `state` under exactly this attempt and fencing token."""
+        if self.state is not state or self.namespace_id != held.namespace_id:
+            return False
+        return self.attempt_id == held.attempt_id and self.fencing_token == held.fencing_token
+
     def as_running(self) -> Running:
         return Running(
-            retry=self.retry,
+            retry=RetryPolicy(
+                self.retry_mode, self.max_attempts, self.initial_backoff_ms, self.max_backoff_ms, self.multiplier
+            ),
             attempts=self.attempts,
             max_attempts=self.max_attempts,
             losses=self.losses,
@@ -80,7 +91,6 @@ class TaskRow:
 
 
 TASK_COLUMNS = ", ".join(field.name for field in fields(TaskRow))
-_STATE = [field.name for field in fields(TaskRow)].index("state")
 
 
 def from_columns(values: Sequence[object]) -> TaskRow:
@@ -90,15 +100,13 @@ def from_columns(values: Sequence[object]) -> TaskRow:
     return row
 
 
-def lock(tx: Tx, task_ids: Sequence[str], *, skip_locked: bool = False) -> dict[str, TaskRow]:
-    """The rows of those tasks, locked in the order of their ids (the documented order); absent ones are left out."""
-    if not task_ids:
-        return {}
-    return by_id(tx.rows(*lock_query(tx, task_ids, skip_locked=skip_locked)))
+def lock(tx: Tx, task_ids: Collection[str], *, skip_locked: bool = False) -> dict[str, TaskRow]:
+    """Locks tasks in the order of their ids. Those that do not exist, or were skipped, are left out."""
+    rows = tx.rows(*_lock_query(tx, task_ids, skip_locked)) if task_ids else []
+    return {values[0]: from_columns(values) for values in rows}
 
 
-def lock_query(tx: Tx, task_ids: Sequence[str], *, skip_locked: bool = False) -> Query:
-    """The SELECT behind `lock`, for a caller that sends it along with others; its rows are for `by_id`."""
+def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
     sql = (
         f"SELECT {TASK_COLUMNS} FROM orbit_task WHERE task_id IN ({dialect.placeholders(task_ids)})"
         f" ORDER BY task_id{dialect.for_update(tx.connection, skip_locked=skip_locked)}"
@@ -106,13 +114,36 @@ def lock_query(tx: Tx, task_ids: Sequence[str], *, skip_locked: bool = False) ->
     return sql, sorted(task_ids)
 
 
-def by_id(rows: Sequence[Sequence[object]]) -> dict[str, TaskRow]:
-    """The rows of `lock_query`, by task."""
-    return {str(values[0]): from_columns(values) for values in rows}
+class LockedTasks:
+    """Locks the tasks that workers' messages name. The clock and the queries `also` are read in the same round trip,
+    after the locks are granted.
+
+    With `wait=False`, tasks that another transaction holds are skipped and listed in `busy`.
+    """
+
+    def __init__(self, tx: Tx, task_ids: Collection[str], *, wait: bool, also: Sequence[Query] = ()) -> None:
+        locked, now, *self.also_read = tx.queries(_lock_query(tx, task_ids, not wait), tx.now_query(), *also)
+        tx.saw_now(now[0][0])
+        self._now_us = tx.now_us
+        self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
+        self.busy: set[str] = set()
+        if not wait and (missing := [task_id for task_id in task_ids if task_id and task_id not in self.rows]):
+            sql = f"SELECT task_id FROM orbit_task WHERE task_id IN ({dialect.placeholders(missing)})"
+            self.busy = {task_id for (task_id,) in tx.rows(sql, missing)}
+
+    def running(self, held: Held) -> TaskRow | None:
+        """The task, if it runs under this attempt with a lease that has not expired."""
+        row = self.rows.get(held.task_id)
+        is_running = row is not None and row.is_held_by(held, TaskState.RUNNING) and row.has_lease(self._now_us)
+        return row if is_running else None
+
+    def refusal(self, held: Held) -> Result:
+        """The answer for an attempt that was not found to hold its task."""
+        return Result(held.attempt_id, Answer.LOCKED if held.task_id in self.busy else Answer.LOST)
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
-    """(application_id, its oldest `wake_at`) where that has come: one seek an application, however many tasks wait."""
+    """(application_id, its oldest `wake_at`) where that has passed: one index seek for each application."""
     index = dialect.force_index(tx.connection, "task_to_wake")
     if tx.is_mysql:  # a loose scan of the index; a subquery for each application would read all of its tasks
         sql = f"SELECT application_id, MIN(wake_at) FROM orbit_task{index} WHERE wake_at <= %s GROUP BY application_id"
@@ -125,24 +156,25 @@ def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
     return [(application_id, int(at)) for application_id, at in tx.rows(sql, [now_us])]
 
 
-def lock_one(tx: Tx, task_id: str) -> TaskRow | None:
-    """The row of one task, locked; None when there is none."""
-    return lock(tx, [task_id]).get(task_id)
-
-
 def lock_own(tx: Tx, principal: Principal, task_id: str) -> TaskRow:
-    """A task of the credential's, locked. Raises NotFound; PermissionDenied where its queue is out of scope."""
-    row = lock_one(tx, task_id)
+    """Locks a task of the principal's namespace. Raises NotFound; PermissionDenied if its queue is out of scope."""
+    row = lock(tx, [task_id]).get(task_id)
     if row is None or row.namespace_id != principal.namespace_id:
         raise NotFound("no such task")
     principal.require_queue(row.queue_id)
     return row
 
 
-def require_own(tx: Tx, principal: Principal, task_id: str) -> None:
-    """The same without a lock, for who reads what stands beside the task."""
-    sql = "SELECT queue_id FROM orbit_task WHERE task_id = %s AND namespace_id = %s"
-    row = tx.row(sql, [task_id, principal.namespace_id])
-    if row is None:
-        raise NotFound("no such task")
-    principal.require_queue(row[0])
+def require_own(principal: Principal, task_id: str) -> None:
+    """The checks of `lock_own` without the lock, for reading a task's events, steps or logs."""
+    own = Task.objects.filter(task_id=task_id, namespace_id=principal.namespace_id)
+    principal.require_queue(first_or_not_found(own.values_list("queue_id", flat=True), "no such task"))
+
+
+def require_revision(row: TaskRow, revision: int) -> None:
+    if row.revision != revision:
+        raise RevisionConflict.about("revision", "the task changed since", current=str(row.revision))
+
+
+def wrong_state(row: TaskRow, reason: str, message: str) -> FailedPrecondition:
+    return FailedPrecondition.about("state", reason, message, state=row.state.value)

@@ -1,36 +1,28 @@
-"""Sends a named message to one task. It is recorded like a step that is done, and ends a wait for it."""
+"""Sends a named message to one task. It is recorded like a finished step, and ends a wait for it."""
 
 from __future__ import annotations
 
 import hashlib
 import json
 
-from tasks_app import dialect, faults, ids, telemetry
-from tasks_app.columns import RECORD_COLUMNS
+from tasks_app import faults, ids, telemetry
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps, waits
-from tasks_app.domain.tasks.rows import lock_own
+from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, current
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import SIGNAL_PREFIX
-from tasks_app.models import Operation
-from tasks_app.states import ENDS, Action, EventType
+from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.states import ENDS, Action, EventType, StepState
 from tasks_app.strict_json import canonical, parse_document
 from tasks_app.transactions import Tx, unit, unit_with_insert
 
 
 def signal(
-    principal: Principal,
-    task_id: str,
-    name: str,
-    payload: str,
-    *,
-    key: str,
-    actor: Actor,
-    reason: str | None = None,
+    principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
 ) -> None:
-    """Records the signal, or finds that this very call did so before. `payload` is JSON text.
+    """Records the signal, unless the same key did so before. `payload` is JSON text.
 
     Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was signaled under another key),
     FailedPrecondition (the task has ended, or its steps are at their limit).
@@ -39,63 +31,41 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
 
     def run(tx: Tx) -> None:
-        now = current(tx, principal)
-        now.require(Action.TASKS_SIGNAL)
-        found = tx.row(
-            "SELECT digest, queue_id FROM orbit_idempotency_record WHERE namespace_id = %s AND operation = %s"
-            f" AND idempotency_key = %s{dialect.for_update(tx.connection)}",
-            [now.namespace_id, Operation.TASK_SIGNAL.value, key],
-        )
-        if found is not None:
-            now.require_queue(found[1])
-            if bytes(found[0]) != digest:
-                rule = "was used with other content"
-                raise IdempotencyConflict(details=[{"field": "idempotency_key", "reason": rule}])
+        caller = current(tx, principal)
+        caller.require(Action.TASKS_SIGNAL)
+        identity = {"namespace_id": caller.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
+        record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
+        if record is not None:
+            caller.require_queue(record.queue_id or "")
+            if bytes(record.digest) != digest:
+                raise IdempotencyConflict.about("idempotency_key", "was used with other content")
             return
-        _signal_in(tx, now, task_id, name, payload, key=key, digest=digest, actor=actor, reason=reason)
+        row, ledger = lock_own(tx, caller, task_id), Ledger(tx)
+        _deliver(ledger, row, name, payload)
+        receipt = {"task_id": task_id, "queue_id": row.queue_id, "created_at": tx.now_us}
+        IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
+        ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
+        ledger.flush()
+        faults.point("signal.before_commit")
 
     unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
     faults.point("signal.committed")
     telemetry.SIGNALS.inc()
 
 
-def _signal_in(
-    tx: Tx,
-    principal: Principal,
-    task_id: str,
-    name: str,
-    payload: str,
-    *,
-    key: str,
-    digest: bytes,
-    actor: Actor,
-    reason: str | None,
-) -> None:
-    row = lock_own(tx, principal, task_id)
+def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     if row.state in ENDS:
-        raise FailedPrecondition(
-            f"the task has ended: it is {row.state.value}",
-            details=[{"field": "state", "reason": "must be unfinished", "state": row.state.value}],
-        )
-    ledger = Ledger(tx)
+        raise wrong_state(row, "must be unfinished", f"the task has ended: it is {row.state.value}")
     step = SIGNAL_PREFIX + name
-    (book,) = steps.open_books(tx, [row], [step]).values()
+    book = steps.open_books(ledger.tx, [row], [step])[row.task_id]
     if step in book.steps:
-        raise AlreadyExists(
-            "the task was given this signal before", details=[{"field": "name", "reason": "was signaled before"}]
-        )
-    if (fault := book.receive(step, payload, tx)) is not None:
-        raise FailedPrecondition(fault, details=[{"field": "name", "reason": fault}])
-    changes = steps.write(ledger, [book])[task_id]
+        raise AlreadyExists.about("name", "was signaled before", "the task was given this signal before")
+    try:
+        book.put(step, StepState.SIGNAL, payload)
+    except steps.StepRefused as refused:
+        raise FailedPrecondition.about("name", refused.message, refused.message) from None
+    changes = steps.write(ledger, [book])[row.task_id]
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
-    wait = waits.standing(tx, row)
-    if wait is not None and name in wait.signals:
+    wait = waits.current(row)
+    if wait is not None and name in json.loads(wait.signals):
         waits.wake(ledger, row)
-    record = (
-        ids.new_id(tx.now_us), row.namespace_id, Operation.TASK_SIGNAL.value, key, digest, task_id, row.queue_id,
-        tx.now_us,
-    )  # fmt: skip
-    tx.insert("orbit_idempotency_record", RECORD_COLUMNS, [record])
-    ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
-    ledger.flush()
-    faults.point("signal.before_commit")

@@ -1,52 +1,47 @@
-"""Records the steps of running tasks, as workers report them.
+"""Records the steps of running tasks. A step is a named part of a task that no later attempt has to repeat.
 
-    BEGUN   a step that must not run twice: its work starts once this is committed, and the step is open until then
+    BEGUN   a step that must not run twice; its work starts once this is committed, and it is open until reported
     DONE    it happened, with this result; a step that may be repeated is reported by this alone
-    UNDONE  it certainly had no effect: it is forgotten
+    UNDONE  it certainly had no effect, and is forgotten
 
-Each item is judged under the lock of its task, like a renewal. What becomes of a task whose attempt ends with an open
-step is decided in `endings.py`.
+`endings.py` decides what becomes of a task whose attempt ends with an open step.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
 from tasks_app import dialect, faults, ids, telemetry
 from tasks_app.attempt_items import Answer, Result, StepEvent, StepItem
-from tasks_app.domain.tasks.attempts import lock_now, running_row
 from tasks_app.domain.tasks.recorded_steps import ENTRY_BYTES_SQL, STEPS_BYTES_MAX
-from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.limits import STEP_RESULTS_BYTES_MAX, STEPS_MAX
+from tasks_app.models import Step, Task
 from tasks_app.states import EventType, Steps, StepState
-from tasks_app.transactions import Tx, insert_statement, reading, unit
+from tasks_app.transactions import Tx, idempotent_unit, insert_statement
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
-_COLUMNS = (
-    "step_id", "task_id", "name", "number", "state", "size", "result", "attempt", "begun_at", "done_at", "decided_by",
-)  # fmt: skip
-_EVENTS = {
-    StepEvent.BEGUN: EventType.STEP_BEGUN,
-    StepEvent.DONE: EventType.STEP_DONE,
-    StepEvent.UNDONE: EventType.STEP_UNDONE,
-}
+_FINISHED = (StepState.DONE, StepState.SIGNAL)
+
+
+class StepRefused(Exception):
+    """The step contradicts the record, or exceeds a limit. Nothing was changed."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code, self.message = code, message
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """RECORDED after the commit; ALREADY if this attempt recorded the very same; LOST as for a renewal; INVALID with
-    STEP_CONFLICT or STEP_LIMIT."""
+    """RECORDED; ALREADY if this attempt recorded the same before; LOST as for a renewal; or INVALID with a code."""
     if not items:
         return []
-
-    def run(tx: Tx) -> list[Result]:
-        return _record_in(tx, items, wait=wait)
-
-    # Safe to run again after a lost COMMIT: what it recorded answers ALREADY.
-    results = unit(run, on_unknown=lambda: unit(run))
+    results = idempotent_unit(lambda tx: _record_in(tx, items, wait=wait))
     faults.point("step.committed")
     for item, result in zip(items, results, strict=True):
         if result.answer is Answer.RECORDED:
@@ -55,27 +50,26 @@ def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
 
 
 def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]:
-    rows, passed_over = lock_now(tx, items, wait=wait)
-    books = open_books(tx, rows.values(), {item.name for item in items})
+    tasks = LockedTasks(tx, {item.held.task_id for item in items}, wait=wait)
+    books = open_books(tx, tasks.rows.values(), {item.name for item in items})
     ledger = Ledger(tx)
     results = []
     for item in items:
-        row = running_row(tx, rows, item.held)
+        row = tasks.running(item.held)
         if row is None:
-            locked = item.held.task_id in passed_over
-            results.append(Result(item.held.attempt_id, Answer.LOCKED if locked else Answer.LOST))
+            results.append(tasks.refusal(item.held))
             continue
-        fault = books[row.task_id].judge(item, tx)
-        if isinstance(fault, Answer):
-            results.append(Result(item.held.attempt_id, fault))
-            if fault is Answer.RECORDED:
-                data = {"attempt": row.attempts, "step": item.name}
-                ledger.note(row, event=_EVENTS[item.event], data=data)
-        else:
-            code, message = fault
-            results.append(Result(item.held.attempt_id, Answer.INVALID, code=code, message=message))
+        try:
+            answer = books[row.task_id].report(item)
+        except StepRefused as refused:
+            results.append(Result(item.held.attempt_id, Answer.INVALID, code=refused.code, message=refused.message))
+            continue
+        results.append(Result(item.held.attempt_id, answer))
+        if answer is Answer.RECORDED:
+            event = EventType(f"STEP_{item.event.value}")
+            ledger.note(row, event=event, data={"attempt": row.attempts, "step": item.name})
     for task_id, changes in write(ledger, books.values()).items():
-        ledger.note(rows[task_id], event=None, changes=changes)
+        ledger.note(tasks.rows[task_id], changes=changes)
     ledger.flush()
     faults.point("step.before_commit")
     return results
@@ -85,204 +79,158 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
 class _Step:
     """A row of `orbit_step`."""
 
+    task_id: str
+    name: str
     step_id: str
     number: int
-    state: StepState
-    size: int
-    result: str | None
-    attempt: int
-    begun_at: int | None
-    done_at: int | None
+    state: str
+    size: int = 0
+    result: str | None = None
+    attempt: int = 0
+    begun_at: int | None = None
+    done_at: int | None = None
     decided_by: str | None = None
+
+
+_COLUMNS = tuple(_Step.__annotations__)
 
 
 @dataclass(slots=True)
 class Book:
-    """The steps of one locked task: those that this unit names, and how many and how large they all are."""
+    """The steps of one locked task: those that this unit names, and the number and size of all of them."""
 
+    tx: Tx
     row: TaskRow
     steps: dict[str, _Step] = field(default_factory=dict)
-    counts: Counter[StepState] = field(default_factory=Counter)
+    counts: Counter[str] = field(default_factory=Counter)  # by state
     size: int = 0
     last_number: int = 0
-    _changed: set[str] = field(default_factory=set)
+    changed: set[str] = field(default_factory=set)
 
-    def judge(self, item: StepItem, tx: Tx) -> Answer | tuple[str, str]:
-        """Takes the report in, or says what is wrong with it: code and message."""
+    def report(self, item: StepItem) -> Answer:
+        """Applies a worker's report: RECORDED or ALREADY. Raises StepRefused."""
         step = self.steps.get(item.name)
-        state = StepState.UNDONE if step is None else step.state
-        is_mine = step is not None and step.attempt == self.row.attempts
+        before = StepState.UNDONE if step is None else step.state
+        after = StepState.OPEN if item.event is StepEvent.BEGUN else StepState(item.event.value)
         result = (item.result or "null") if item.event is StepEvent.DONE else None
-        if item.event is StepEvent.BEGUN:
-            if state is StepState.OPEN and is_mine:
-                return Answer.ALREADY
-            if state is StepState.DONE:
-                return CONFLICT, f"step {item.name!r} is done"
-            if self.counts[StepState.OPEN]:
-                return CONFLICT, "another step is open: report first whether it happened"
-            return self._put(item.name, StepState.OPEN, None, tx)
-        if item.event is StepEvent.DONE:
-            if state is StepState.DONE:
-                same = step is not None and is_mine and step.result == result
-                return Answer.ALREADY if same else (CONFLICT, f"step {item.name!r} is done")
-            return self._put(item.name, StepState.DONE, result, tx)
-        if step is not None and state is StepState.UNDONE and is_mine:
+        if step is not None and (step.state, step.result, step.attempt) == (after, result, self.row.attempts):
             return Answer.ALREADY
-        if state is not StepState.OPEN:
-            return CONFLICT, f"step {item.name!r} is not open"
-        return self._put(item.name, StepState.UNDONE, None, tx)
-
-    def settle(self, name: str, result: str | None, *, tx: Tx, decided_by: str) -> Answer | tuple[str, str]:
-        """A person says that the open step happened (with `result`), or that it did not (None)."""
-        answer = self._put(name, StepState.UNDONE if result is None else StepState.DONE, result, tx)
-        # Of what did not happen a worker will say what it gave back.
-        self.steps[name].decided_by = None if result is None else decided_by
-        return answer
-
-    def receive(self, name: str, payload: str, tx: Tx) -> str | None:
-        """A signal under the name of its step; or why it cannot be taken."""
-        answer = self._put(name, StepState.SIGNAL, payload, tx)
-        return None if isinstance(answer, Answer) else answer[1]
-
-    def _put(self, name: str, state: StepState, result: str | None, tx: Tx) -> Answer | tuple[str, str]:
-        old = self.steps.get(name)
-        size = 0 if result in (None, "null") else len(str(result).encode())
-        if state is not StepState.UNDONE:
-            is_new = old is None or old.state is StepState.UNDONE
-            if is_new and sum(self.counts.values()) - self.counts[StepState.UNDONE] >= STEPS_MAX:
-                return LIMIT, f"a task has at most {STEPS_MAX} steps"
-            if self.size + size > STEP_RESULTS_BYTES_MAX:
-                return LIMIT, f"the results of a task's steps have at most {STEP_RESULTS_BYTES_MAX} bytes together"
-            if is_new and self._would_fill_a_frame(tx, size):
-                return LIMIT, "names and results of the steps would not fit into one message"
-        if old is None:
-            self.last_number += 1
-            old = _Step(ids.new_id(tx.now_us), self.last_number, state, 0, None, 0, None, None)
-            self.steps[name] = old
-        else:
-            self.counts[old.state] -= 1
-        self.counts[state] += 1
-        self.size += size - old.size
-        if state is StepState.OPEN:
-            old.begun_at = tx.now_us
-        old.state, old.size, old.result, old.attempt = state, size, result, self.row.attempts
-        old.done_at = tx.now_us if state in (StepState.DONE, StepState.SIGNAL) else None
-        self._changed.add(name)
+        if item.event is StepEvent.UNDONE and before != StepState.OPEN:
+            raise StepRefused(CONFLICT, f"step {item.name!r} is not open")
+        if before == StepState.DONE:
+            raise StepRefused(CONFLICT, f"step {item.name!r} is done")
+        if item.event is StepEvent.BEGUN and self.counts[StepState.OPEN]:
+            raise StepRefused(CONFLICT, "another step is open: report first whether it happened")
+        self.put(item.name, after, result)
         return Answer.RECORDED
 
-    def _would_fill_a_frame(self, tx: Tx, size: int) -> bool:
-        """Only long names in great number can: the names are read only then."""
-        if self.size + size + 600 * sum(self.counts.values()) < STEPS_BYTES_MAX:
-            return False
-        ((taken,),) = tx.rows(f"SELECT SUM({ENTRY_BYTES_SQL}) FROM orbit_step WHERE task_id = %s", [self.row.task_id])
-        return int(taken) + size + 600 >= STEPS_BYTES_MAX
+    def put(self, name: str, state: StepState, result: str | None) -> _Step:
+        """Adds or changes a step. Raises StepRefused at a limit."""
+        step, now_us = self.steps.get(name), self.tx.now_us
+        size = 0 if result is None or result == "null" else len(result.encode())
+        if state is not StepState.UNDONE:
+            self._require_room(size, is_new=step is None or step.state == StepState.UNDONE)
+        if step is None:
+            self.last_number += 1
+            step = self.steps[name] = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
+        else:
+            self.counts[step.state] -= 1
+        self.counts[state] += 1
+        self.size += size - step.size
+        if state is StepState.OPEN:
+            step.begun_at = now_us
+        step.state, step.size, step.result, step.attempt = state.value, size, result, self.row.attempts
+        step.done_at = now_us if state in _FINISHED else None
+        self.changed.add(name)
+        return step
 
-    def mark(self) -> Steps:
-        """What the row of the task says of its steps."""
-        if self.counts[StepState.OPEN]:
-            return Steps.OPEN
-        if self.counts[StepState.DONE]:
-            return Steps.RECORDED
-        return Steps.SIGNALS if self.counts[StepState.SIGNAL] else Steps.NONE
-
-    def changed_rows(self) -> list[Sequence[Any]]:
-        return [
-            (step.step_id, self.row.task_id, name, step.number, step.state.value, step.size, step.result, step.attempt,
-             step.begun_at, step.done_at, step.decided_by)
-            for name, step in sorted(self.steps.items()) if name in self._changed
-        ]  # fmt: skip
-
-
-def write(ledger: Ledger, books: Iterable[Book]) -> dict[str, dict[str, Any]]:
-    """Adds the changed steps to the unit: one statement for all tasks. Returns by task what changes of its row."""
-    rows: list[Sequence[Any]] = []
-    changes = {}
-    for book in books:
-        if changed := book.changed_rows():
-            rows += changed
-            changes[book.row.task_id] = _changes_of_row(ledger.tx, book.row, book.mark())
-    if rows:
-        sql, params = insert_statement("orbit_step", _COLUMNS, rows)
-        ledger.also(sql.replace("INSERT", "REPLACE", 1), params)
-    return changes
+    def _require_room(self, size: int, *, is_new: bool) -> None:
+        if is_new and self.counts.total() - self.counts[StepState.UNDONE] >= STEPS_MAX:
+            raise StepRefused(LIMIT, f"a task has at most {STEPS_MAX} steps")
+        if self.size + size > STEP_RESULTS_BYTES_MAX:
+            message = f"the results of a task's steps have at most {STEP_RESULTS_BYTES_MAX} bytes together"
+            raise StepRefused(LIMIT, message)
+        # Only very many long names can fill a frame, so the names are read only when that is possible.
+        if is_new and self.size + size + 600 * self.counts.total() >= STEPS_BYTES_MAX:
+            sql = f"SELECT SUM({ENTRY_BYTES_SQL}) FROM orbit_step WHERE task_id = %s"
+            ((taken,),) = self.tx.rows(sql, [self.row.task_id])
+            if int(taken) + size + 600 >= STEPS_BYTES_MAX:
+                raise StepRefused(LIMIT, "names and results of the steps would not fit into one message")
 
 
 def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Book]:
-    """By task, for tasks that are locked; `names` are the steps that will be named."""
-    books = {row.task_id: Book(row) for row in rows}
+    """The books of locked tasks, by task, with the steps of these `names` loaded."""
+    books = {row.task_id: Book(tx, row) for row in rows}
     if not books:
         return books
-    marks, names = dialect.placeholders(books), sorted(names)
+    of_tasks, names = f"FROM orbit_step WHERE task_id IN ({dialect.placeholders(books)})", sorted(names)
     totals, named = tx.queries(
-        (
-            "SELECT task_id, state, COUNT(*), SUM(size), MAX(number) FROM orbit_step"
-            f" WHERE task_id IN ({marks}) GROUP BY task_id, state",
-            sorted(books),
-        ),
-        (
-            "SELECT task_id, name, step_id, number, state, size, result, attempt, begun_at, done_at, decided_by"
-            f" FROM orbit_step WHERE task_id IN ({marks}) AND name IN ({dialect.placeholders(names)})",
-            [*sorted(books), *names],
-        ),
+        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {of_tasks} GROUP BY task_id, state", [*books]),
+        (f"SELECT {', '.join(_COLUMNS)} {of_tasks} AND name IN ({dialect.placeholders(names)})", [*books, *names]),
     )
     for task_id, state, count, size, number in totals:
         book = books[task_id]
-        book.counts[StepState(state)] = int(count)
+        book.counts[state] = int(count)
         book.size += int(size)
         book.last_number = max(book.last_number, int(number))
-    for task_id, name, step_id, number, state, *rest in named:
-        books[task_id].steps[name] = _Step(step_id, number, StepState(state), *rest)
+    for step in (_Step(*values) for values in named):
+        books[step.task_id].steps[step.name] = step
     return books
 
 
-def mark_of_done(task_id: str) -> Steps:
-    """What a replay of that task, which has ended, takes over."""
-    with reading() as tx:
-        states = {state for (state,) in tx.rows("SELECT DISTINCT state FROM orbit_step WHERE task_id = %s", [task_id])}
+def write(ledger: Ledger, books: Iterable[Book]) -> dict[str, dict[str, Any]]:
+    """Adds the changed steps to the ledger as one statement. Returns the columns of each task that change with them."""
+    changed = [book for book in books if book.changed]
+    if rows := [attrgetter(*_COLUMNS)(book.steps[name]) for book in changed for name in sorted(book.changed)]:
+        ledger.also(*insert_statement("orbit_step", _COLUMNS, rows, verb="REPLACE INTO"))
+    return {book.row.task_id: _task_changes(ledger.tx, book.row, _mark(+book.counts)) for book in changed}
+
+
+def _mark(states: Container[str]) -> Steps:
+    """The `steps` column of a task that has steps in these states."""
+    if StepState.OPEN in states:
+        return Steps.OPEN
     if StepState.DONE in states:
         return Steps.RECORDED
     return Steps.SIGNALS if StepState.SIGNAL in states else Steps.NONE
 
 
-def take_over(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
-    """Gives a new task the steps of another one that are done."""
-    rows = tx.rows(
-        "SELECT name, number, state, size, result, begun_at, done_at, decided_by FROM orbit_step"
-        " WHERE task_id = %s AND state IN ('DONE', 'SIGNAL') ORDER BY number",
-        [source_id],
-    )
-    taken = [
-        (ids.new_id(tx.now_us), task_id, name, number, state, size, result, 0, begun_at, done_at, decided_by)
-        for name, number, state, size, result, begun_at, done_at, decided_by in rows
-    ]
-    tx.insert("orbit_step", _COLUMNS, taken)
-    tx.execute("UPDATE orbit_task SET steps = %s WHERE task_id = %s", [mark.value, task_id])
-
-
-def _changes_of_row(tx: Tx, row: TaskRow, mark: Steps) -> dict[str, Any]:
-    """The columns that change with it. A task with recorded steps stands in a line that only workers read who know
-    steps: that of its handler `with_steps`."""
+def _task_changes(tx: Tx, row: TaskRow, mark: Steps) -> dict[str, Any]:
+    """A task with recorded steps moves to its handler's twin `with_steps`, which only workers that know steps claim."""
     if row.steps == mark:
         return {}
     changes: dict[str, Any] = {"steps": mark.value}
     if (row.steps >= Steps.RECORDED) is not (mark >= Steps.RECORDED):
-        changes["handler_ref"] = _handler_ref(tx, row.handler_ref, with_steps=mark >= Steps.RECORDED)
+        changes["handler_ref"] = _twin_handler(tx, row.handler_ref, with_steps=mark >= Steps.RECORDED)
     return changes
 
 
-def _handler_ref(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
+def _twin_handler(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
     find = (
         "SELECT other.handler_ref FROM orbit_handler one JOIN orbit_handler other"
         " ON other.namespace_id = one.namespace_id AND other.handler = one.handler"
         " AND other.handler_version = one.handler_version AND other.with_steps = %s WHERE one.handler_ref = %s"
     )
-    found = tx.row(find, [with_steps, handler_ref])
-    if found is None:  # made by the first worker that knows steps, so this is rare
+    found = tx.rows(find, [with_steps, handler_ref])
+    if not found:  # rare: the first worker that knows steps creates it
         tx.execute(
             f"{dialect.insert_ignore(tx.connection)} orbit_handler (namespace_id, handler, handler_version, with_steps)"
             " SELECT namespace_id, handler, handler_version, %s FROM orbit_handler WHERE handler_ref = %s",
             [with_steps, handler_ref],
         )
-        found = tx.row(find, [with_steps, handler_ref])
-    assert found is not None
-    return int(found[0])
+        found = tx.rows(find, [with_steps, handler_ref])
+    return int(found[0][0])
+
+
+def mark_of_done(task_id: str) -> Steps:
+    """The `steps` column of a replay that takes over the finished steps of this task."""
+    return _mark(set(Step.objects.filter(task_id=task_id, state__in=_FINISHED).values_list("state", flat=True)))
+
+
+def take_over(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
+    """Copies the finished steps of a task to its replay."""
+    copies = list(Step.objects.filter(task_id=source_id, state__in=_FINISHED).order_by("number"))
+    for step in copies:
+        step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
+    Step.objects.bulk_create(copies)
+    Task.objects.filter(task_id=task_id).update(steps=mark)

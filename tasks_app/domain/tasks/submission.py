@@ -1,20 +1,19 @@
 """Accepts tasks. A receipt means that the task, its idempotency record, its quota change, its event and its audit entry
 are in one committed transaction.
 
-    judged before the unit     semantic faults, whatever the time
+    checked before the unit    semantic faults, which do not depend on the time
     in one unit, in order      credential and scope again -> receipt of the key -> times, parent -> rows -> quotas last
 
-Every way to make a task (submit, batch item, replay, plan firing) comes through `accept_some`: by itself, or with
-others that share the transaction.
+Every way to create a task (submit, batch item, replay, plan firing) goes through `accept_some`.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 
 from django.db import IntegrityError
 
@@ -23,8 +22,8 @@ from tasks_app.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
-from tasks_app.domain.tasks import rows as task_rows
-from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, current, current_query, principal_of
 from tasks_app.errors import (
     ApplicationFull,
@@ -44,26 +43,25 @@ from tasks_app.states import Action, EventType, Lane, Policy, TaskState
 from tasks_app.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
 from tasks_app.transactions import CommitOutcomeUnknown, Query, Refused, Tx, insert_statement, unit, violated
 
-Hook: TypeAlias = "Callable[[Tx, AcceptedTask], None]"
-
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """One request to accept one task: its identity (operation, key), its content, and what else the task will say."""
+    """One request to accept one task: its identity (operation, key), its content, and where it comes from."""
 
     key: str
     request: SubmitRequest
     digest: bytes
+    actor: Actor | None = None  # for the audit entry; None: the credential
     operation: Operation = Operation.TASK_SUBMIT
     action: Action = Action.TASKS_SUBMIT
     replayed_from: str | None = None
     plan_id: str | None = None
     traceparent: str | None = None
-    # What belongs to the acceptance beside the task's own rows, in the same unit; not run for a repeat. `before_rows`
-    # comes before any other lock is taken but the key's, and what it raises refuses the submission.
-    before_rows: Hook | None = None
-    after_rows: Hook | None = None
-    handler_ref: int | None = None  # another line than that of the handler: a replay that takes steps over
+    # Further work in the same unit, not run for a repeat. `before_rows` runs while only the key is locked, and what it
+    # raises refuses the submission.
+    before_rows: Callable[[Tx, TaskView], None] | None = None
+    after_rows: Callable[[Tx, TaskView], None] | None = None
+    handler_ref: int | None = None  # in place of the handler's own: for a replay that takes steps over
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,61 +76,41 @@ class Receipt:
 
 
 @dataclass(frozen=True, slots=True)
-class AcceptedTask:
-    """The task as it was written, for an answer that needs no second look."""
-
-    task_id: str
-    priority: int
-    state: TaskState
-    available_at: int
-    deadline_at: int | None
-    created_at: int
-
-
-@dataclass(frozen=True, slots=True)
 class Accepted:
-    """`task` is None for a repeated acceptance: the task has moved on, ask for it."""
+    """`task` is the task as it was written; None for a repeat, since it may have changed by now."""
 
     receipt: Receipt
-    task: AcceptedTask | None
+    task: TaskView | None
 
 
-Outcome: TypeAlias = "Accepted | OrbitError"
+Outcome = Accepted | OrbitError
+_Checked = tuple[Submission, OrbitError | None]  # with its semantic fault
 
 
-def accept(principal: Principal, submission: Submission, *, actor: Actor | None = None) -> Accepted:
+def accept(principal: Principal, submission: Submission) -> Accepted:
     """Accepts a task, or returns the receipt of the key that it was accepted under before.
 
-    `actor` is who the audit names, where that is not the credential.
-
     Two simultaneous calls with one key make one task: the second waits for the first, and is the acceptance if the
-    first rolls back. Raises a domain error for a refusal (nothing is written), Unavailable when the outcome cannot be
-    learned.
+    first rolls back. Raises a domain error for a refusal (nothing is written), Unavailable if the outcome is unknown.
     """
-    (outcome,) = accept_some(principal, [(submission, actor or principal.actor)])
+    (outcome,) = accept_some(principal, [submission])
     if isinstance(outcome, OrbitError):
         raise outcome
     return outcome
 
 
-def accept_some(principal: Principal, submissions: Sequence[tuple[Submission, Actor]]) -> list[Outcome]:
-    """Accepts the first of these submissions, at least one, in one transaction; gives their outcomes, in order.
+def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list[Outcome]:
+    """Accepts a prefix of the submissions, at least one, in one transaction, and returns what `accept` would for each.
 
-    It may stop early: call it again with the rest. It does where their payloads would not fit the packet, or where what
-    becomes of one depends on those before it (a key that comes twice, the last places under a quota). All are of one
-    operation, and one with `before_rows` comes alone.
-
-    An outcome is what `accept` would have said; Unavailable where it cannot be learned. An error of the database is
-    raised, and says nothing about the submissions one by one.
+    It stops where the payloads would not fit into a packet, or where an outcome depends on the earlier ones (a key that
+    comes twice, the last places under a quota): call it again with the rest. All must be of one operation, and one with
+    `before_rows` must come alone. A database error is raised, and says nothing about any single submission.
     """
-    wanted = [
-        _Wanted(submission, actor, semantic_fault(submission.request, principal.policy))
-        for submission, actor in _fitting(submissions)
-    ]
+    checked = [(one, semantic_fault(one.request, principal.policy)) for one in _fitting(submissions)]
     try:
-        outcomes = _accept_until_definite(principal, wanted)
+        outcomes = _accept_until_definite(principal, checked)
     except CommitOutcomeUnknown:
-        return [Unavailable() for _ in wanted]
+        return [Unavailable() for _ in checked]
     for outcome in outcomes:
         if isinstance(outcome, OrbitError):
             telemetry.REJECTED.labels(code=outcome.code).inc()
@@ -141,30 +119,23 @@ def accept_some(principal: Principal, submissions: Sequence[tuple[Submission, Ac
     return outcomes
 
 
-@dataclass(frozen=True, slots=True)
-class _Wanted:
-    submission: Submission
-    actor: Actor
-    fault: OrbitError | None
-
-
-def _fitting(submissions: Sequence[tuple[Submission, Actor]]) -> Sequence[tuple[Submission, Actor]]:
-    """The first ones, with no more payload than one may have: a server that takes its packet takes theirs."""
+def _fitting(submissions: Sequence[Submission]) -> Sequence[Submission]:
+    """The first ones, with no more payload together than a single one may have, which every server must take."""
     size = 0
-    for count, (submission, _) in enumerate(submissions):
+    for count, submission in enumerate(submissions):
         size += len(submission.request.payload.encode("utf-8"))
         if count and size > PAYLOAD_BYTES_MAX:
             return submissions[:count]
     return submissions
 
 
-def _accept_until_definite(principal: Principal, wanted: Sequence[_Wanted]) -> list[Outcome]:
+def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
     def run(tx: Tx) -> list[Outcome]:
-        return _accept_in(tx, principal, wanted)
+        return _accept_in(tx, principal, checked)
 
-    def look_again() -> list[Outcome]:
-        # The locking read in `_look` waits for the lost transaction to end; what it then sees is the truth. Whoever may
-        # not see it any more must not hear that nothing was accepted.
+    def resolve() -> list[Outcome]:
+        # The locking read of the keys waits for the lost transaction to end. A caller who has lost the right to see the
+        # result must not be told that nothing was accepted.
         try:
             outcomes = unit(run)
         except Refused as refused:
@@ -175,64 +146,57 @@ def _accept_until_definite(principal: Principal, wanted: Sequence[_Wanted]) -> l
 
     while True:
         try:
-            outcomes = unit(run, on_unknown=look_again)
+            outcomes = unit(run, on_unknown=resolve)
         except Refused as refused:
             return list(refused.args[0])
         except _ReferencesMissing as missing:
-            _make_references(principal.namespace_id, missing)
+            _create_references(principal.namespace_id, *missing.args)
         except IntegrityError as error:
             # Another request with the same key committed while this one waited: its receipt answers this one too.
             if not violated(error, "idempotency_key_unique"):
                 raise
         except OrbitError as refusal:
-            # The credential has ended, or somebody was faster at the last places under a quota.
-            if len(wanted) == 1:
+            # The credential has ended, or another request took the last places under a quota.
+            if len(checked) == 1:
                 return [refusal]
-            wanted = wanted[:1]
+            checked = checked[:1]
         else:
             faults.point("accept.committed")
             return outcomes
 
 
-def _accept_in(tx: Tx, asked_by: Principal, wanted: Sequence[_Wanted]) -> list[Outcome]:
-    """Raises Refused with the outcomes where none of them is to be committed."""
-    seen = _look(tx, asked_by, wanted)
+def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
+    """Raises Refused with the outcomes if there is nothing to commit."""
+    seen = _read(tx, principal, checked)
     outcomes: list[Outcome] = []
-    entering: dict[str, _Entering] = {}
-    taken: Counter[str] = Counter()
-    for one in wanted:
-        submission, queue_id = one.submission, one.submission.request.queue_id
-        if submission.key in entering:
+    new: dict[str, tuple[Submission, TaskView]] = {}  # by key
+    taken: Counter[str] = Counter()  # by queue
+    for submission, fault in checked:
+        if submission.key in new:
             break
         try:
-            accepted = _judge(tx, seen, one)
-            if accepted.task is not None:
-                if submission.before_rows is not None:
-                    submission.before_rows(tx, accepted.task)
-                if (full := seen.queues[queue_id].refusal()) is not None:
-                    raise full
+            accepted = _judge(tx, seen, submission, fault)
         except OrbitError as refusal:
             outcomes.append(refusal)
             continue
-        if accepted.task is not None:
-            if seen.queues[queue_id].refusal(taken[queue_id], len(entering)) is not None:
+        if (task := accepted.task) is not None:
+            if seen.queues[task.queue_id].refusal(taken[task.queue_id], len(new)) is not None:
                 break
-            taken[queue_id] += 1
-            entering[submission.key] = _Entering(submission, one.actor, accepted.task)
+            taken[task.queue_id] += 1
+            new[submission.key] = (submission, task)
         outcomes.append(accepted)
     if all(isinstance(outcome, OrbitError) for outcome in outcomes):
         raise Refused(outcomes)
-    if entering:
-        _insert(tx, seen, list(entering.values()))
-        for one_entering in entering.values():
-            if one_entering.submission.after_rows is not None:
-                one_entering.submission.after_rows(tx, one_entering.task)
+    if new:
+        _insert(tx, seen, list(new.values()), taken)
+        for submission, task in new.values():
+            if submission.after_rows is not None:
+                submission.after_rows(tx, task)
         faults.point("accept.before_commit")
     return outcomes
 
 
-@dataclass(frozen=True, slots=True)
-class _Queue:
+class _Queue(NamedTuple):
     default_priority: int | None
     max_unfinished: int | None
     unfinished: int
@@ -249,9 +213,8 @@ class _Queue:
         return None
 
 
-@dataclass(frozen=True, slots=True)
-class _Seen:
-    """What the submissions of one unit are judged by, as it was read in it."""
+class _Seen(NamedTuple):
+    """What a unit has read in order to check its submissions."""
 
     principal: Principal
     records: Mapping[str, Sequence[Any]]  # by idempotency key: digest, task_id, queue_id, created_at
@@ -260,94 +223,78 @@ class _Seen:
     parents: Mapping[str, TaskRow]  # locked
 
 
-def _look(tx: Tx, asked_by: Principal, wanted: Sequence[_Wanted]) -> _Seen:
-    """One round trip, and another one where there are parents. Raises Unauthenticated."""
-    namespace_id = asked_by.namespace_id
-    requests = [one.submission.request for one in wanted]
-    queue_ids = list({request.queue_id for request in requests})
-    keyed = list({request.resource_key for request in requests if request.resource_key is not None})
+def _read(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Seen:
+    """One round trip, and another one if there are parents. Raises Unauthenticated."""
+    namespace_id, submissions = principal.namespace_id, [submission for submission, _ in checked]
+    queue_ids = {one.request.queue_id for one in submissions}
+    queues_sql = (
+        "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished"
+        " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s"
+    )
     queries = [
-        current_query(tx, asked_by),
-        _records_query(tx, namespace_id, wanted[0].submission.operation, [one.submission.key for one in wanted]),
-        (
-            "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished"
-            " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-            f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
-            [*queue_ids, namespace_id],
-        ),
+        current_query(tx, principal),
+        _records_query(tx, namespace_id, submissions[0].operation, [one.key for one in submissions]),
+        (queues_sql, [*queue_ids, namespace_id]),
     ]
-    if keyed:
-        queries.append(
-            (
-                "SELECT resource_key, resource_ref FROM orbit_resource_key WHERE namespace_id = %s"
-                f" AND resource_key IN ({dialect.placeholders(keyed)})",
-                [namespace_id, *keyed],
-            )
-        )
-    credentials, records, queues, *resource_refs = tx.queries(*queries)
-    principal = principal_of(tx, credentials)
+    if keys := {one.request.resource_key for one in submissions} - {None}:
+        sql = "SELECT resource_key, resource_ref FROM orbit_resource_key WHERE namespace_id = %s AND resource_key IN"
+        queries.append((f"{sql} ({dialect.placeholders(keys)})", [namespace_id, *keys]))
+    credentials, records, queues, *resources = tx.queries(*queries)
     by_key = {row[0]: row[1:] for row in records}
-    parent_ids = {
-        one.submission.request.parent_task_id
-        for one in wanted
-        if one.fault is None and one.submission.key not in by_key
-    }
+    parent_ids = {one.request.parent_task_id for one, fault in checked if fault is None and one.key not in by_key}
     return _Seen(
-        principal,
+        principal_of(tx, credentials),
         by_key,
         {row[0]: _Queue(*row[1:]) for row in queues},
-        dict(resource_refs[0]) if resource_refs else {},
-        task_rows.lock(tx, [parent_id for parent_id in parent_ids if parent_id is not None]),
+        dict(resources[0]) if resources else {},
+        lock(tx, [parent_id for parent_id in parent_ids if parent_id is not None]),
     )
 
 
-def _judge(tx: Tx, seen: _Seen, one: _Wanted) -> Accepted:
-    """The receipt of the key, or the task as it is to be written. Raises what refuses the submission."""
-    submission, request, principal = one.submission, one.submission.request, seen.principal
+def _judge(tx: Tx, seen: _Seen, submission: Submission, fault: OrbitError | None) -> Accepted:
+    """The receipt of the key, or the task as it is to be written. Raises the error that refuses the submission."""
+    request, principal = submission.request, seen.principal
     principal.require(submission.action)
     record = seen.records.get(submission.key)
-    if record is not None and (receipt := _receipt_of(record, submission.digest)) is not None:
-        principal.require_queue(receipt.queue_id)
+    if record is not None and (receipt := _receipt_of(principal, record, submission.digest)) is not None:
         return Accepted(receipt, None)
     # The order of refusals: what is wrong with the request, then its queue, then the conflict.
-    if one.fault is not None:
-        raise one.fault
+    if fault is not None:
+        raise fault
     queue = seen.queues.get(request.queue_id)
     if queue is None:
-        raise NotFound("no such queue", details=[{"field": "queue_id", "reason": "no such queue"}])
+        raise NotFound.about("queue_id", "no such queue", "no such queue")
     principal.require_queue(request.queue_id)
     if record is not None:
-        raise IdempotencyConflict(
-            details=[{"field": "idempotency_key", "reason": "was used with other content", "task_id": record[1]}]
-        )
-    if (found := time_fault(request, tx.now_us)) is not None:
-        raise found
-    task = _shape(tx, principal, request, queue, _parent_priority(tx, seen, request))
-    return Accepted(Receipt(task.task_id, request.queue_id, task.created_at, deduplicated=False), task)
+        raise IdempotencyConflict.about("idempotency_key", "was used with other content", task_id=record[1])
+    if (fault := time_fault(request, tx.now_us)) is not None:
+        raise fault
+    task = _new_task(tx, submission, _priority(tx, seen, request))
+    if submission.before_rows is not None:
+        submission.before_rows(tx, task)
+    if (fault := queue.refusal()) is not None:
+        raise fault
+    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task)
 
 
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """The receipt of a key, for a repeat whose request cannot be made up again; None if it has none for this content.
-    Raises what the credential refuses.
-    """
+    """The receipt of a key with this content, if any: for a repeat whose request cannot be rebuilt."""
 
-    def look(tx: Tx) -> Receipt | None:
-        now = current(tx, principal)
-        now.require(action)
-        row = tx.row(*_records_query(tx, now.namespace_id, operation, [key]))
-        receipt = None if row is None else _receipt_of(row[1:], digest)
-        if receipt is not None:
-            now.require_queue(receipt.queue_id)
-        return receipt
+    def run(tx: Tx) -> Receipt | None:
+        caller = current(tx, principal)
+        caller.require(action)
+        row = tx.row(*_records_query(tx, caller.namespace_id, operation, [key]))
+        return None if row is None else _receipt_of(caller, row[1:], digest)
 
-    return unit(look)
+    return unit(run)
 
 
 def _records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
     """A locking read: it waits for a transaction that is still writing one of the keys."""
-    # Through any other index it would wait for keys that are none of its business.
+    # Through any other index it would wait for unrelated keys.
     index = dialect.force_index(tx.connection, "idempotency_key_unique") if tx.is_mysql else ""
     return (
         f"SELECT idempotency_key, digest, task_id, queue_id, created_at FROM orbit_idempotency_record{index}"
@@ -357,195 +304,174 @@ def _records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequen
     )
 
 
-def _receipt_of(record: Sequence[Any], wanted: bytes) -> Receipt | None:
-    """The receipt of a key's record (digest, task_id, queue_id, created_at), if it stands for this content."""
+def _receipt_of(principal: Principal, record: Sequence[Any], wanted: bytes) -> Receipt | None:
+    """The receipt in a key's record, if it is for this content. Raises PermissionDenied for a queue out of scope."""
     digest, task_id, queue_id, created_at = record
-    return Receipt(task_id, queue_id, created_at, deduplicated=True) if bytes(digest) == wanted else None
-
-
-def _parent_priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int | None:
-    """The priority of the running parent; None where there is no parent. Raises FailedPrecondition for a stale
-    token.
-    """
-    if request.parent_task_id is None:
+    if bytes(digest) != wanted:
         return None
-    parent = seen.parents.get(request.parent_task_id)
-    # A lease that ran out is over even before a sweep has noticed.
-    if (
-        parent is None
-        or parent.namespace_id != seen.principal.namespace_id
-        or parent.state is not TaskState.RUNNING
-        or str(parent.fencing_token) != request.parent_fencing_token
-        or parent.lease_until is None
-        or parent.lease_until <= tx.now_us
-    ):
-        raise FailedPrecondition(
-            "the parent is not running under this fencing token",
-            details=[{"field": "parent_fencing_token", "reason": "is not the current token of a running parent"}],
-        )
-    return parent.priority
+    principal.require_queue(queue_id)
+    return Receipt(task_id, queue_id, created_at, deduplicated=True)
 
 
-def _shape(
-    tx: Tx, principal: Principal, request: SubmitRequest, queue: _Queue, parent_priority: int | None
-) -> AcceptedTask:
-    available_at, deadline_at = resolve_times(request, tx.now_us)
-    if request.priority is not None:
-        priority = request.priority
-    elif parent_priority is not None:
-        priority = parent_priority
-    elif principal.policy is Policy.AGED:
-        priority = 0
+def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:
+    """As given, else the parent's, the queue's or the namespace's. Raises FailedPrecondition for a stale parent."""
+    if request.parent_task_id is not None:
+        parent = seen.parents.get(request.parent_task_id)
+        if (
+            parent is None
+            or parent.namespace_id != seen.principal.namespace_id
+            or parent.state is not TaskState.RUNNING
+            or str(parent.fencing_token) != request.parent_fencing_token
+            or not parent.has_lease(tx.now_us)
+        ):
+            reason = "is not the current token of a running parent"
+            raise FailedPrecondition.about(
+                "parent_fencing_token", reason, "the parent is not running under this fencing token"
+            )
+        default = parent.priority
+    elif seen.principal.policy is Policy.AGED:
+        default = 0
     else:
-        priority = principal.default_priority if queue.default_priority is None else queue.default_priority
-    return AcceptedTask(
+        of_queue = seen.queues[request.queue_id].default_priority
+        default = seen.principal.default_priority if of_queue is None else of_queue
+    return default if request.priority is None else request.priority
+
+
+def _new_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
+    request = submission.request
+    available_at, deadline_at = resolve_times(request, tx.now_us)
+    return TaskView(
         task_id=ids.new_id(tx.now_us),
+        queue_id=request.queue_id,
+        handler=request.handler,
+        handler_version=request.handler_version,
+        payload_version=request.payload_version,
+        payload=request.payload,
         priority=priority,
         state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED,
         available_at=available_at,
         deadline_at=deadline_at,
+        attempt_timeout_ms=request.attempt_timeout_ms,
+        resource_key=request.resource_key,
+        plan_id=submission.plan_id,
+        parent_task_id=request.parent_task_id,
         created_at=tx.now_us,
+        updated_at=tx.now_us,
+        retry=request.retry,
     )
 
 
-@dataclass(frozen=True, slots=True)
-class _Entering:
-    """A task that this unit writes, with what it was submitted by."""
-
-    submission: Submission
-    actor: Actor
-    task: AcceptedTask
-
-
-def _insert(tx: Tx, seen: _Seen, entering: Sequence[_Entering]) -> None:
-    """One statement a table, whatever the number of tasks. Raises _ReferencesMissing before anything is written."""
-    principal = seen.principal
-    handlers = _known_handlers(principal.namespace_id, entering, seen.resources)
+def _insert(tx: Tx, seen: _Seen, new: Sequence[tuple[Submission, TaskView]], by_queue: Mapping[str, int]) -> None:
+    """One statement for each table. Raises _ReferencesMissing before anything is written."""
+    principal, tasks = seen.principal, [task for _, task in new]
+    handlers = _cached_handlers(seen, tasks)
     waiting = resource_keys.Changes()
     hints: list[Hint] = []
     rows = []
-    for one in entering:
-        request, task = one.submission.request, one.task
-        handler_ref = one.submission.handler_ref or handlers[request.handler, request.handler_version]
-        resource_ref = None if request.resource_key is None else seen.resources[request.resource_key]
-        rows.append(_rows_of(tx, principal, one, handler_ref, resource_ref))
+    for submission, task in new:
+        handler_ref = submission.handler_ref or handlers[task.handler, task.handler_version]
+        resource_ref = None if task.resource_key is None else seen.resources[task.resource_key]
+        rows.append(_rows_of(tx, principal, submission, task, handler_ref, resource_ref))
         if task.state is TaskState.READY:
             if resource_ref is not None:
-                waiting.note(resource_ref, held=0, group=(request.queue_id, handler_ref))
+                waiting.note(resource_ref, held=0, group=(task.queue_id, handler_ref))
             hints.append(
-                Hint(HintKind.WORK_ADDED, namespace_id=principal.namespace_id, queue_id=request.queue_id,
+                Hint(HintKind.WORK_ADDED, namespace_id=principal.namespace_id, queue_id=task.queue_id,
                      task_id=task.task_id, handler_ref=handler_ref, priority=task.priority)
             )  # fmt: skip
-    records, tasks, events, entries = zip(*rows, strict=True)
+    records, task_rows, events, entries = zip(*rows, strict=True)
     first = [
-        # In the order of the keys: units that write the same ones wait at the first of them, and not in a circle.
+        # Sorted by key, so that units that write the same keys wait at the first of them and do not deadlock.
         insert_statement("orbit_idempotency_record", RECORD_COLUMNS, sorted(records, key=lambda record: record[3])),
-        insert_statement("orbit_task", TASK_INSERT_COLUMNS, tasks),
+        insert_statement("orbit_task", TASK_INSERT_COLUMNS, task_rows),
     ]
     then = [
         insert_statement("orbit_event", EVENT_COLUMNS, events),
         insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
     ]
-    families = [
-        (one.task.task_id, parent_id)
-        for one in entering
-        if (parent_id := one.submission.request.parent_task_id) is not None
-    ]
-    if families:
-        then.append(insert_statement("orbit_child", ("child_id", "parent_id"), families))
-    queues = Counter(one.submission.request.queue_id for one in entering)
-    counters, judge = quotas.counter_statements(
-        {queue_id: (count, 0) for queue_id, count in queues.items()}, {principal.application_id: (len(entering), 0)}
+    if children := [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]:
+        then.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
+    counters, check = quotas.counter_statements(
+        {queue_id: (count, 0) for queue_id, count in by_queue.items()}, {principal.application_id: (len(new), 0)}
     )
     if waiting:
-        # The places of the tasks in the line for a key depend on the key's locked row: a round trip of its own.
+        # The lanes of tasks with a resource key are assigned under the lock of the key: round trips of their own.
         tx.script(first)
         resource_keys.settle(tx, waiting)
         first = []
-    judge(tx.script([*first, *then, *counters])[len(first) + len(then) :])
+    check(tx.script([*first, *then, *counters])[len(first) + len(then) :])
 
-    def tell() -> None:
+    def announce() -> None:
         publish(*hints)
-        for one in entering:
-            request = one.submission.request
-            tallies.count(EventType.ACCEPTED, request.queue_id, handlers[request.handler, request.handler_version])
+        for task in tasks:
+            tallies.count(EventType.ACCEPTED, task.queue_id, handlers[task.handler, task.handler_version])
 
-    tx.after_commit(tell)
+    tx.after_commit(announce)
 
 
 def _rows_of(
-    tx: Tx, principal: Principal, one: _Entering, handler_ref: int, resource_ref: int | None
+    tx: Tx, principal: Principal, submission: Submission, task: TaskView, handler_ref: int, resource_ref: int | None
 ) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
     """The idempotency record, the task, its event and its audit entry."""
-    submission, request, task, retry = one.submission, one.submission.request, one.task, one.submission.request.retry
-    now, namespace_id = tx.now_us, principal.namespace_id
+    now, namespace_id, operation, retry = tx.now_us, principal.namespace_id, submission.operation.value, task.retry
     columns = {
         "task_id": task.task_id, "namespace_id": namespace_id, "application_id": principal.application_id,
-        "queue_id": request.queue_id, "handler_ref": handler_ref, "resource_ref": resource_ref,
-        "payload_version": request.payload_version, "payload": request.payload,
+        "queue_id": task.queue_id, "handler_ref": handler_ref, "resource_ref": resource_ref,
+        "payload_version": task.payload_version, "payload": task.payload,
         "priority": task.priority, "tier": 0 if principal.policy is Policy.AGED else -task.priority,
-        "state": task.state.value, "revision": 1,
+        "state": str(task.state), "revision": 1,
         "lane": (Lane.OPEN if resource_ref is None or task.state is not TaskState.READY else Lane.HELD).value,
         "attempts": 0, "losses": 0, "fencing_token": 0, "yields": 0, "yieldable": True,
         "retry_mode": retry.mode, "max_attempts": retry.max_attempts, "multiplier": retry.multiplier,
         "initial_backoff_ms": retry.initial_backoff_ms, "max_backoff_ms": retry.max_backoff_ms,
         "available_at": task.available_at, "deadline_at": task.deadline_at, "created_at": now, "updated_at": now,
-        "attempt_timeout_ms": request.attempt_timeout_ms, "traceparent": submission.traceparent,
-        "replayed_from": submission.replayed_from, "plan_id": submission.plan_id,
-        "parent_task_id": request.parent_task_id,
+        "attempt_timeout_ms": task.attempt_timeout_ms, "traceparent": submission.traceparent,
+        "replayed_from": submission.replayed_from, "plan_id": task.plan_id, "parent_task_id": task.parent_task_id,
     }  # fmt: skip
+    actor, data = submission.actor or principal.actor, json.dumps({"priority": task.priority})
+    event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, columns["state"], now, data)
     return (
-        (ids.new_id(now), namespace_id, submission.operation.value, submission.key, submission.digest, task.task_id,
-         request.queue_id, now),
+        (ids.new_id(now), namespace_id, operation, submission.key, submission.digest, task.task_id, task.queue_id, now),
         [columns[name] for name in TASK_INSERT_COLUMNS],
-        (ids.new_id(now), namespace_id, task.task_id, request.queue_id, EventType.ACCEPTED.value, 1, task.state.value,
-         now, json.dumps({"priority": task.priority})),
-        audit.entry(tx, one.actor, submission.operation.value, "task", task.task_id, namespace_id=namespace_id,
-                    revision_after=1),
-    )  # fmt: skip
+        (ids.new_id(now), namespace_id, *event),
+        audit.entry(tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1),
+    )
 
 
-# -- handlers and resource keys: made on demand, in a transaction of their own, never inside the unit that needs them
+# -- handlers and resource keys: created on demand in a transaction of their own, never in the unit that needs them
 
-Handler: TypeAlias = tuple[str, str]  # name, version
+Handler = tuple[str, str]  # name, version
 
 _CACHE_SIZE_MAX = 10_000
 _handlers: dict[tuple[str, str, str], int] = {}  # a handler's row never changes and is never deleted
 
 
 class _ReferencesMissing(Exception):
-    """Everything else is in order: make the rows that the tasks point to, then come again."""
-
-    def __init__(self, handlers: Collection[Handler], resource_keys: Collection[str]) -> None:
-        super().__init__(handlers, resource_keys)
-        self.handlers, self.resource_keys = sorted(handlers), sorted(resource_keys)
+    """The handlers `args[0]` and the resource keys `args[1]` must be created before the unit runs again."""
 
 
-def _known_handlers(
-    namespace_id: str, entering: Sequence[_Entering], known_keys: Collection[str]
-) -> dict[Handler, int]:
-    """From this process's memory. Raises _ReferencesMissing for what it, or the database, does not know."""
-    requests = [one.submission.request for one in entering]
-    wanted = {(request.handler, request.handler_version) for request in requests}
+def _cached_handlers(seen: _Seen, tasks: Sequence[TaskView]) -> dict[Handler, int]:
+    """Raises _ReferencesMissing for handlers that are not cached and resource keys that are not in the database."""
+    namespace_id, wanted = seen.principal.namespace_id, {(task.handler, task.handler_version) for task in tasks}
     found = {handler: ref for handler in wanted if (ref := _handlers.get((namespace_id, *handler))) is not None}
-    keys = {key for request in requests if (key := request.resource_key) is not None and key not in known_keys}
+    keys = {key for task in tasks if (key := task.resource_key) is not None and key not in seen.resources}
     if keys or len(found) < len(wanted):
-        raise _ReferencesMissing(wanted - found.keys(), keys)
+        raise _ReferencesMissing(sorted(wanted - found.keys()), sorted(keys))
     return found
 
 
-def _make_references(namespace_id: str, missing: _ReferencesMissing) -> None:
-    if missing.handlers:
-        handler_refs(namespace_id, missing.handlers)
-    if missing.resource_keys:
-        rows = [(namespace_id, resource_key, 0) for resource_key in missing.resource_keys]
-        unit(lambda tx: _insert_absent(tx, "orbit_resource_key", ("namespace_id", "resource_key", "held"), rows))
+def _create_references(namespace_id: str, handlers: Sequence[Handler], keys: Sequence[str]) -> None:
+    if handlers:
+        handler_refs(namespace_id, handlers)
+    if keys:
+        rows = [(namespace_id, key, 0) for key in keys]
+        _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
 
 
 def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: bool = False) -> dict[Handler, int]:
-    """The small integers of handlers. Those that are new to the namespace are made.
+    """The small integers of handlers; those that are new to the namespace are created.
 
-    A handler has another one `with_steps`, for its tasks that have recorded steps: they stand in a line of their own.
+    A handler has a twin `with_steps` for its tasks that have recorded steps, which only some workers may claim.
     """
 
     def known(tx: Tx) -> dict[Handler, int]:
@@ -558,23 +484,19 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
         return {(handler, version): int(ref) for handler, version, ref in rows}
 
     found = unit(known)
-    missing = [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]
-    if missing:
-        columns = ("namespace_id", "handler", "handler_version", "with_steps")
-        unit(lambda tx: _insert_absent(tx, "orbit_handler", columns, missing))
+    if missing := [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]:
+        _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
         found = unit(known)
-    if with_steps:
-        return found
-    if len(_handlers) > _CACHE_SIZE_MAX:
-        _handlers.clear()
-    _handlers.update({(namespace_id, *handler): ref for handler, ref in found.items()})
+    if not with_steps:
+        if len(_handlers) > _CACHE_SIZE_MAX:
+            _handlers.clear()
+        _handlers.update({(namespace_id, *handler): ref for handler, ref in found.items()})
     return found
 
 
-def _insert_absent(tx: Tx, table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Another request may have made some of them meanwhile."""
-    sql, params = insert_statement(table, columns, rows)
-    tx.execute(sql.replace("INSERT INTO", dialect.insert_ignore(tx.connection), 1), params)
+def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+    """Another request may have inserted some of them meanwhile."""
+    unit(lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection))))
 
 
 def forget_references() -> None:

@@ -1,17 +1,15 @@
-"""Sweeps: what time does to tasks. Every node runs them twice a second, in small batches.
+"""Moves tasks whose time has come: due tasks, deadlines, expired leases. Every node sweeps twice a second.
 
-One index names the rows whose time has come (`wake_at`, computed by the database), of each application apart. The
-applications with such rows share each batch equally, so that nobody's task waits behind the backlog of another. Each
-row is locked with SKIP LOCKED, looked at again, and moved by the row's own stored policy. A sweep that acts on an old
-reading changes nothing.
+An index on `wake_at`, which the database computes, lists such rows by application. The applications share each batch
+equally, so that no task waits behind another tenant's backlog. Each row is locked with SKIP LOCKED and checked again,
+so a stale read changes nothing.
 
-A batch is one transaction. One that fails is done again in parts, until what fails stands alone: that is set aside for
-a while and reported, and everything else goes on.
+A batch is one transaction. If it fails it is retried in parts, until the failing row stands alone; that row is reported
+and set aside for a while.
 """
 
 from __future__ import annotations
 
-import random
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
@@ -19,18 +17,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from django.conf import settings
-
-from tasks_app import dialect, faults, overload, telemetry
+from tasks_app import dialect, faults, overload
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.set_aside import SetAside, is_lock, is_of_a_row, short_patience
-from tasks_app.domain.tasks.attempts import apply_ending
+from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.endings import Report, ending_of
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.states import AttemptState, EventType, Lane, Policy, RetryPriority, TaskState
+from tasks_app.models import Application, ResourceKey
+from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
 from tasks_app.transactions import Tx, reading, unit
 
 BATCH = 200
@@ -38,15 +34,15 @@ OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is
 FLOODING_SHARE_MAX = 10  # and of one that floods it
 APPLICATIONS_PER_BATCH = 50
 RECHECK_BATCH = 50
-AHEAD_US = US_PER_SECOND  # more than lies between two sweeps
-LOCKED_SECONDS = 2.0  # so long a row that somebody held is looked past, and those behind it have their turn
+AHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
+LOCKED_SECONDS = 2.0  # for how long a row that was found locked is skipped, so that those behind it are swept
 
 _Due = tuple[str, str]  # application_id, task_id
 
 
 @dataclass(frozen=True, slots=True)
 class Swept:
-    """How many rows were due for a look, and how many of them changed. `more`: sweep again at once."""
+    """How many rows were due, and how many of them changed. `more`: sweep again at once."""
 
     seen: int
     changed: int
@@ -54,17 +50,17 @@ class Swept:
 
 
 class _Line:
-    """Whose turn it is, and what this process looks past at the head of the line."""
+    """Whose turn it is, and which rows this process skips."""
 
     def __init__(self) -> None:
         self.tasks: SetAside[_Due] = SetAside("task")
         self.applications: SetAside[str] = SetAside("application")
-        self.locked: dict[_Due, float] = {}  # by somebody else, when they were looked at; until when to look past them
-        self.last = ""  # application that had its turn
-        self.expected: Sequence[tuple[str, int]] = ()  # application, its next `wake_at`: as the last sweep saw it
+        self.locked: dict[_Due, float] = {}  # rows that were found locked, and until when to skip them
+        self.last = ""  # the application that was served last
+        self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
 
     def turn(self, waiting: Sequence[str]) -> list[str]:
-        """The next applications of those, in the order of their ids, around and around."""
+        """The next applications, round robin in the order of their ids."""
         if len(waiting) <= APPLICATIONS_PER_BATCH:
             return list(waiting)
         start = bisect_right(waiting, self.last)
@@ -73,7 +69,7 @@ class _Line:
         return chosen
 
     def parts(self, due: Sequence[_Due]) -> list[list[_Due]]:
-        """What failed before is tried by itself, behind the others."""
+        """Splits a batch: what failed before is tried separately, after the others."""
         found: dict[str, list[_Due]] = defaultdict(list)
         for one in due:
             found[one[0] if one in self.tasks or one[0] in self.applications else ""].append(one)
@@ -96,14 +92,14 @@ def sweep_due() -> Swept:
 
 def _next_due() -> tuple[list[_Due], bool]:
     """The same share of a batch for each application that has its turn, oldest first; and whether there is more."""
-    # Not until the end of the line: the backlog of one tenant may put that off for as long as it likes.
+    # Entries expire by time: one tenant's backlog could keep the sweep from ever reaching its end.
     _line.locked = {one: until for one, until in _line.locked.items() if until > time.monotonic()}
-    past = _line.tasks.resting() | _line.locked.keys()
-    beside = Counter(application_id for application_id, _ in past)
+    skipped = _line.tasks.resting() | _line.locked.keys()
+    extra = Counter(application_id for application_id, _ in skipped)
     closed = _line.applications.resting()
     with reading() as tx:
         now_us = tx.now_us
-        # A task that comes due leaves no event. If another node sweeps it, only this tells the workers here.
+        # A task that comes due leaves no event. If another node sweeps it, only this hint wakes our workers.
         publish(*(Hint(HintKind.CAME_DUE, application_id=one) for one, at in _line.expected if at <= now_us))
         _line.expected = due_by_application(tx, now_us + AHEAD_US)
         waiting = sorted(one for one, at in _line.expected if at <= now_us and one not in closed)
@@ -115,16 +111,16 @@ def _next_due() -> tuple[list[_Due], bool]:
             f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
             " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
         )
-        params = [value for one in turn for value in (one, now_us, share[one] + beside[one])]
+        params = [value for one in turn for value in (one, now_us, share[one] + extra[one])]
         rows = tx.rows(dialect.union_all(tx.connection, [arm] * len(turn)), params)
     read = Counter(application_id for application_id, _ in rows)
     left = Counter(share)
     due = []
     for one in rows:
-        if one not in past and left[one[0]]:
+        if one not in skipped and left[one[0]]:
             left[one[0]] -= 1
             due.append(one)
-    return due, len(turn) < len(waiting) or any(read[one] == share[one] + beside[one] for one in turn)
+    return due, len(turn) < len(waiting) or any(read[one] == share[one] + extra[one] for one in turn)
 
 
 def _share_max(application_id: str) -> int:
@@ -134,20 +130,18 @@ def _share_max(application_id: str) -> int:
 
 
 def _sweep(due: Sequence[_Due]) -> int:
-    """How many of these rows changed. Raises only what is no fault of any of them."""
+    """Returns how many of these rows changed. Raises only errors that none of the rows caused."""
     try:
         with short_patience():
             changed = unit(partial(_sweep_in, due=due))
     except Exception as error:
         if not is_of_a_row(error):
             raise
-        parts = _divided(due, by_row=not is_lock(error))
+        parts = _split(due, by_row=not is_lock(error))
         if len(parts) > 1:
             return sum(_sweep(part) for part in parts)
         application_id, task_id = due[0]
-        with reading() as tx:
-            row = tx.row("SELECT name FROM orbit_application WHERE application_id = %s", [application_id])
-        name = application_id if row is None else row[0]
+        name = Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id
         if is_lock(error):
             _line.applications.failed(application_id, error, application=name)
         else:
@@ -160,9 +154,8 @@ def _sweep(due: Sequence[_Due]) -> int:
     return changed
 
 
-def _divided(due: Sequence[_Due], *, by_row: bool) -> list[Sequence[_Due]]:
-    """By application; the rows of one application in halves, down to one row. A lock that is held (of a counter, of a
-    key) is in the way of all rows of the application."""
+def _split(due: Sequence[_Due], *, by_row: bool) -> list[Sequence[_Due]]:
+    """Splits by application, then in halves. A held lock (of a counter or key) blocks all rows of its application."""
     of: dict[str, list[_Due]] = defaultdict(list)
     for one in due:
         of[one[0]].append(one)
@@ -175,96 +168,42 @@ def _sweep_in(tx: Tx, due: Sequence[_Due]) -> int:
     rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
     _line.locked.update(dict.fromkeys((one for one in due if one[1] not in rows), time.monotonic() + LOCKED_SECONDS))
     ledger = Ledger(tx)
-    changed = sum(_wake(tx, ledger, row) for row in rows.values())
+    changed = sum(_wake(ledger, row) for row in rows.values())
     ledger.flush()
     faults.point("sweep.before_commit")
     return changed
 
 
-def _wake(tx: Tx, ledger: Ledger, row: TaskRow) -> bool:
-    """Does to one locked task what its time asks for; False if it asks for nothing any more."""
-    now = tx.now_us
-    deadline_passed = row.deadline_at is not None and row.deadline_at <= now
-    if row.state in (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED) and deadline_passed:
-        _tell_holder(ledger, row, "EXPIRED")
+def _wake(ledger: Ledger, row: TaskRow) -> bool:
+    """Applies what is due to one locked task; False if nothing is due any more."""
+    now = ledger.tx.now_us
+    if row.state in NOT_STARTED and row.is_past_deadline(now):
+        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
-        return True
-    if row.state is TaskState.SCHEDULED and row.available_at <= now:
+    elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
-        return True
-    if (
-        row.state is TaskState.READY
-        and row.lane == Lane.YIELDED
-        and row.visible_at is not None
-        and row.visible_at <= now
-    ):
+    elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
         ledger.enter_line(row)
-        return True
-    if row.lease_until is None or row.lease_until > now:
-        return False
-    if row.state is TaskState.RESERVED:
-        _tell_holder(ledger, row, "LEASE_LOST")
+    elif row.state is TaskState.RESERVED and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)
-        return True
-    if row.state is TaskState.RUNNING:
-        _lose(tx, ledger, row)
-        return True
-    return False
-
-
-def _lose(tx: Tx, ledger: Ledger, row: TaskRow) -> None:
-    """A running lease ran out: `endings.py` says what follows."""
-    ending = ending_of(
-        row.as_running(),
-        Report.LEASE_ENDED,
-        now_us=tx.now_us,
-        max_losses=settings.ORBIT.max_losses,
-        random_unit=random.random(),  # noqa: S311 - jitter
-    )
-    if row.attempt_id is not None:
-        ledger.end_attempt(row.attempt_id, AttemptState.LOST)
-    _tell_holder(ledger, row, "LEASE_LOST")
-    apply_ending(ledger, row, ending, lower_priority=_lowers(tx, row))
-    tx.after_commit(telemetry.LEASES_LOST.inc)
-
-
-def _lowers(tx: Tx, row: TaskRow) -> bool:
-    found = tx.row(
-        "SELECT q.retry_priority, n.policy FROM orbit_queue q JOIN orbit_namespace n ON n.namespace_id = q.namespace_id"
-        " WHERE q.queue_id = %s",
-        [row.queue_id],
-    )
-    return found is not None and found[0] == RetryPriority.LOWER and found[1] == Policy.STRICT
-
-
-def _tell_holder(ledger: Ledger, row: TaskRow, reason: str) -> None:
-    if row.session_id is not None and row.attempt_id is not None:
-        ledger.hint(
-            Hint(
-                HintKind.RESERVATION_REVOKED,
-                namespace_id=row.namespace_id,
-                queue_id=row.queue_id,
-                task_id=row.task_id,
-                session_id=row.session_id,
-                attempt_id=row.attempt_id,
-                detail=reason,
-            )
-        )
+    elif row.state is TaskState.RUNNING and not row.has_lease(now):
+        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "LEASE_LOST")
+        attempts.lose(ledger, row)
+    else:
+        return False
+    return True
 
 
 _keys: SetAside[int] = SetAside("resource_key")
 
 
 def recheck_resource_keys() -> int:
-    """Looks again at keys of which a waiter had to be passed over. Returns how many keys were looked at."""
-    past = _keys.resting()
+    """Rechecks the keys of which a locked waiter had to be skipped. Returns how many."""
+    skipped = _keys.resting()
     with reading() as tx:
-        rows = tx.rows(
-            "SELECT resource_ref FROM orbit_resource_key WHERE recheck_at IS NOT NULL AND recheck_at <= %s"
-            f" ORDER BY recheck_at LIMIT {RECHECK_BATCH + len(past)}",
-            [tx.now_us],
-        )
-    refs = [ref for (ref,) in rows if ref not in past]
+        due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at").values_list("pk", flat=True)
+    refs = [ref for ref in due[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
     for ref in refs:
         try:
             with short_patience():

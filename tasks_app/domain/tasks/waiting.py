@@ -1,7 +1,6 @@
-"""Explains why a task waits: the first condition that is not met, and when or by whom it will be.
+"""Explains why a task waits: the first condition of a claim that is not met, and when or by whom it will be.
 
-The gates are those of a claim, in the order of a claim. The rows are read one after the other without locks: an answer
-is true of a moment that has just passed, and authorises nothing.
+The rows are read one after the other without locks, so an answer may be outdated already and authorises nothing.
 """
 
 from __future__ import annotations
@@ -11,6 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
+
+from django.db.models import Count, Q
 
 from tasks_app import dialect
 from tasks_app.domain.tenants.applications import budget_of
@@ -60,13 +61,12 @@ class Worker:
     steps: bool = False
 
 
-# Who knows the connected workers of a namespace; an app above this one says so. None: nobody does, and nothing is said
-# of workers.
+# Returns the connected workers of a namespace; set by `workers_app`. Without it no reason mentions workers.
 _workers_of: Callable[[str], Sequence[Worker]] | None = None
 
 
 def know_workers_by(look_up: Callable[[str], Sequence[Worker]]) -> None:
-    """Registers who tells the connected workers of a namespace (its id), on whatever node they are."""
+    """Registers the function that returns the workers of a namespace, on all nodes."""
     global _workers_of
     _workers_of = look_up
 
@@ -83,29 +83,6 @@ def why(task_id: str) -> Waiting | None:
 
 
 def _first_gate(tx: Tx, task: Task) -> Waiting:
-    found = _by_its_own_rows(tx, task)
-    if found is not None:
-        return found
-    workers = None if _workers_of is None else _compatible(task, _workers_of(task.namespace_id))
-    if workers is not None and not workers:
-        detail = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
-        if task.resource is not None:
-            detail["resource_key"] = task.resource.resource_key
-        if task.steps >= Steps.RECORDED:
-            detail["steps"] = "recorded"
-        return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
-    found = _by_permits(tx, task)
-    if found is not None:
-        return found
-    if workers is not None:
-        free, capacity = _free_slots(tx, task, workers)
-        if free <= 0:
-            return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
-    ahead = _ahead(tx, task)
-    return Waiting(Reason.BEHIND_OTHERS, {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX})
-
-
-def _by_its_own_rows(tx: Tx, task: Task) -> Waiting | None:
     now = to_datetime(tx.now_us)
     if task.available_at > now:
         wait = getattr(task, "wait", None)
@@ -116,7 +93,21 @@ def _by_its_own_rows(tx: Tx, task: Task) -> Waiting | None:
         return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
     if task.queue.paused:
         return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
-    return None
+    workers = None if _workers_of is None else [one for one in _workers_of(task.namespace_id) if _can_run(one, task)]
+    if workers == []:
+        detail = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
+        if task.resource is not None:
+            detail["resource_key"] = task.resource.resource_key
+        if task.steps >= Steps.RECORDED:
+            detail["steps"] = "recorded"
+        return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
+    if (found := _by_permits(tx, task)) is not None:
+        return found
+    if workers and not _has_free_slot(task, workers):
+        capacity = sum(worker.capacity for worker in workers)
+        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
+    ahead = _ahead(tx, task)
+    return Waiting(Reason.BEHIND_OTHERS, {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX})
 
 
 def _waits_for(wait: Wait) -> dict[str, Any]:
@@ -129,7 +120,7 @@ def _waits_for(wait: Wait) -> dict[str, Any]:
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
         left = Task.objects.filter(task_id__in=children, finished_at=None)
         detail["children_left"] = left.count()
-        # Some of them if there are many: they wait for a person, and the parent with them.
+        # These wait for an operator, and the parent with them.
         unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
         if unknown_children := list(unknown[:HOLDERS_MAX]):
             detail["unknown_children"] = unknown_children
@@ -143,7 +134,6 @@ def _by_permits(tx: Tx, task: Task) -> Waiting | None:
             return Waiting(reason, {"running": owner.running, "max_running": owner.max_running})
     key, limit = task.resource, task.namespace.resource_limit
     if key is not None and key.held >= limit:
-        # Some of them if there are many.
         holders = Task.objects.filter(resource=key, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
         named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
         return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
@@ -154,41 +144,29 @@ def _by_permits(tx: Tx, task: Task) -> Waiting | None:
     return None
 
 
-def _compatible(task: Task, workers: Sequence[Worker]) -> list[Worker]:
-    return [
-        worker
-        for worker in workers
-        if task.queue_id in worker.queue_ids
+def _can_run(worker: Worker, task: Task) -> bool:
+    return (
+        task.queue_id in worker.queue_ids
         and (task.handler.handler, task.handler.handler_version) in worker.handlers
         and (worker.resource_keys or task.resource is None)
         and (worker.steps or task.steps < Steps.RECORDED)
-    ]
-
-
-def _free_slots(tx: Tx, task: Task, workers: Sequence[Worker]) -> tuple[int, int]:
-    """(slots free for this task, slots altogether) of those workers."""
-    queue_ids = sorted(frozenset().union(*(worker.queue_ids for worker in workers)))
-    states = sorted(state.value for state in LEASED)
-    rows = tx.rows(
-        "SELECT session_id, COUNT(*), SUM(CASE WHEN priority > 0 THEN 1 ELSE 0 END) FROM orbit_task"
-        f" WHERE queue_id IN ({dialect.placeholders(queue_ids)}) AND state IN ({dialect.placeholders(states)})"
-        " GROUP BY session_id",
-        [*queue_ids, *states],
     )
-    held = {session_id: (int(count), int(urgent)) for session_id, count, urgent in rows}
-    free = 0
+
+
+def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
+    queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
+    leased = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)).values_list("session_id")
+    counts = leased.annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
+    held = {session_id: (total, urgent) for session_id, total, urgent in counts}
     for worker in workers:
-        count, urgent = held.get(worker.session_id, (0, 0))
-        slots = worker.capacity - count
-        if task.priority > 0:
-            slots = min(slots, worker.capacity - worker.normal_reserved_slots - urgent)
-        free += max(0, slots)
-    return free, sum(worker.capacity for worker in workers)
+        total, urgent = held.get(worker.session_id, (0, 0))
+        if total < worker.capacity and (task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots):
+            return True
+    return False
 
 
 def _ahead(tx: Tx, task: Task) -> int:
-    """How many READY tasks of the queue the order puts first, counted up to one past `AHEAD_MAX`: one seek a
-    handler."""
+    """The number of READY tasks ahead in the queue, counted up to `AHEAD_MAX + 1` with one index seek a handler."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     before = (
         "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"

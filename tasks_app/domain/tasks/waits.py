@@ -1,16 +1,15 @@
-"""Tasks that wait: an attempt ended and gave everything back until a time, a signal or the end of all children.
+"""Suspends a task until a time, a signal or the end of all its children. It holds no permits meanwhile.
 
 Such a task is SCHEDULED like any other that is not due: `available_at` is when its wait ends at the latest, and a sweep
-brings it back. What may end the wait earlier stands in `orbit_wait`.
+wakes it. What may end the wait earlier is stored in `orbit_wait`.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from typing import Any, Final
 
-from tasks_app import dialect, telemetry
+from tasks_app import dialect, models, telemetry
 from tasks_app.attempt_items import Wait
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -33,7 +32,7 @@ def fault_of(wait: Wait, now_us: int) -> str | None:
 
 
 def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
-    """Ends a running attempt in a wait. What came before counts: the task is due at once then."""
+    """Ends a running attempt in a wait. If the signal has come or the children have ended, the task is due at once."""
     tx = ledger.tx
     due_at = NEVER_AT if wait.until is None else max(wait.until, tx.now_us)
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
@@ -46,21 +45,18 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
         data["signals"] = list(wait.signals)
     if wait.children:
         data["children"] = True
-        # The last child may end while this commits: who looks after both commits sees both.
+        # The last child may end while this commits, so the parent is checked again after the commit.
         ledger.hint(Hint(HintKind.CHILD_ENDED, namespace_id=row.namespace_id, task_id=row.task_id))
     signals = json.dumps(wait.signals, ensure_ascii=False)
     values = (row.task_id, row.attempts, wait.until, signals, child_id)
-    sql, params = insert_statement("orbit_wait", _COLUMNS, [values])
-    ledger.also(sql.replace("INSERT", "REPLACE", 1), params)
+    ledger.also(*insert_statement("orbit_wait", _COLUMNS, [values], verb="REPLACE INTO"))
     tx.after_commit(telemetry.WAITS.inc)
-    # Whoever comes to a wait is not what kills its workers: a task that polls for a month outlives their restarts.
+    # A task that reaches a wait does not crash its workers: one that polls for a month must outlive their restarts.
     changes = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
     if due_at > tx.now_us:
-        ledger.move(
-            row, TaskState.SCHEDULED, event=EventType.WAITING, data=data, changes={**changes, "lane": Lane.OPEN.value}
-        )
-    else:
-        ledger.move(row, TaskState.READY, event=EventType.WAITING, data=data, changes=changes)
+        changes["lane"] = Lane.OPEN.value  # not BACK_OFF
+    state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
+    ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
@@ -72,35 +68,23 @@ def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:
 
 
 def wake(ledger: Ledger, row: TaskRow) -> None:
-    """The wait of a locked task is over: it comes back as if its time had come."""
+    """Ends the wait of a locked task, as if its time had come."""
     ledger.move(row, TaskState.READY, changes={"available_at": ledger.tx.now_us})
 
 
-@dataclass(frozen=True, slots=True)
-class Standing:
-    """The wait that a task is in."""
-
-    until: int | None
-    signals: tuple[str, ...]
-    child_id: str | None  # that had not ended when it was looked at; None: it is not about children
-
-
-def standing(tx: Tx, row: TaskRow) -> Standing | None:
-    """The wait of a locked task; None if it is in none (any more)."""
+def current(row: TaskRow) -> models.Wait | None:
+    """The wait that a locked task is in, if any."""
     if row.state is not TaskState.SCHEDULED:
         return None
-    found = tx.row(
-        "SELECT until, signals, child_id FROM orbit_wait WHERE task_id = %s AND attempt = %s",
-        [row.task_id, row.attempts],
-    )
-    return None if found is None else Standing(found[0], tuple(json.loads(found[1])), found[2])
+    return models.Wait.objects.filter(task_id=row.task_id, attempt=row.attempts).first()
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
-    """The newest child up to `up_to` that has not ended. Children mostly end in the order in which they were submitted:
-    while the newest runs, no other one's end is worth a look.
+    """The newest unfinished child up to `up_to`. Children mostly end in the order of their submission, so the parent
+    watches only this one.
 
-    An end is for ever, so the next look may start there. A replay, which is newer, is noted by `follow`."""
+    An ended child stays ended, so the next search may start at this one. A replay, being newer, replaces it.
+    """
     join = "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"  # in this order, a child at a time
     found = tx.row(
         f"SELECT c.child_id FROM orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
@@ -108,10 +92,3 @@ def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | Non
         [parent_id, up_to],
     )
     return None if found is None else str(found[0])
-
-
-def follow(tx: Tx, parent_id: str, child_id: str) -> None:
-    """A locked parent has a new child: if it waits for its children, it waits for this one too."""
-    tx.execute(
-        "UPDATE orbit_wait SET child_id = %s WHERE task_id = %s AND child_id < %s", [child_id, parent_id, child_id]
-    )

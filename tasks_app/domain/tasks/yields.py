@@ -1,8 +1,7 @@
 """Takes unstarted reservations back from a worker so that more urgent tasks can run.
 
-Which of them go is decided in `tasks_app/yielding.py`. What has started is never touched: a `start` that comes in
-meanwhile wins or loses by the row's transaction. A yielded task keeps its place in line (`available_at` stays), is seen
-again after a short delay, and counts no attempt.
+`tasks_app/yielding.py` decides which. What has started is never touched: a concurrent `start` wins or loses the lock on
+the row. A yielded task keeps its place in the queue, is claimable again after a short delay, and counts no attempt.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from tasks_app import faults, telemetry
 from tasks_app.attempt_items import Held
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.claims import Candidate, ClaimOrder, claimable
-from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import YIELD_JITTER_RATIO
@@ -26,10 +25,9 @@ from tasks_app.yielding import Reservation, reservations_that_give_way
 
 
 def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slots: int | None) -> list[Held]:
-    """Puts back what gives way to tasks that `order`'s session could claim now if it had room; returns what was put
-    back.
+    """Puts back, and returns, the reservations that yield to tasks which the session could claim if it had room.
 
-    `reservations` stand in the order of their claims. `order.limit` is how many urgent tasks at most are looked for.
+    `reservations` are in the order of their claims. At most `order.limit` urgent tasks are considered.
     """
     if not reservations:
         return []
@@ -39,12 +37,16 @@ def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slo
 
 
 def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_urgent_slots: int | None) -> list[Held]:
-    candidates, room = claimable(tx, order, order.limit)
+    candidates, room = claimable(tx, order)
     if not candidates:
         return []
-    # Waits for whoever is at one of them: the lowest priority goes first, and a row passed over could be just that.
+    # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.
     rows = lock(tx, [held.task_id for held in reservations])
-    unstarted = {held.attempt_id: held for held in reservations if _is_unstarted(rows.get(held.task_id), held)}
+    unstarted = {
+        held.attempt_id: held
+        for held in reservations
+        if held.task_id in rows and rows[held.task_id].is_held_by(held, TaskState.RESERVED)
+    }
     present = []
     for number, held in enumerate(unstarted.values()):
         row = rows[held.task_id]
@@ -62,18 +64,10 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
     )
     for one in chosen:
         delay_ms = settings.ORBIT.yield_delay_ms * random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
-        ledger.move(
-            rows[unstarted[one.attempt_id].task_id],
-            TaskState.READY,
-            event=EventType.YIELDED,
-            data={"yields": one.yields},
-            changes={
-                "lane": Lane.YIELDED.value,
-                "visible_at": tx.now_us + round(delay_ms * US_PER_MS),
-                "yields": one.yields,
-                "yieldable": one.yieldable,
-            },
-        )
+        changes = {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + round(delay_ms * US_PER_MS)}
+        changes |= {"yields": one.yields, "yieldable": one.yieldable}
+        row = rows[unstarted[one.attempt_id].task_id]
+        ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": one.yields}, changes=changes)
     ledger.flush()
     tx.after_commit(lambda: telemetry.YIELDS.inc(len(chosen)))
     faults.point("yield.before_commit")
@@ -97,12 +91,3 @@ def _seatable(tx: Tx, candidates: Sequence[Candidate], room: dict[str, int]) -> 
             free[resource_ref] -= 1
         seated.append(-candidate.tier)
     return sorted(seated, reverse=True)
-
-
-def _is_unstarted(row: TaskRow | None, held: Held) -> bool:
-    return (
-        row is not None
-        and row.state is TaskState.RESERVED
-        and row.attempt_id == held.attempt_id
-        and row.fencing_token == held.fencing_token
-    )

@@ -188,7 +188,7 @@ def on_item(monkeypatch: pytest.MonkeyPatch, key: str, act) -> None:
     real = submission.accept_some
 
     def accept_some(principal: Any, submissions: Any) -> Any:
-        if submissions[0][0].key == key:
+        if submissions[0].key == key:
             act()
         return real(principal, submissions)
 

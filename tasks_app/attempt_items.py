@@ -1,28 +1,34 @@
-"""What workers ask for about attempts (start, renew, step, finish), and what each item is answered. Values only.
+"""Defines the items of `start`, `renew`, `step`, `finish` and `release`, and the result of each. Values only.
 
-The worker protocol makes them, the domain answers them (`domain/tasks/attempts.py`).
+One object goes the whole way: the protocol parses an item, its connection adds what the worker did not send, the domain
+(`domain/tasks/attempts.py`) returns a `Result`, and the protocol writes that.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
+from typing import Final
 
 from tasks_app.endings import Report
+from tasks_app.errors import OrbitError
 from tasks_app.states import TaskState
+
+UNKNOWN_TASK: Final = ""  # no task has this id
+NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
 
 
 class Answer(Enum):
-    """What became of one item. The words are those of the worker protocol."""
+    """What became of one item, in the words of the worker protocol."""
 
     STARTED = "STARTED"
-    LEASE_LOST = "LEASE_LOST"
+    LEASE_LOST = "LEASE_LOST"  # expired, taken or yielded
     CANCELED = "CANCELED"
     EXPIRED = "EXPIRED"
     QUEUE_PAUSED = "QUEUE_PAUSED"
-    LIMITED = "LIMITED"
+    LIMITED = "LIMITED"  # a permit or budget was used up since the claim; the reservation is given back
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"
     COMMITTED = "COMMITTED"
@@ -30,21 +36,21 @@ class Answer(Enum):
     INVALID = "INVALID"
     RELEASED = "RELEASED"
     LOST = "LOST"
-    LOCKED = "LOCKED"  # never told to a worker
+    LOCKED = "LOCKED"  # never sent to a worker
 
 
-@dataclass(frozen=True, slots=True)
+START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
+
+
+@dataclass(slots=True)
 class Held:
-    """An attempt as its holder names it. `task_id` was remembered with the offer, or found by `locate`.
-
-    `unsent`: it was started by its claim, and its worker was never told of it.
-    """
+    """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds task and namespace."""
 
     task_id: str
     attempt_id: str
     fencing_token: int
     namespace_id: str
-    unsent: bool = False
+    unsent: bool = False  # its claim started it, and the offer never left the node
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,41 +63,49 @@ class Starter:
     knows_steps: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class StartItem:
+@dataclass(slots=True)
+class Item:
+    """One item of a worker's message. An item with a `fault` is answered INVALID and never reaches the domain."""
+
     held: Held
+    fault: OrbitError | None = field(default=None, kw_only=True)
+
+    @property
+    def attempt_id(self) -> str:
+        return self.held.attempt_id
+
+
+@dataclass(slots=True)
+class StartItem(Item):
     starter: Starter
 
 
-@dataclass(frozen=True, slots=True)
-class RenewItem:
-    held: Held
+@dataclass(slots=True)
+class RenewItem(Item):
     percent: int | None = None
     message: str | None = None
-    with_event: bool = True  # False: the progress is kept, and the event feed does not tell of it
+    with_event: bool = True  # False: the progress is stored without an event
+    progress_fault: str | None = None  # why the progress was dropped; the lease is renewed all the same
 
 
 class StepEvent(Enum):
-    """What a worker says of a step."""
+    """What a worker reports of a step."""
 
     BEGUN = "BEGUN"  # it must not run twice, and begins once this is recorded
     DONE = "DONE"
     UNDONE = "UNDONE"  # it certainly had no effect
 
 
-@dataclass(frozen=True, slots=True)
-class StepItem:
-    """`result` is JSON text, exactly as reported; only with DONE."""
-
-    held: Held
+@dataclass(slots=True)
+class StepItem(Item):
     name: str
     event: StepEvent
-    result: str | None = None
+    result: str | None = None  # JSON text as sent; only with DONE
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedStep:
-    """A step as the next attempt is told of it."""
+    """A step as it is sent to the next attempt."""
 
     name: str
     is_open: bool
@@ -108,32 +122,38 @@ class Wait:
 
 
 @dataclass(frozen=True, slots=True)
-class FinishItem:
-    """`result` and `error_details` are JSON text, exactly as reported."""
+class ErrorReport:
+    """Why an attempt did not succeed."""
 
-    held: Held
-    report: Report
-    result: str | None = None
-    error_code: str | None = None
-    error_message: str | None = None
-    error_details: str | None = None
+    code: str
+    message: str
+    details: str | None = None  # JSON text as sent
+
+
+@dataclass(slots=True)
+class FinishItem(Item):
+    outcome: Report
+    result: str | None = None  # JSON text as sent
+    error: ErrorReport | None = None
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: Wait | None = None  # exactly with WAITING
-    connection_id: str = ""  # that has a slot free afterwards
+    connection_id: str = ""  # the connection that has a free slot afterwards
 
     def digest(self) -> bytes:
-        """What the report says, to know a repeat of it."""
-        content = [self.report.value, self.result, self.error_code, self.error_message, self.error_details,
-                   self.retryable, self.retry_after_ms]  # fmt: skip
+        """Identifies a repeat of this report. Digests are stored, so their content must not change."""
+        error = (None, None, None) if self.error is None else (self.error.code, self.error.message, self.error.details)
+        content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
         if self.wait is not None:
             content += [self.wait.until, self.wait.children, *self.wait.signals]
         return hashlib.sha256(json.dumps(content).encode()).digest()
 
+    @property
+    def error_code(self) -> str | None:
+        return None if self.error is None else self.error.code
+
     def error_json(self) -> str | None:
-        if self.error_code is None:
-            return None
-        return error_json(self.error_code, self.error_message or "", self.error_details)
+        return None if self.error is None else error_json(self.error.code, self.error.message, self.error.details)
 
 
 def error_json(code: str, message: str, details: str | None = None) -> str:
@@ -144,7 +164,7 @@ def error_json(code: str, message: str, details: str | None = None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The answer to one item, with what belongs to it."""
+    """The answer to one item, with the values that belong to it."""
 
     attempt_id: str
     answer: Answer
@@ -152,6 +172,6 @@ class Result:
     cancel_requested: bool = False
     state: TaskState | None = None
     revision: int | None = None
-    message: str | None = None  # INVALID: why
-    code: str = "INVALID_ARGUMENT"  # INVALID
-    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that knows them
+    message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
+    code: str = "INVALID_ARGUMENT"  # goes with `message`
+    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that knows steps

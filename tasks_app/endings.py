@@ -8,7 +8,7 @@ Pure: the rows' own values, the clock and the jitter are arguments. `domain/task
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, StrEnum
 
 from tasks_app.retries import RetryPolicy, retry_at
 from tasks_app.states import AttemptState, EventType, RetryMode, TaskState
@@ -27,15 +27,15 @@ class Asked(Enum):
     NOTHING = "nothing asked"
 
 
-class Report(Enum):
-    """What is known of the attempt: the columns of the table."""
+class Report(StrEnum):
+    """What is known of the attempt: the columns of the table. All but the last are outcomes of a worker's `finish`."""
 
-    SUCCEEDED = "finish SUCCEEDED"
-    FAILED = "finish FAILED"
-    CANCELED = "finish CANCELED"
-    UNKNOWN = "finish UNKNOWN"
-    WAITING = "finish WAITING"
-    LEASE_ENDED = "lease ends"
+    SUCCEEDED = "SUCCEEDED"
+    FAILED = "FAILED"
+    CANCELED = "CANCELED"
+    UNKNOWN = "UNKNOWN"  # the worker itself cannot know
+    WAITING = "WAITING"  # the task gives its slot back and is claimed again later
+    LEASE_ENDED = "LEASE_ENDED"
 
 
 @dataclass(frozen=True)

@@ -14,12 +14,13 @@ from dataclasses import dataclass, field, replace
 from tasks_app import dialect, ids
 from tasks_app.attempt_items import Held
 from tasks_app.domain.tasks.releases import release_in
+from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.submission import handler_refs
 from tasks_app.domain.tenants.credentials import Principal, principal_again
 from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import SESSION_RESUME_SECONDS
-from tasks_app.states import Action, TaskState
+from tasks_app.states import Action
 from tasks_app.transactions import Tx, unit
 from workers_app.protocol.client_messages import Capability, Hello
 
@@ -30,23 +31,6 @@ PRUNE_BATCH = 200
 
 
 @dataclass(frozen=True, slots=True)
-class HeldTask:
-    """An attempt that a session holds, as its task row says."""
-
-    task_id: str
-    attempt_id: str
-    fencing_token: int
-    queue_id: str
-    state: TaskState
-    priority: int
-    lease_until: int
-    deadline_at: int | None
-    attempt_timeout_ms: int | None
-    timeout_at: int | None
-    cancel_requested: bool
-
-
-@dataclass(frozen=True, slots=True)
 class OpenedSession:
     """A session that a connection now speaks for. `handler_refs` by capability are what it may claim; those
     `with_steps` are of tasks that have recorded steps."""
@@ -54,7 +38,7 @@ class OpenedSession:
     session_id: str
     resumed: bool
     handler_refs: dict[Capability, int]
-    held: tuple[HeldTask, ...]
+    held: tuple[TaskRow, ...]
     now_us: int
     handler_refs_with_steps: dict[Capability, int] = field(default_factory=dict)
 
@@ -154,43 +138,15 @@ def _resumable(tx: Tx, principal: Principal, session_id: str) -> _SessionRow | N
     return None if row is None else _SessionRow(tuple(json.loads(row[0])), row[1])
 
 
-def held_by(tx: Tx, session_id: str, queue_ids: Iterable[str]) -> list[HeldTask]:
+def held_by(tx: Tx, session_id: str, queue_ids: Iterable[str]) -> list[TaskRow]:
     """What the session holds in those queues and has not run out, oldest reservation first."""
     wanted = sorted(queue_ids)
     rows = tx.rows(
-        "SELECT task_id, attempt_id, fencing_token, queue_id, state, priority, lease_until, deadline_at, started_at,"  # noqa: S608
-        f" attempt_timeout_ms, cancel_requested_at FROM orbit_task WHERE queue_id IN ({dialect.placeholders(wanted)})"
+        f"SELECT {TASK_COLUMNS} FROM orbit_task WHERE queue_id IN ({dialect.placeholders(wanted)})"  # noqa: S608
         " AND state IN ('RESERVED', 'RUNNING') AND session_id = %s AND lease_until > %s ORDER BY attempt_id",
         [*wanted, session_id, tx.now_us],
     )
-    return [
-        HeldTask(
-            task_id,
-            attempt_id,
-            int(token),
-            queue_id,
-            TaskState(state),
-            priority,
-            lease_until,
-            deadline_at,
-            timeout_ms,
-            None if started_at is None or timeout_ms is None else started_at + timeout_ms * 1000,
-            cancel_requested_at is not None,
-        )
-        for (
-            task_id,
-            attempt_id,
-            token,
-            queue_id,
-            state,
-            priority,
-            lease_until,
-            deadline_at,
-            started_at,
-            timeout_ms,
-            cancel_requested_at,
-        ) in rows
-    ]
+    return [from_columns(row) for row in rows]
 
 
 def _check_queues(tx: Tx, principal: Principal, queue_ids: Sequence[str]) -> None:

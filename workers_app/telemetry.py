@@ -58,12 +58,12 @@ def session_opened(*, session_id: str, worker_name: str, resumed: bool, held: in
     )
 
 
-def attempt_started(*, session_id: str, attempt_id: str, task_id: str) -> None:
+def attempt_started(session_id: str, attempt_id: str, task_id: str) -> None:
     if _levels.isEnabledFor(logging.DEBUG):  # on the way of every task: nothing is put together for nobody
         _log.debug("attempt started", session_id=session_id, attempt_id=attempt_id, task_id=task_id)
 
 
-def attempt_reported(*, session_id: str, attempt_id: str, task_id: str, state: str) -> None:
+def attempt_reported(session_id: str, attempt_id: str, task_id: str, state: str) -> None:
     if _levels.isEnabledFor(logging.DEBUG):
         _log.debug("attempt reported", session_id=session_id, attempt_id=attempt_id, task_id=task_id, state=state)
 

@@ -23,11 +23,11 @@ from websockets.datastructures import Headers
 from websockets.exceptions import ConnectionClosed
 from websockets.typing import Subprotocol
 
+from tasks_app.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
 
-QUEUE = "1" * 32
-NOW_US = 1_789_000_000_000_000
+QUEUE, NOW_US = wire.QUEUE, wire.NOW_US
 DEADLINE_SECONDS = 60.0
 
 
@@ -61,12 +61,12 @@ class FakeNode:
         self.policy = policy
         self.lease_ms = lease_ms
         self.frame_bytes_max = 1024 * 1024
-        self.backlog: deque[tuple[str, wire.OfferedTask]] = deque()
+        self.backlog: deque[tuple[str, dict[str, Any]]] = deque()
         self.received: list[wire.ClientMessage] = []
         self.hellos: list[wire.Hello] = []
         self.authorizations: list[str] = []
         self.script: dict[str, deque[str]] = defaultdict(deque)
-        self.refuse_start: dict[str, wire.StartRefusal] = {}
+        self.refuse_start: dict[str, Answer] = {}
         self.invalid_finish: dict[str, int] = {}  # attempt id -> how often its finish is INVALID
         self.sessions: dict[str, Session] = {}
         self.all: dict[str, Held] = {}
@@ -102,21 +102,13 @@ class FakeNode:
         """Put a task into the backlog and offer it if there is room. Its attempt id."""
         number = next(self._numbers)
         attempt_id = f"{number:032x}"
-        offered = wire.OfferedTask(
-            **{
-                "task_id": f"{number:030x}aa",
-                "queue_id": QUEUE,
-                "handler": handler,
-                "handler_version": version,
-                "payload_version": "v1",
-                "payload": payload if isinstance(payload, Raw) else json.dumps(payload),
-                "priority": 0,
-                "policy": self.policy,
-                "attempt": 1,
-                "available_at": NOW_US,
-                **task,
-            }
-        )
+        offered = {
+            "task_id": f"{number:030x}aa",
+            "handler": handler,
+            "handler_version": version,
+            "payload": payload if isinstance(payload, Raw) else json.dumps(payload),
+            **task,
+        }
 
         async def put() -> None:
             self.backlog.append((attempt_id, offered))
@@ -267,7 +259,9 @@ class FakeNode:
                 resumed=known is not None,
                 log_bytes_max=self.log_bytes_max if hello.logs else None,
                 held=[
-                    wire.HeldAttempt(held.attempt_id, held.token, held.task_id, held.state, NOW_US)
+                    wire.task_row(
+                        attempt_id=held.attempt_id, fencing_token=held.token, task_id=held.task_id, state=held.state
+                    )
                     for held in session.attempts.values()
                 ],
             )
@@ -281,18 +275,13 @@ class FakeNode:
         session = self._session
         while self.backlog and len(session.attempts) < self.capacity:
             attempt_id, task = self.backlog.popleft()
-            held = self.all.setdefault(attempt_id, Held(attempt_id, 0, task.task_id))
+            held = self.all.setdefault(attempt_id, Held(attempt_id, 0, task["task_id"]))
             held.token += 1
             session.attempts[attempt_id] = held
             if self.starts_on_offer and self.hellos[-1].start_on_offer:
                 held.state = TaskState.RUNNING
-            text = wire.offer(
-                attempt_id=attempt_id,
-                fencing_token=held.token,
-                reserved_until=NOW_US + self.lease_ms * 1000,
-                task=task,
-                is_running=held.state is TaskState.RUNNING,
-            )
+            lease = {"fencing_token": held.token, "state": held.state, "lease_until": NOW_US + self.lease_ms * 1000}
+            text = wire.offer_of(attempt_id=attempt_id, policy=self.policy, **lease, **task)
             await self.connection.send(text)
 
     async def _serve_message(
@@ -332,68 +321,76 @@ class FakeNode:
                     del session.attempts[held.attempt_id]
                 return wire.draining(re=message.seq, running=len(session.attempts))
             case wire.Start():
-                return wire.started(re=message.seq, items=[self._start_one(session, item) for item in message.items])
+                return wire.answer(
+                    "started", re=message.seq, items=[self._start_one(session, item) for item in message.items]
+                )
             case wire.Renew():
-                return wire.renewed(re=message.seq, items=[self._renew_one(item) for item in message.items])
+                return wire.answer("renewed", re=message.seq, items=[self._renew_one(item) for item in message.items])
             case wire.Step():
-                return wire.stepped(re=message.seq, items=[self._record_one(item) for item in message.items])
+                return wire.answer("stepped", re=message.seq, items=[self._record_one(item) for item in message.items])
             case wire.Finish():
-                return wire.finished(re=message.seq, items=[self._finish_one(session, item) for item in message.items])
+                return wire.answer(
+                    "finished", re=message.seq, items=[self._finish_one(session, item) for item in message.items]
+                )
             case wire.Log():
                 for item in message.items:
                     self.logs[item.attempt_id] = self.logs.get(item.attempt_id, "") + item.text
                 return wire.logged(re=message.seq)
             case wire.Release():
-                return wire.released(re=message.seq, items=[self._release_one(session, item) for item in message.items])
+                return wire.answer(
+                    "released", re=message.seq, items=[self._release_one(session, item) for item in message.items]
+                )
 
-    def _holder(self, item: wire.HeldItem) -> Held | None:
+    def _holder(self, item: wire.Item) -> Held | None:
         held = self.all.get(item.attempt_id)
-        if held is None or held.token != item.fencing_token or item.attempt_id in self.lost:
+        if held is None or held.token != item.held.fencing_token or item.attempt_id in self.lost:
             return None
         return held
 
-    def _start_one(self, session: Session, item: wire.HeldItem) -> wire.StartAnswer:
+    def _start_one(self, session: Session, item: wire.Item) -> Result:
         held = self._holder(item)
         if item.attempt_id in self.refuse_start:
             session.attempts.pop(item.attempt_id, None)
-            return wire.StartRefused(item.attempt_id, self.refuse_start[item.attempt_id])
+            return Result(item.attempt_id, self.refuse_start[item.attempt_id])
         if held is None or item.attempt_id not in session.attempts:
-            return wire.StartRefused(item.attempt_id, wire.StartRefusal.LEASE_LOST)
+            return Result(item.attempt_id, Answer.LEASE_LOST)
         held.state = TaskState.RUNNING
-        return wire.Started(item.attempt_id, NOW_US)
+        return Result(item.attempt_id, Answer.STARTED, NOW_US)
 
-    def _renew_one(self, item: wire.RenewItem) -> wire.RenewAnswer:
+    def _renew_one(self, item: wire.RenewItem) -> Result:
         held = self._holder(item)
         if held is None or held.state is not TaskState.RUNNING:
-            return wire.Lost(item.attempt_id)
-        return wire.Renewed(item.attempt_id, NOW_US, item.attempt_id in self.cancel_in_renewal, item.progress_fault)
+            return Result(item.attempt_id, Answer.LOST)
+        return Result(
+            item.attempt_id,
+            Answer.RENEWED,
+            NOW_US,
+            item.attempt_id in self.cancel_in_renewal,
+            message=item.progress_fault,
+        )
 
-    def _record_one(self, item: wire.StepItem) -> wire.StepAnswer:
+    def _record_one(self, item: wire.StepItem) -> Result:
         if self._holder(item) is None:
-            return wire.Lost(item.attempt_id)
+            return Result(item.attempt_id, Answer.LOST)
         repeated = item in self.recorded
         self.recorded.append(item)
-        return wire.StepRecorded(item.attempt_id, repeated)
+        return Result(item.attempt_id, Answer.ALREADY if repeated else Answer.RECORDED)
 
-    def _finish_one(self, session: Session, item: wire.FinishItem) -> wire.FinishAnswer:
+    def _finish_one(self, session: Session, item: wire.FinishItem) -> Result:
         held = self._holder(item)
         if held is None:
-            return wire.Lost(item.attempt_id)
+            return Result(item.attempt_id, Answer.LOST)
         if item.fault is not None or self.invalid_finish.get(item.attempt_id, 0) > 0:
             self.invalid_finish[item.attempt_id] = self.invalid_finish.get(item.attempt_id, 1) - 1
-            return wire.ItemInvalid(item.attempt_id, "INVALID_ARGUMENT", str(item.fault or "no"))
-        repeated = held.report is not None
+            return Result(item.attempt_id, Answer.INVALID, message=str(item.fault or "no"))
+        answer = Answer.COMMITTED if held.report is None else Answer.ALREADY
         held.report = item
         session.attempts.pop(item.attempt_id, None)
         held.state = TaskState.SUCCEEDED
-        return wire.Finished(item.attempt_id, TaskState(item.outcome), 3, repeated)
+        return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3)
 
-    def _release_one(self, session: Session, item: wire.HeldItem) -> wire.ReleaseAnswer:
-        return (
-            wire.Released(item.attempt_id)
-            if session.attempts.pop(item.attempt_id, None)
-            else wire.Lost(item.attempt_id)
-        )
+    def _release_one(self, session: Session, item: wire.Item) -> Result:
+        return Result(item.attempt_id, Answer.RELEASED if session.attempts.pop(item.attempt_id, None) else Answer.LOST)
 
 
 class Raw(str):

@@ -17,6 +17,7 @@ from django.db import connection
 from tasks_app import ids
 from tasks_app.attempt_items import (
     Answer,
+    ErrorReport,
     FinishItem,
     Held,
     RenewItem,
@@ -340,10 +341,14 @@ def finish(offer: Offer, report: Report = Report.SUCCEEDED, **more: Any) -> Resu
     return attempts.finish([report_of(offer, report, **more)])[0]
 
 
-def report_of(offer: Offer, report: Report = Report.SUCCEEDED, **more: Any) -> FinishItem:
-    if report is Report.FAILED:
-        more = {"error_code": "BROKEN", "error_message": "it broke", **more}
-    return FinishItem(held(offer), report, **more)
+def report_of(
+    offer: Offer, report: Report = Report.SUCCEEDED, *, error_code: str | None = None,
+    error_message: str = "it broke", error_details: str | None = None, **more: Any,
+) -> FinishItem:  # fmt: skip
+    code = error_code or ("BROKEN" if report is Report.FAILED else None)
+    return FinishItem(
+        held(offer), report, error=ErrorReport(code, error_message, error_details) if code else None, **more
+    )
 
 
 def renew(offer: Offer, **more: Any) -> Result:

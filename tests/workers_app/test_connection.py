@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, InterfaceError, OperationalError
 
-from tasks_app.attempt_items import Answer, Result
+from tasks_app.attempt_items import Answer, Item, Result
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.states import Action, Policy, TaskState
 from tasks_app.threads import PoolSaturated
 from tasks_app.transactions import CommitOutcomeUnknown
-from workers_app.connections.commit_queues import ReleaseItem
+from tests.support import wire
 from workers_app.connections.connection import WorkerConnection
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol.client_messages import Capability
@@ -61,7 +61,7 @@ class Queues:
         """A connection first asks the pool to open its session; these tests need no other answer."""
         return OpenedSession(SESSION, False, {HANDLER: 1}, (), 1)
 
-    async def _release(self, items: Sequence[ReleaseItem], *, application_id: str) -> list[Result]:
+    async def _release(self, items: Sequence[Item], *, application_id: str) -> list[Result]:
         if self.fails_with is not None:
             raise self.fails_with
         commits = asyncio.Event()
@@ -101,13 +101,7 @@ async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
 
 
 def offer(name: str, *, state: TaskState = TaskState.RESERVED) -> Offer:
-    """What a claim brought, as far as these tests look at it."""
-    task = SimpleNamespace(
-        attempt_id=name * 32, task_id=name * 32, fencing_token=1, queue_id=QUEUE, priority=0, lease_until=LEASE_END,
-        deadline_at=None, attempt_timeout_ms=None, handler_ref=1, attempts=0, available_at=1,
-        state=state, attempt_timeout_at=None, parent_task_id=None,
-    )  # fmt: skip
-    return Offer(task, "{}", "v1", None, None)  # type: ignore[arg-type]
+    return wire.claimed(attempt_id=name * 32, task_id=name * 32, lease_until=LEASE_END, state=state)
 
 
 async def settled() -> None:

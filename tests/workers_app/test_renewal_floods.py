@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from types import SimpleNamespace
 
 import pytest
 
 from tasks_app import overload
+from tasks_app.attempt_items import Answer, RenewItem, Result
 from tests.tasks_app import factories as f
 from workers_app.connections import attempt_messages
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX, AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.held_attempts import HeldAttempts
-from workers_app.connections.offers import held_of
+from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.database_clock import DatabaseClock
-from workers_app.protocol.client_messages import parse_client_message
 
 
 @pytest.mark.parametrize(("is_flooding", "seconds", "events"), [(False, [3, 3], 6), (True, [7.5, 3], 0)])
@@ -24,13 +22,12 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
     tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch, is_flooding: bool, seconds: list[float], events: int
 ) -> None:
     monkeypatch.setattr(overload, "flooding", {tenant.application_id} if is_flooding else set())
-    task_id = f.submit(tenant)
-    attempt, held, queues = held_of(f.run_one(tenant)), HeldAttempts(), CommitQueues(threads=1)
+    task_id, offer = f.submit(tenant), f.run_one(tenant)
+    attempt, held, queues = HeldAttempt.of(offer.task, is_delivered=True), HeldAttempts(), CommitQueues(threads=1)
     held.add(attempt)
     messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
                                starter=f.starter(tenant), connection_id="c")  # fmt: skip
-    item = {"attempt_id": attempt.attempt_id, "fencing_token": str(attempt.fencing_token), "progress": {"percent": 7}}
-    renewal = parse_client_message(json.dumps({"type": "renew", "seq": 1, "items": [item]}))
+    renewal = [RenewItem(f.held(offer), percent=7)]
     delays: list[float] = []
     both_wait = asyncio.Barrier(2)
 
@@ -38,7 +35,7 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
         delays.append(seconds)
         await both_wait.wait()
 
-    async def renew_all_the_time() -> list[tuple[str, list[str]]]:
+    async def renew_all_the_time() -> list[list[Result]]:
         while attempt.early_renewals < EARLY_RENEWALS_MAX:
             await messages.renew(renewal)
         return await asyncio.gather(messages.renew(renewal), messages.renew(renewal))
@@ -47,6 +44,6 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
     answers = asyncio.run(renew_all_the_time())
     queues.close(wait_seconds=10)
     assert delays == seconds
-    assert all("RENEWED" in answer for answer, _ in answers)
+    assert [result.answer for (result,) in answers] == [Answer.RENEWED] * 2
     assert f.attempts_of(task_id)[0].progress_percent == 7
     assert [row.type for row in f.rows_of("orbit_event")].count("PROGRESS") == events

@@ -11,15 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
-from tasks_app.attempt_items import Answer, FinishItem, Held, RenewItem, Result, StartItem, StepItem
+from tasks_app.attempt_items import UNKNOWN_TASK, Answer, FinishItem, Item, RenewItem, Result, StartItem, StepItem
 from tasks_app.domain.tasks import attempts, releases, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
@@ -28,20 +27,12 @@ from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool, PoolFigures
 from tasks_app.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 
-T = TypeVar("T")
+T = TypeVar("T", bound=Item)
 
 UNIT_ITEMS_MAX = 128
 REQUESTS_MAX = 8192
 WAITING_MAX = 1024
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
-UNKNOWN_TASK = ""  # an attempt that the connection does not hold: found by its id, if it has started
-
-
-@dataclass(frozen=True, slots=True)
-class ReleaseItem:
-    """A reservation to be handed back."""
-
-    held: Held
 
 
 class CommitQueue(Generic[T]):
@@ -90,7 +81,7 @@ class CommitQueues:
         )
         self.step: CommitQueue[StepItem] = CommitQueue(_located(partial(steps.record, wait=False)), self.pool)
         self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool)
-        self.release: CommitQueue[ReleaseItem] = CommitQueue(in_thread(_release), self.pool)
+        self.release: CommitQueue[Item] = CommitQueue(in_thread(_release), self.pool)
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
         beside = self._claim_beside(Counter(item.connection_id for item in items))
@@ -118,38 +109,26 @@ def _is_about_one_request(error: BaseException) -> bool:
     return not isinstance(error, CommitOutcomeUnknown) and not (isinstance(error, Error) and is_lost(error))
 
 
-Item = TypeVar("Item", StartItem, RenewItem, StepItem, FinishItem)
-
-
-def _located(verb: Callable[[Sequence[Item]], list[Result]]) -> Unit[Item, Result]:
+def _located(verb: Callable[[Sequence[T]], list[Result]]) -> Unit[T, Result]:
     return in_thread(lambda items: verb(_with_tasks(items)))
 
 
-def _with_tasks(items: Sequence[Item]) -> Sequence[Item]:
-    """The items, after the tasks of attempts that a connection does not hold were looked up."""
-    unknown: dict[str, list[str]] = defaultdict(list)
-    for item in items:
-        if item.held.task_id == UNKNOWN_TASK:
-            unknown[item.held.namespace_id].append(item.held.attempt_id)
-    if not unknown:
-        return items
-    tasks = {
-        attempt_id: task_id
-        for namespace_id, attempt_ids in unknown.items()
-        for attempt_id, task_id in attempts.locate(namespace_id, attempt_ids).items()
-    }
-    return [_with_task(item, tasks) for item in items]
-
-
-def _with_task(item: Item, tasks: dict[str, str]) -> Item:
-    if item.held.task_id != UNKNOWN_TASK:
-        return item
-    # Still unknown: no task has the empty id, and the verb answers what it answers to a stranger.
-    return replace(item, held=replace(item.held, task_id=tasks.get(item.held.attempt_id, UNKNOWN_TASK)))
+def _with_tasks(items: Sequence[T]) -> Sequence[T]:
+    """Looks up the tasks of attempts that their connection does not hold. One that is not found is answered LOST."""
+    unknown = [item.held for item in items if item.held.task_id == UNKNOWN_TASK]
+    if unknown:  # a unit is of one application, which may have several namespaces
+        tasks: dict[str, str] = {}
+        for namespace_id in {held.namespace_id for held in unknown}:
+            tasks |= attempts.locate(
+                namespace_id, [one.attempt_id for one in unknown if one.namespace_id == namespace_id]
+            )
+        for held in unknown:
+            held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
+    return items
 
 
 _finish_alone = _located(partial(attempts.finish, wait=False))
 
 
-def _release(items: Sequence[ReleaseItem]) -> Sequence[Result]:
+def _release(items: Sequence[Item]) -> Sequence[Result]:
     return releases.release([item.held for item in items], wait=False)

@@ -24,7 +24,7 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
-from tasks_app.states import Policy, TaskState
+from tasks_app.states import Policy
 from tasks_app.yielding import free_urgent_slots
 from workers_app import sessions, telemetry
 from workers_app.claiming.dispatcher import Claimer, Dispatcher
@@ -32,7 +32,6 @@ from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.freed_slots import FreedSlots
 from workers_app.connections.held_attempts import Due, HeldAttempt, HeldAttempts
-from workers_app.connections.offers import held_of, offer_text
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol import client_messages, closing, server_messages
 from workers_app.protocol.client_messages import Capability
@@ -153,17 +152,15 @@ class WorkerConnection:
         self._undelivered.clear()
         try:
             if self.session_id is not None and self._attempts is not None:
-                await self._leave_session(self.session_id, self._attempts)
+                await self._leave_session(self.session_id)
         finally:
             self._node.forget(self)
 
-    async def _leave_session(self, session_id: str, attempts: AttemptMessages) -> None:
-        unstarted = self.held.unstarted_newest_first()
+    async def _leave_session(self, session_id: str) -> None:
+        unstarted = [one.as_held(self.principal.namespace_id) for one in self.held.unstarted_newest_first()]
         telemetry.connection_lost(session_id=session_id, reserved=len(unstarted), running=self.held.running)
         try:
-            await self._run(
-                lambda: sessions.close_session(session_id, self.connection_id, unstarted=attempts.names_of(unstarted))
-            )
+            await self._run(lambda: sessions.close_session(session_id, self.connection_id, unstarted=unstarted))
         except Exception as error:  # what it holds returns by its leases
             telemetry.failed("close of a session", error)
 
@@ -195,8 +192,8 @@ class WorkerConnection:
             _welcome(opened, node_id=self._node.node_id, policy=self.principal.policy, with_logs=hello.logs)
         )
         for task in opened.held:
-            if task.cancel_requested:
-                self.ask_to_stop(task.attempt_id, CancelReason.REQUESTED)
+            if task.cancel_requested_at is not None:
+                self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
         if self._offers_stopped:
             await self._outlet.send(server_messages.drain())
         elif self._ended is None:
@@ -229,20 +226,7 @@ class WorkerConnection:
             connection_id=self.connection_id,
         )
         for task in opened.held:
-            self.held.add(
-                HeldAttempt(
-                    attempt_id=task.attempt_id,
-                    task_id=task.task_id,
-                    fencing_token=task.fencing_token,
-                    queue_id=task.queue_id,
-                    priority=task.priority,
-                    is_running=task.state is TaskState.RUNNING,
-                    lease_until=task.lease_until,
-                    deadline_at=task.deadline_at,
-                    attempt_timeout_ms=task.attempt_timeout_ms,
-                    timeout_at=task.timeout_at,
-                )
-            )
+            self.held.add(HeldAttempt.of(task, is_delivered=True))
         self._node.speaks_for(opened.session_id, self)
         telemetry.session_opened(
             session_id=opened.session_id,
@@ -293,18 +277,19 @@ class WorkerConnection:
             case client_messages.Heartbeat():
                 return server_messages.heartbeat_ack(re=message.seq, server_time=self._node.clock.now_us())
             case client_messages.Start():
-                return await attempts.start(message)
+                return server_messages.answer("started", re=message.seq, items=await attempts.start(message.items))
             case client_messages.Renew():
-                answer, asked_to_stop = await attempts.renew(message)
-                for attempt_id in asked_to_stop:
-                    self.ask_to_stop(attempt_id, CancelReason.REQUESTED)
-                return answer
+                results = await attempts.renew(message.items)
+                for result in results:
+                    if result.cancel_requested:
+                        self.ask_to_stop(result.attempt_id, CancelReason.REQUESTED)
+                return server_messages.answer("renewed", re=message.seq, items=results)
             case client_messages.Step():
-                return await attempts.step(message)
+                return server_messages.answer("stepped", re=message.seq, items=await attempts.step(message.items))
             case client_messages.Finish():
-                return await attempts.finish(message)
+                return server_messages.answer("finished", re=message.seq, items=await attempts.finish(message.items))
             case client_messages.Release():
-                return await attempts.release(message)
+                return server_messages.answer("released", re=message.seq, items=await attempts.release(message.items))
             case client_messages.Log():
                 return await self._log(message)
             case client_messages.Resize():
@@ -317,7 +302,7 @@ class WorkerConnection:
         held = [
             logs.Lines(item.attempt_id, item.text, item.dropped)
             for item in message.items
-            if (attempt := self.held.get(item.attempt_id)) is not None and attempt.fencing_token == item.fencing_token
+            if (attempt := self.held.get(item.attempt_id)) and attempt.fencing_token == item.held.fencing_token
         ]
         if held and settings.ORBIT.retain_task_logs_days:
             await self._run(lambda: logs.append(held))
@@ -383,7 +368,7 @@ class WorkerConnection:
         """Claimed tasks, reserved or running already: delivered as far as there is room, the others given back."""
         room = max(0, self.capacity - len(self.held)) if self._takes_offers else 0
         for offer in offers:
-            self.held.add(held_of(offer))
+            self.held.add(HeldAttempt.of(offer.task, is_delivered=False))
         if len(offers) > room and self._attempts is not None:
             telemetry.OFFERS_UNDELIVERED.inc(len(offers) - room)
             surplus = [self.held.get(offer.task.attempt_id or "") for offer in offers[room:]]
@@ -410,11 +395,9 @@ class WorkerConnection:
                 attempt.is_delivered = True
                 telemetry.OFFERS.inc()
                 if attempt.is_running:
-                    telemetry.attempt_started(
-                        session_id=self.session_id or "", attempt_id=attempt_id, task_id=attempt.task_id
-                    )
+                    telemetry.attempt_started(self.session_id or "", attempt_id, attempt.task_id)
                 await self._outlet.send(
-                    offer_text(offer, self._capabilities[offer.task.handler_ref], self.principal.policy)
+                    server_messages.offer(offer, self._capabilities[offer.task.handler_ref], self.principal.policy)
                 )
         finally:
             self._delivery = None
@@ -580,14 +563,5 @@ def _welcome(opened: OpenedSession, *, node_id: str, policy: Any, with_logs: boo
         namespace_policy=policy,
         resumed=opened.resumed,
         log_bytes_max=LOG_BYTES_MAX if with_logs and configuration.retain_task_logs_days else None,
-        held=[
-            server_messages.HeldAttempt(
-                attempt_id=task.attempt_id,
-                fencing_token=task.fencing_token,
-                task_id=task.task_id,
-                state=task.state,
-                lease_until=task.lease_until,
-            )
-            for task in opened.held
-        ],
+        held=opened.held,
     )

@@ -11,6 +11,10 @@ from dataclasses import dataclass, field
 from enum import Enum
 from itertools import count
 
+from tasks_app.attempt_items import Held
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.states import TaskState
+
 
 class Due(Enum):
     """Why an attempt needs a look."""
@@ -38,6 +42,26 @@ class HeldAttempt:
     is_delivered: bool = True  # the worker was told of it, or is being told
     early_renewals: int = 0  # less those that came in time
     told: frozenset[str] = frozenset()  # reasons for which it was asked to stop
+
+    @classmethod
+    def of(cls, task: TaskRow, *, is_delivered: bool) -> HeldAttempt:
+        return cls(
+            attempt_id=task.attempt_id or "",
+            task_id=task.task_id,
+            fencing_token=task.fencing_token,
+            queue_id=task.queue_id,
+            priority=task.priority,
+            is_running=task.state is TaskState.RUNNING,
+            lease_until=task.lease_until or 0,
+            deadline_at=task.deadline_at,
+            attempt_timeout_ms=task.attempt_timeout_ms,
+            timeout_at=task.attempt_timeout_at,
+            is_delivered=is_delivered,
+        )
+
+    def as_held(self, namespace_id: str) -> Held:
+        """For giving it back. That is done to a running attempt only if its offer was never sent."""
+        return Held(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
 @dataclass(slots=True)

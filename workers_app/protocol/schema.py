@@ -15,11 +15,12 @@ from enum import Enum
 from typing import Any, Final
 
 from tasks_app import limits
-from tasks_app.attempt_items import StepEvent
+from tasks_app.attempt_items import START_REFUSALS, StepEvent
+from tasks_app.endings import Report
 from tasks_app.states import LEASED, Policy, TaskState
-from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL_VERSION, SEQ_MAX, Outcome
+from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL_VERSION, SEQ_MAX
 from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
-from workers_app.protocol.server_messages import CancelReason, RevokeReason, StartRefusal
+from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 Schema = dict[str, Any]
 
@@ -238,17 +239,17 @@ def _finish_items() -> list[Schema]:
     retry_after = _integer(0, limits.HORIZON_MS_MAX)
     report = _ref("error_report")
 
-    def item(outcome: Outcome, required: Schema, optional: Schema) -> Schema:
+    def item(outcome: Report, required: Schema, optional: Schema) -> Schema:
         named = {"attempt_id": _ref("id"), "fencing_token": _ref("decimal"), "outcome": {"const": outcome.value}}
         return _object({**named, **required}, optional)
 
     retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": retry_after}
     return [
-        item(Outcome.SUCCEEDED, {}, {"result": result}),
-        item(Outcome.FAILED, {"error": report}, retry),
-        item(Outcome.CANCELED, {}, {"error": report}),
-        item(Outcome.UNKNOWN, {"error": report}, {}),
-        item(Outcome.WAITING, {"wait": _wait()}, {}),
+        item(Report.SUCCEEDED, {}, {"result": result}),
+        item(Report.FAILED, {"error": report}, retry),
+        item(Report.CANCELED, {}, {"error": report}),
+        item(Report.UNKNOWN, {"error": report}, {}),
+        item(Report.WAITING, {"wait": _wait()}, {}),
     ]
 
 
@@ -306,7 +307,7 @@ def _server_messages() -> dict[str, Schema]:
         "resized": _answer("resized", {"capacity": _integer(0, limits.CAPACITY_MAX)}),
         "draining": _answer("draining", {"running": _integer(0)}),
         "drained": _object({"type": {"const": "drained"}}),
-        "started": _answers("started", _started(), _item("REFUSED", {"code": _enum(StartRefusal)})),
+        "started": _answers("started", _started(), _item("REFUSED", {"code": _enum(START_REFUSALS)})),
         "renewed": _answers("renewed", renewed, _ref("lost")),
         "stepped": _answers("stepped", _item("RECORDED"), _item("ALREADY"), _ref("lost"), _item("INVALID", why)),
         "finished": _answers(

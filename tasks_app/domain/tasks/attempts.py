@@ -296,7 +296,7 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in a unit whose ledger the caller flushes."""
     tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
-    may_retry = any(item.report not in (Report.SUCCEEDED, Report.WAITING) for item in items)
+    may_retry = any(item.outcome not in (Report.SUCCEEDED, Report.WAITING) for item in items)
     lowering = _queues_that_lower(ledger.tx, {row.queue_id for row in tasks.rows.values()}) if may_retry else set()
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
@@ -318,10 +318,10 @@ def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> lis
 
 def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow, *, lower_priority: bool) -> Result:
     tx, attempt_id = ledger.tx, item.held.attempt_id
-    ending = _ending(tx, row, item.report, retryable=item.retryable, retry_after_ms=item.retry_after_ms)
+    ending = _ending(tx, row, item.outcome, retryable=item.retryable, retry_after_ms=item.retry_after_ms)
     if ending.invalid:
         message = "CANCELED is for attempts that were asked to stop (cancel, deadline or time-out); this one was not"
-        if item.report is not Report.CANCELED:
+        if item.outcome is not Report.CANCELED:
             message = "a step is open: report first whether it happened (`step` with DONE or UNDONE)"
         return Result(attempt_id, Answer.INVALID, message=message)
     if item.wait is not None and (fault := waits.fault_of(item.wait, tx.now_us)) is not None:
@@ -345,7 +345,7 @@ def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow |
         return Result(held.attempt_id, Answer.LOST)
     if accepted is not None and bytes(accepted) == digest:
         return Result(held.attempt_id, Answer.ALREADY, state=row.state, revision=row.revision)
-    report = {"outcome": item.report.name, "result": item.result, "error": item.error_json()}
+    report = {"outcome": item.outcome.name, "result": item.result, "error": item.error_json()}
     ledger.also(
         "UPDATE orbit_attempt SET late_report = %s, late_report_at = %s WHERE attempt_id = %s AND late_report IS NULL",
         [json.dumps(report, ensure_ascii=False), tx.now_us, held.attempt_id],

@@ -28,8 +28,8 @@ def test_a_handler_runs_in_a_child_that_is_used_again(node: FakeNode, make_worke
 
     assert results[0]["pid"] == results[1]["pid"] != os.getpid()
     assert results[0]["payload"] == {"n": 9007199254740993}
-    progress = [item.progress for message in node.of_kind(wire.Renew) for item in message.items if item.progress]
-    assert wire.Progress(50, "half way") in progress
+    progress = [(item.percent, item.message) for message in node.of_kind(wire.Renew) for item in message.items]
+    assert (50, "half way") in progress
 
 
 def test_an_error_in_a_child_is_reported_like_any_other(node: FakeNode, make_worker: MakeWorker) -> None:

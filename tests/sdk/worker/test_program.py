@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import orbit_sdk
+from tasks_app.attempt_items import Answer, Result
 from tests.sdk.fake_node import NOW_US, QUEUE, SWALLOW, FakeNode, running_node
 from tests.support import wire
 from tests.support.waiting import eventually
@@ -100,14 +101,14 @@ def test_a_start_whose_answer_comes_to_a_worker_that_stood_still_runs_nothing(tm
             node.wait(lambda: node.of_kind(wire.Start))
             process.send_signal(signal.SIGSTOP)
             (start,) = node.of_kind(wire.Start)
-            node.push(wire.started(re=start.seq, items=[wire.Started(late, NOW_US)]))
+            node.push(wire.answer("started", re=start.seq, items=[Result(late, Answer.STARTED, NOW_US)]))
             time.sleep(1)  # two leases: this is what the test is about
             process.send_signal(signal.SIGCONT)
             node.report_of(node.submit("missing"))
             process.send_signal(signal.SIGTERM)
             output, errors = process.communicate(timeout=20)
 
-    assert not [item for message in node.of_kind(wire.Renew) for item in message.items if item.progress]
+    assert not [item for message in node.of_kind(wire.Renew) for item in message.items if item.percent is not None]
     assert "stopped: 0 attempts left" in output, errors
 
 
@@ -171,7 +172,7 @@ def test_a_child_ends_with_its_lease_although_its_worker_stands_still(tmp_path: 
 
 def progress_of(node: FakeNode) -> list[str]:
     items = [item for message in node.of_kind(wire.Renew) for item in message.items]
-    return [item.progress.message for item in items if item.progress is not None and item.progress.message]
+    return [item.message for item in items if item.message]
 
 
 def test_a_handler_in_a_process_does_not_keep_its_worker_past_the_drain_time_out(
@@ -179,7 +180,9 @@ def test_a_handler_in_a_process_does_not_keep_its_worker_past_the_drain_time_out
 ) -> None:
     node.submit("stubborn")
     with program(node, tmp_path, path=IN_PROCESSES) as process:
-        node.wait(lambda: [item for message in node.of_kind(wire.Renew) for item in message.items if item.progress])
+        node.wait(
+            lambda: [item for message in node.of_kind(wire.Renew) for item in message.items if item.percent is not None]
+        )
         process.send_signal(signal.SIGTERM)
         output, errors = process.communicate(timeout=20)  # its pipes close when the child is gone too
 

@@ -12,6 +12,7 @@ from orbit_sdk.worker.messages import ProtocolViolation
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.profile import Profile
 from orbit_sdk.worker.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
+from tasks_app.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
 
@@ -49,7 +50,7 @@ class Talk:
         self.now = 1000.0
         self.welcome()
 
-    def welcome(self, *held: wire.HeldAttempt, resumed: bool = False) -> wire.Hello:
+    def welcome(self, *held: Any, resumed: bool = False) -> wire.Hello:
         hello = wire.parse_client_message(self.core.connected(self.now))
         assert isinstance(hello, wire.Hello)
         self.hear(
@@ -77,8 +78,7 @@ class Talk:
 
     def offer(self, number: int, *, priority: int = 0, **more: Any) -> str:
         attempt_id = f"{number:032x}"
-        task = wire.OfferedTask("2" * 32, QUEUE, "h", "v1", "v1", "null", priority, self.policy, 1, NOW_US, **more)
-        self.hear(wire.offer(attempt_id=attempt_id, fencing_token=1, reserved_until=NOW_US, task=task))
+        self.hear(wire.offer_of(attempt_id=attempt_id, priority=priority, policy=self.policy, **more))
         return attempt_id
 
     def start_all(self) -> list[Attempt]:
@@ -87,7 +87,11 @@ class Talk:
         for message in self.say():
             assert isinstance(message, wire.Start)
             self.hear(
-                wire.started(re=message.seq, items=[wire.Started(item.attempt_id, NOW_US) for item in message.items])
+                wire.answer(
+                    "started",
+                    re=message.seq,
+                    items=[Result(item.attempt_id, Answer.STARTED, NOW_US) for item in message.items],
+                )
             )
         return self.host.executed[before:]
 
@@ -98,7 +102,7 @@ def test_nothing_runs_before_started() -> None:
     (start,) = talk.say()
 
     assert talk.host.executed == []
-    talk.hear(wire.started(re=start.seq, items=[wire.Started(start.items[0].attempt_id, NOW_US)]))
+    talk.hear(wire.answer("started", re=start.seq, items=[Result(start.items[0].attempt_id, Answer.STARTED, NOW_US)]))
     assert [attempt.attempt_id for attempt in talk.host.executed] == [f"{1:032x}"]
 
 
@@ -162,8 +166,8 @@ def test_a_renewal_is_due_every_third_of_the_lease() -> None:
         for message in talk.say():
             if isinstance(message, wire.Renew):
                 moments.append(talk.now)
-                item = wire.Renewed(message.items[0].attempt_id, NOW_US, False)
-                talk.hear(wire.renewed(re=message.seq, items=[item]))
+                item = Result(message.items[0].attempt_id, Answer.RENEWED, NOW_US)
+                talk.hear(wire.answer("renewed", re=message.seq, items=[item]))
 
     assert len(moments) == 3
     assert all(9.5 <= later - earlier <= 12.5 for earlier, later in zip([1000.0, *moments], moments, strict=False))
@@ -198,8 +202,14 @@ def test_a_lost_renewal_of_a_reported_attempt_decides_nothing() -> None:
     renew = next(message for message in talk.say() if isinstance(message, wire.Renew))
     talk.core.report(attempt, DONE)
     (finish,) = talk.say()
-    talk.hear(wire.renewed(re=renew.seq, items=[wire.Lost(attempt.attempt_id)]))
-    talk.hear(wire.finished(re=finish.seq, items=[wire.Finished(attempt.attempt_id, TaskState.SUCCEEDED, 3)]))
+    talk.hear(wire.answer("renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.LOST)]))
+    talk.hear(
+        wire.answer(
+            "finished",
+            re=finish.seq,
+            items=[Result(attempt.attempt_id, Answer.COMMITTED, state=TaskState.SUCCEEDED, revision=3)],
+        )
+    )
 
     assert talk.host.cancelled == []
     assert "lease_lost" not in talk.host.notes
@@ -207,18 +217,16 @@ def test_a_lost_renewal_of_a_reported_attempt_decides_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [wire.Finished("", TaskState.SUCCEEDED, 3), wire.Finished("", TaskState.FAILED, 3, True)]
+    ("answer", "state"), [(Answer.COMMITTED, TaskState.SUCCEEDED), (Answer.ALREADY, TaskState.FAILED)]
 )
-def test_committed_and_already_are_the_same(answer: wire.Finished) -> None:
+def test_committed_and_already_are_the_same(answer: Answer, state: TaskState) -> None:
     talk = Talk()
     talk.offer(1)
     (attempt,) = talk.start_all()
     talk.core.report(attempt, DONE)
     (finish,) = talk.say()
     talk.hear(
-        wire.finished(
-            re=finish.seq, items=[wire.Finished(attempt.attempt_id, answer.state, answer.revision, answer.repeated)]
-        )
+        wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, answer, state=state, revision=3)])
     )
 
     assert talk.core.idle
@@ -230,7 +238,7 @@ def test_a_lost_finish_is_told() -> None:
     (attempt,) = talk.start_all()
     talk.core.report(attempt, DONE)
     (finish,) = talk.say()
-    talk.hear(wire.finished(re=finish.seq, items=[wire.Lost(attempt.attempt_id)]))
+    talk.hear(wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, Answer.LOST)]))
 
     assert "result_discarded" in talk.host.notes
     assert talk.core.idle
@@ -241,7 +249,7 @@ def test_a_cancel_that_overtakes_the_answer_to_start_is_not_lost() -> None:
     attempt_id = talk.offer(1)
     (start,) = talk.say()
     talk.hear(wire.cancel(attempt_id=attempt_id, reason=wire.CancelReason.REQUESTED))
-    talk.hear(wire.started(re=start.seq, items=[wire.Started(attempt_id, NOW_US)]))
+    talk.hear(wire.answer("started", re=start.seq, items=[Result(attempt_id, Answer.STARTED, NOW_US)]))
 
     assert talk.host.cancelled == [(attempt_id, "REQUESTED")]
 
@@ -251,7 +259,7 @@ def test_a_revoke_of_a_start_under_way_is_left_to_the_answer() -> None:
     attempt_id = talk.offer(1)
     (start,) = talk.say()
     talk.hear(wire.revoke(attempt_id=attempt_id, reason=wire.RevokeReason.YIELDED))
-    talk.hear(wire.started(re=start.seq, items=[wire.Started(attempt_id, NOW_US)]))
+    talk.hear(wire.answer("started", re=start.seq, items=[Result(attempt_id, Answer.STARTED, NOW_US)]))
 
     assert [attempt.attempt_id for attempt in talk.host.executed] == [attempt_id]
 
@@ -271,7 +279,7 @@ def test_a_lease_is_counted_from_when_its_renewal_was_sent() -> None:
     talk.now += 11  # 1011
     message = renew(talk)
     talk.now += 9  # the answer comes at 1020: the lease ends at 1041, not at 1050
-    talk.hear(wire.renewed(re=message.seq, items=[wire.Renewed(attempt.attempt_id, NOW_US, False)]))
+    talk.hear(wire.answer("renewed", re=message.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US)]))
 
     talk.core.expire(1040.9)
     assert talk.host.cancelled == []
@@ -292,7 +300,13 @@ def test_a_lease_runs_out_without_a_connection_and_the_report_is_sent_all_the_sa
     talk.core.report(attempt, DONE)
     talk.welcome()
     (finish,) = [message for message in talk.say() if isinstance(message, wire.Finish)]
-    talk.hear(wire.finished(re=finish.seq, items=[wire.Finished(attempt.attempt_id, TaskState.SUCCEEDED, 3)]))
+    talk.hear(
+        wire.answer(
+            "finished",
+            re=finish.seq,
+            items=[Result(attempt.attempt_id, Answer.COMMITTED, state=TaskState.SUCCEEDED, revision=3)],
+        )
+    )
     assert "result_discarded" not in talk.host.notes
     assert talk.core.idle
 
@@ -305,7 +319,7 @@ def test_a_handler_that_stopped_for_a_lease_which_the_server_still_held_has_not_
     talk.core.expire(talk.now)
     talk.core.report(attempt, Report("CANCELED"))
     (finish,) = [message for message in talk.say() if isinstance(message, wire.Finish)]
-    talk.hear(wire.finished(re=finish.seq, items=[wire.ItemInvalid(attempt.attempt_id, "INVALID_ARGUMENT", "no")]))
+    talk.hear(wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, Answer.INVALID, message="no")]))
 
     assert talk.host.notes[-1] == "left_to_its_lease"
     assert not [message for message in talk.say() if isinstance(message, wire.Finish)]
@@ -387,8 +401,8 @@ def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals() -> None:
     for step in range(301):  # thirty seconds, which is one lease
         talk.core.progress(attempt, step // 4, None)
         for renew in [message for message in talk.say() if isinstance(message, wire.Renew)]:
-            told.append(renew.items[0].progress.percent)
-            talk.hear(wire.renewed(re=renew.seq, items=[wire.Renewed(attempt.attempt_id, NOW_US, False)]))
+            told.append(renew.items[0].percent)
+            talk.hear(wire.answer("renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US)]))
         talk.now += 0.1
 
     assert told[0] == 0, "the first one is shown at once"
@@ -402,7 +416,11 @@ def test_a_progress_that_was_not_taken_does_not_lose_the_lease() -> None:
     (attempt,) = talk.start_all()
     talk.core.progress(attempt, 1, None)
     (renew,) = talk.say()
-    talk.hear(wire.renewed(re=renew.seq, items=[wire.Renewed(attempt.attempt_id, NOW_US, False, "too long")]))
+    talk.hear(
+        wire.answer(
+            "renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US, message="too long")]
+        )
+    )
 
     assert "progress_refused" in talk.host.notes
     assert talk.host.cancelled == []
@@ -434,14 +452,16 @@ def test_what_is_no_message_ends_the_connection(text: str) -> None:
         Talk().hear(text)
 
 
-@pytest.mark.parametrize("items", [[], [wire.Started("f" * 32, NOW_US)], [wire.Started(f"{1:032x}", NOW_US)] * 2])
-def test_an_answer_that_does_not_fit_its_question_ends_the_connection(items: list[wire.Started]) -> None:
+@pytest.mark.parametrize(
+    "items", [[], [Result("f" * 32, Answer.STARTED, NOW_US)], [Result(f"{1:032x}", Answer.STARTED, NOW_US)] * 2]
+)
+def test_an_answer_that_does_not_fit_its_question_ends_the_connection(items: list[Result]) -> None:
     talk = Talk()
     talk.offer(1)
     (start,) = talk.say()
 
     with pytest.raises(ProtocolViolation):
-        talk.hear(wire.started(re=start.seq, items=items))
+        talk.hear(wire.answer("started", re=start.seq, items=items))
 
 
 def test_a_report_is_written_as_the_server_reads_it() -> None:
@@ -453,6 +473,6 @@ def test_a_report_is_written_as_the_server_reads_it() -> None:
     assert isinstance(message, wire.Finish)
     (item,) = message.items
     assert item.fault is None
-    assert (item.attempt_id, item.fencing_token, item.retryable, item.retry_after_ms) == ("a" * 32, 7, False, 250)
+    assert (item.attempt_id, item.held.fencing_token, item.retryable, item.retry_after_ms) == ("a" * 32, 7, False, 250)
     assert item.error == wire.ErrorReport('say "no"', "ü\n", '{"n":1.10}')
     assert json.loads(text)

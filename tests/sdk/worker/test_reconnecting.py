@@ -163,7 +163,7 @@ def test_what_the_session_holds_and_the_worker_does_not_know(
         del node._session.attempts[running]
 
     (message,) = node.of_kind(wire.Release)
-    assert [(item.attempt_id, item.fencing_token) for item in message.items] == [(reserved, 3)]
+    assert [(item.attempt_id, item.held.fencing_token) for item in message.items] == [(reserved, 3)]
     assert any("left to its lease" in record.message and running in record.message for record in caplog.records)
 
 

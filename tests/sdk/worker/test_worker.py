@@ -417,11 +417,12 @@ def test_progress_is_sent_with_a_renewal_and_the_newest_wins() -> None:
 
         attempt = node.submit("long")
 
-        def progresses() -> list[wire.Progress]:
-            return [item.progress for message in node.of_kind(wire.Renew) for item in message.items if item.progress]
+        def progresses() -> list[tuple[int, str | None]]:
+            items = [item for message in node.of_kind(wire.Renew) for item in message.items]
+            return [(item.percent, item.message) for item in items if item.percent is not None]
 
         with worker:
-            node.wait(lambda: progresses() and progresses()[-1] == wire.Progress(100, "all"))
+            node.wait(lambda: progresses() and progresses()[-1] == (100, "all"))
             release.set()
             node.report_of(attempt)
 
@@ -442,8 +443,8 @@ def test_a_cancel_that_only_a_renewal_tells_is_heard() -> None:
 # -- Refusals
 
 
-@pytest.mark.parametrize("code", list(wire.StartRefusal))
-def test_what_was_refused_at_start_never_runs(node: FakeNode, make_worker: MakeWorker, code: wire.StartRefusal) -> None:
+@pytest.mark.parametrize("code", wire.START_REFUSALS)
+def test_what_was_refused_at_start_never_runs(node: FakeNode, make_worker: MakeWorker, code: wire.Answer) -> None:
     worker = make_worker(concurrency=1)
     ran: list[str] = []
     worker.handler("h")(lambda ctx, payload: ran.append(ctx.attempt_id))

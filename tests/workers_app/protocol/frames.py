@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
 from workers_app.protocol.client_messages import ClientMessage, parse_client_message
@@ -26,6 +27,9 @@ _VALIDATORS = {
 }
 
 Frame = dict[str, Any]
+
+_scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
+ANY_JSON = st.recursive(_scalars, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8)
 
 
 def hello(**changes: Any) -> Frame:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+from hashlib import sha256
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.attempt_items import NO_TOKEN, UNKNOWN_TASK, ErrorReport, FinishItem, Held, Item, RenewItem
+from tasks_app.endings import Report
 from tasks_app.limits import HORIZON_MS_MAX, JSON_DEPTH_MAX, RESULT_BYTES_MAX
 from tasks_app.states import Policy
 from tests.workers_app.protocol.frames import (
+    ANY_JSON,
     ATTEMPT_ID,
     CLIENT_FRAMES,
     OTHER_ATTEMPT_ID,
@@ -28,45 +32,26 @@ from tests.workers_app.protocol.frames import (
     succeeded,
     with_items,
 )
-from workers_app.protocol.client_messages import (
-    Capability,
-    Drain,
-    ErrorReport,
-    Finish,
-    FinishItem,
-    Heartbeat,
-    HeldItem,
-    Hello,
-    Log,
-    LogItem,
-    Outcome,
-    Progress,
-    Release,
-    Renew,
-    RenewItem,
-    Resize,
-    Start,
-    parse_client_message,
-)
+from workers_app.protocol import client_messages as messages
+from workers_app.protocol.client_messages import Capability, Hello, LogItem, parse_client_message
 from workers_app.protocol.closing import CloseCode, ProtocolError
 
-
-def one_finish(item: Frame) -> FinishItem:
-    message = parse(with_items("finish", item))
-    assert isinstance(message, Finish)
-    return message.items[0]
+HELD = Held(UNKNOWN_TASK, ATTEMPT_ID, 7, "")
 
 
-def one_renew(item: Frame) -> RenewItem:
-    message = parse(with_items("renew", item))
-    assert isinstance(message, Renew)
-    return message.items[0]
+def items(kind: str, *sent: Frame | str) -> Any:
+    """The items of a message as they are parsed; a string is an item's JSON text."""
+    texts = ",".join(item if isinstance(item, str) else json.dumps(item) for item in sent)
+    return vars(parse_client_message(f'{{"type":"{kind}","seq":5,"items":[{texts}]}}'))["items"]
 
 
-def one_start(item: Frame) -> HeldItem:
-    message = parse(with_items("start", item))
-    assert isinstance(message, Start)
-    return message.items[0]
+def one(kind: str, item: Frame | str) -> Any:
+    return items(kind, item)[0]
+
+
+def with_raw(item: Frame, raw: str) -> str:
+    """The text of the item, with `raw` in place of the string "RAW"."""
+    return json.dumps(item).replace('"RAW"', raw)
 
 
 # -- Every message
@@ -78,44 +63,26 @@ def test_every_message_is_taken_and_fits_the_published_schema(name: str) -> None
     assert type(parse(CLIENT_FRAMES[name])).__name__.lower() == name
 
 
-def test_hello_carries_all_that_the_worker_said() -> None:
-    frame = hello(resource_keys=True, normal_reserved_slots=2, session_id=SESSION_ID, sdk="orbit-sdk/1.0")
-    assert fits_schema(frame)
-    assert parse(frame) == Hello(
-        worker_name="reports-1",
-        capacity=8,
-        queue_ids=(QUEUE_ID,),
-        handlers=(Capability("object.prepare", "v1"),),
-        resource_keys=True,
-        normal_reserved_slots=2,
-        session_id=SESSION_ID,
-        sdk="orbit-sdk/1.0",
-    )
-
-
-def test_hello_without_its_optional_fields_takes_their_defaults() -> None:
-    message = parse(hello())
-    assert isinstance(message, Hello)
-    assert (message.resource_keys, message.normal_reserved_slots, message.session_id, message.sdk) == (
-        False,
-        0,
-        None,
-        None,
-    )
+def test_hello_carries_all_that_the_worker_said_and_defaults_for_the_rest() -> None:
+    always = ("reports-1", 8, (QUEUE_ID,), (Capability("object.prepare", "v1"),))
+    more = {"resource_keys": True, "normal_reserved_slots": 2, "session_id": SESSION_ID, "sdk": "orbit-sdk/1.0"}
+    assert fits_schema(hello(**more))
+    assert parse(hello(**more)) == Hello(*always, **more)
+    assert parse(hello()) == Hello(*always, resource_keys=False, normal_reserved_slots=0, session_id=None, sdk=None)
 
 
 def test_simple_messages_carry_their_sequence_number() -> None:
-    assert parse(CLIENT_FRAMES["heartbeat"]) == Heartbeat(seq=5)
-    assert parse(CLIENT_FRAMES["resize"]) == Resize(seq=5, capacity=4)
-    assert parse(CLIENT_FRAMES["drain"]) == Drain(seq=5)
-    assert parse(CLIENT_FRAMES["start"]) == Start(seq=5, items=(HeldItem(ATTEMPT_ID, 7),))
-    assert parse(CLIENT_FRAMES["release"]) == Release(seq=5, items=(HeldItem(ATTEMPT_ID, 7),))
-    assert parse(CLIENT_FRAMES["log"]) == Log(seq=5, items=(LogItem(ATTEMPT_ID, 7, "INFO begins\n", 2),))
+    assert parse(CLIENT_FRAMES["heartbeat"]) == messages.Heartbeat(seq=5)
+    assert parse(CLIENT_FRAMES["resize"]) == messages.Resize(seq=5, capacity=4)
+    assert parse(CLIENT_FRAMES["drain"]) == messages.Drain(seq=5)
+    assert parse(CLIENT_FRAMES["start"]) == messages.Start(seq=5, items=(Item(HELD),))
+    assert parse(CLIENT_FRAMES["release"]) == messages.Release(seq=5, items=(Item(HELD),))
+    assert parse(CLIENT_FRAMES["log"]) == messages.Log(seq=5, items=(LogItem(HELD, "INFO begins\n", 2),))
 
 
 @pytest.mark.parametrize("seq", [1, 2**53, 2**63 - 1])
 def test_sequence_numbers_may_come_in_any_order_and_size(seq: int) -> None:
-    assert parse({"type": "heartbeat", "seq": seq}) == Heartbeat(seq=seq)
+    assert parse({"type": "heartbeat", "seq": seq}) == messages.Heartbeat(seq=seq)
 
 
 # -- Faults that end the connection
@@ -145,7 +112,7 @@ def test_text_that_is_not_strict_json_ends_the_connection(text: str) -> None:
 def test_nesting_deeper_than_the_limit_ends_the_connection() -> None:
     # The frame, its items, the item and the result are four levels already.
     deepest: Any = json.loads("[" * (JSON_DEPTH_MAX - 3) + "]" * (JSON_DEPTH_MAX - 3))
-    assert one_finish(succeeded(result=deepest)).fault is None
+    assert one("finish", succeeded(result=deepest)).fault is None
     assert "nested" in refusal(with_items("finish", succeeded(result=[deepest]))).message
 
 
@@ -323,41 +290,30 @@ def test_ids_and_tokens_that_orbit_never_issued_are_lost_and_spoil_no_other_item
     kind: str, change: dict[str, str]
 ) -> None:
     base = succeeded() if kind == "finish" else held()
-    message = parse(with_items(kind, base | change, base))
-    assert isinstance(message, Start | Renew | Release | Finish)
-    assert [item.lost for item in message.items] == [True, False]
+    assert [item.held.fencing_token for item in items(kind, base | change, base)] == [NO_TOKEN, 7]
 
 
 @pytest.mark.parametrize("token", [1, 10**18 - 1, 10**18, 2**63 - 1])
 def test_tokens_reach_to_63_bits(token: int) -> None:
-    assert one_start(held(fencing_token=str(token))).fencing_token == token
+    assert one("start", held(fencing_token=str(token))).held.fencing_token == token
 
 
 def test_an_unusual_item_changes_nothing_for_the_usual_ones_beside_it() -> None:
     usual = [succeeded(), succeeded(result=None), succeeded(attempt_id=OTHER_ATTEMPT_ID, fencing_token="12")]
-    alone = parse(with_items("finish", *usual))
-    mixed = parse(with_items("finish", usual[0], failed(), usual[1], succeeded(result=7), usual[2]))
-    assert isinstance(alone, Finish)
-    assert isinstance(mixed, Finish)
-    assert [mixed.items[place] for place in (0, 2, 4)] == list(alone.items)
-    assert mixed.items[3].result == "7"
+    mixed = items("finish", usual[0], failed(), usual[1], succeeded(result=7), usual[2])
+    assert mixed[::2] == items("finish", *usual)
+    assert mixed[3].result == "7"
 
 
 def test_escaped_names_and_values_are_read_as_what_they_mean() -> None:
     text = (
         f'{{"t\u0079pe":"st\u0061rt","seq":5,"items":[{{"attempt\u005fid":"{ATTEMPT_ID}","fencing_token":"\u0037"}}]}}'
     )
-    assert parse_client_message(text) == Start(seq=5, items=(HeldItem(ATTEMPT_ID, 7),))
+    assert parse_client_message(text) == messages.Start(seq=5, items=(Item(HELD),))
 
 
 def test_an_attempt_id_that_is_none_is_echoed_cut_short() -> None:
-    assert one_start(held(attempt_id="x" * 1000)).attempt_id == "x" * 64
-
-
-def test_renew_carries_its_progress() -> None:
-    assert one_renew(held(progress={"percent": 50, "message": "half way"})).progress == Progress(50, "half way")
-    assert one_renew(held(progress={"percent": 0})).progress == Progress(0, None)
-    assert one_renew(held()).progress is None
+    assert one("start", held(attempt_id="x" * 1000)).attempt_id == "x" * 64
 
 
 @pytest.mark.parametrize(
@@ -375,9 +331,13 @@ def test_renew_carries_its_progress() -> None:
 def test_a_progress_out_of_its_bounds_is_not_taken_and_the_lease_is_renewed_all_the_same(
     progress: Frame, taken: bool
 ) -> None:
-    item = one_renew(held(progress=progress))
-    assert not item.lost
-    assert (item.progress is not None, item.progress_fault is None) == (taken, taken)
+    item = one("renew", held(progress=progress))
+    assert (item.progress_fault is None) is taken
+    assert item == (RenewItem(HELD, **progress) if taken else RenewItem(HELD, progress_fault=item.progress_fault))
+
+
+def test_a_renewal_needs_no_progress() -> None:
+    assert one("renew", held()) == RenewItem(HELD)
 
 
 def waiting(**wait: Any) -> Frame:
@@ -444,79 +404,46 @@ FINISHES: list[tuple[str, Frame, str | None]] = [
 
 @pytest.mark.parametrize(("item", "code"), [case[1:] for case in FINISHES], ids=[case[0] for case in FINISHES])
 def test_finish_is_judged_item_by_item(item: Frame, code: str | None) -> None:
-    message = parse(with_items("finish", item, succeeded(attempt_id=OTHER_ATTEMPT_ID)))
-    assert isinstance(message, Finish)
-    fault = message.items[0].fault
-    assert (None if fault is None else fault.code) == code
-    assert message.items[1].fault is None
+    judged, other = items("finish", item, succeeded(attempt_id=OTHER_ATTEMPT_ID))
+    assert (judged.fault and judged.fault.code, other.fault) == (code, None)
 
 
 def test_a_size_is_counted_in_bytes_as_sent() -> None:
-    at_the_limit = '"' + "é" * (RESULT_BYTES_MAX // 2 - 1) + '"'
-    for raw, code in ((at_the_limit, None), (at_the_limit[:-1] + 'é"', "PAYLOAD_TOO_LARGE")):
-        item = f'{{"attempt_id":"{ATTEMPT_ID}","fencing_token":"7","outcome":"SUCCEEDED","result":{raw}}}'
-        message = parse_client_message(f'{{"type":"finish","seq":5,"items":[{item}]}}')
-        assert isinstance(message, Finish)
-        fault = message.items[0].fault
-        assert (None if fault is None else fault.code) == code
+    at_the_limit = "é" * (RESULT_BYTES_MAX // 2 - 1)
+    assert one("finish", with_raw(succeeded(result="RAW"), f'"{at_the_limit}"')).fault is None
+    assert one("finish", with_raw(succeeded(result="RAW"), f'"{at_the_limit}é"')).fault.code == "PAYLOAD_TOO_LARGE"
 
 
 def test_finish_takes_its_defaults() -> None:
-    assert one_finish(succeeded()).result == "null"
-    assert one_finish(failed()).retryable is True
-    assert one_finish(failed()).retry_after_ms is None
-    assert one_finish(failed()).result is None
-    assert one_finish(canceled()).error is None
-    assert one_finish(canceled()).result is None
+    assert one("finish", succeeded()) == FinishItem(HELD, Report.SUCCEEDED, "null")
+    assert one("finish", canceled()) == FinishItem(HELD, Report.CANCELED, result=None, error=None)
+    item = one("finish", failed())
+    assert (item.result, item.retryable, item.retry_after_ms) == (None, True, None)
 
 
 def test_finish_carries_the_error_report() -> None:
-    item = one_finish(
-        failed(error={"code": "C", "message": "m", "details": {"a": 1}}, retryable=False, retry_after_ms=9)
+    item = one(
+        "finish", failed(error={"code": "C", "message": "m", "details": {"a": 1}}, retryable=False, retry_after_ms=9)
     )
-    assert item.outcome is Outcome.FAILED
-    assert item.error == ErrorReport(code="C", message="m", details='{"a": 1}')
-    assert (item.retryable, item.retry_after_ms) == (False, 9)
+    assert item == FinishItem(HELD, Report.FAILED, None, ErrorReport("C", "m", '{"a": 1}'), False, 9)
+    # Stored with the attempt: a repeat must be recognised by a node of any version.
+    assert item.digest() == sha256(rb'["finish FAILED", null, "C", "m", "{\"a\": 1}", false, 9]').digest()
 
 
 @pytest.mark.parametrize("digits", ["9007199254740993", "1.10", "1e400", "0.1000000000000000055", "-0", "1" * 5000])
 def test_result_and_details_survive_digit_for_digit(digits: str) -> None:
     value = f'{{ "n" : [{digits}] , "s": "\\u00e9\\u0000"}}'
-    finish = (
-        f'{{"type":"finish","seq":1,"items":['
-        f'{{"attempt_id":"{ATTEMPT_ID}","fencing_token":"7","outcome":"SUCCEEDED","result": {value} }},'
-        f'{{"attempt_id":"{ATTEMPT_ID}","fencing_token":"7","outcome":"FAILED",'
-        f'"error":{{"code":"C","message":"m","details":{value}}}}}]}}'
-    )
-    message = parse_client_message(finish)
-    assert isinstance(message, Finish)
-    assert message.items[0].result == value
-    assert message.items[1].error is not None
-    assert message.items[1].error.details == value
+    failure = failed(error={"code": "C", "message": "m", "details": "RAW"})
+    first, second = items("finish", with_raw(succeeded(result="RAW"), f" {value} "), with_raw(failure, value))
+    assert first.result == second.error.details == value
 
 
 # -- Properties
 
-_scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
-_json = st.recursive(_scalars, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8)
-_words = st.sampled_from(
-    [
-        "type",
-        "seq",
-        "items",
-        "attempt_id",
-        "fencing_token",
-        "outcome",
-        "result",
-        "error",
-        "progress",
-        "percent",
-        "queues",
-    ]
-)
+_words = st.sampled_from(["type", "seq", "items", "queues", "result", "progress", "percent", *failed()])
 
 
-@given(st.text() | st.builds(json.dumps, _json))
+@given(st.text() | st.builds(json.dumps, ANY_JSON))
 def test_no_text_does_more_than_refuse(text: str) -> None:
     try:
         parse_client_message(text)
@@ -542,8 +469,10 @@ def _is_clean(frame: Frame) -> bool:
         message = parse(frame)
     except ProtocolError:
         return False
-    items = getattr(message, "items", ())
-    return not any(item.lost or getattr(item, "fault", None) or getattr(item, "progress_fault", None) for item in items)
+    return not any(
+        item.held.fencing_token == NO_TOKEN or item.fault or getattr(item, "progress_fault", None)
+        for item in getattr(message, "items", ())
+    )
 
 
 @given(data=st.data())

@@ -1,4 +1,4 @@
-"""What the server says: each frame is one of the published messages and says what it was given."""
+"""What the server sends: each frame fits the published schema and carries what it was given."""
 
 from __future__ import annotations
 
@@ -9,143 +9,65 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.limits import FRAME_BYTES_MAX
 from tasks_app.states import Policy, TaskState
+from tests.support import wire
 from tests.workers_app.protocol.frames import (
+    ANY_JSON,
     ATTEMPT_ID,
     NOON,
     NOON_TEXT,
-    OTHER_ATTEMPT_ID,
     QUEUE_ID,
     SESSION_ID,
     TASK_ID,
     Frame,
+    held,
     sent,
 )
 from workers_app.protocol import server_messages
-from workers_app.protocol.server_messages import (
-    CancelReason,
-    Finished,
-    HeldAttempt,
-    ItemInvalid,
-    Lost,
-    OfferedTask,
-    Released,
-    Renewed,
-    RevokeReason,
-    Started,
-    StartRefusal,
-    StartRefused,
-)
+from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
-
-def task(**changes: Any) -> OfferedTask:
-    values: dict[str, Any] = {
-        "task_id": TASK_ID,
-        "queue_id": QUEUE_ID,
-        "handler": "object.prepare",
-        "handler_version": "v1",
-        "payload_version": "v1",
-        "payload": '{"order":4711}',
-        "priority": 0,
-        "policy": Policy.AGED,
-        "attempt": 1,
-        "available_at": NOON,
-    }
-    return OfferedTask(**{**values, **changes})
+ATTEMPT = {"attempt_id": ATTEMPT_ID, "fencing_token": 7, "lease_until": NOON}
+TASK = {"task_id": TASK_ID, "queue_id": QUEUE_ID, "handler": "prepare", "handler_version": "v1", "payload_version": "2"}
 
 
 def offered(**changes: Any) -> Frame:
-    return sent(
-        server_messages.offer(attempt_id=ATTEMPT_ID, fencing_token=7, reserved_until=NOON, task=task(**changes))
-    )
+    return sent(wire.offer_of(**ATTEMPT | TASK | {"available_at": NOON} | changes))
 
 
 def test_welcome_tells_the_session_and_its_times() -> None:
-    held = HeldAttempt(ATTEMPT_ID, 7, TASK_ID, TaskState.RUNNING, NOON)
-    frame = sent(
-        server_messages.welcome(
-            session_id=SESSION_ID,
-            node_id="node-a:8080",
-            server_time=NOON,
-            scan_cycle_ms=1000,
-            reservation_ms=10_000,
-            lease_ms=30_000,
-            max_message_bytes=FRAME_BYTES_MAX,
-            namespace_policy=Policy.STRICT,
-            resumed=True,
-            held=[held],
-        )
+    plain: Frame = {"session_id": SESSION_ID, "node_id": "node-a:8080", "resumed": True}
+    plain |= {"scan_cycle_ms": 1000, "reservation_ms": 10_000, "lease_ms": 30_000}
+    running = wire.task_row(**ATTEMPT, task_id=TASK_ID, state=TaskState.RUNNING)
+    text = server_messages.welcome(
+        **plain, server_time=NOON, max_message_bytes=FRAME_BYTES_MAX, namespace_policy=Policy.STRICT, held=[running]
     )
-    assert frame == {
+    assert sent(text) == plain | {
         "type": "welcome",
-        "session_id": SESSION_ID,
-        "node_id": "node-a:8080",
         "server_time": NOON_TEXT,
-        "scan_cycle_ms": 1000,
-        "reservation_ms": 10_000,
-        "lease_ms": 30_000,
         "max_message_bytes": 1_048_576,
         "namespace_policy": "STRICT",
-        "resumed": True,
-        "held": [
-            {
-                "attempt_id": ATTEMPT_ID,
-                "fencing_token": "7",
-                "task_id": TASK_ID,
-                "state": "RUNNING",
-                "lease_until": NOON_TEXT,
-            }
-        ],
+        "held": [held(task_id=TASK_ID, state="RUNNING", lease_until=NOON_TEXT)],
     }
 
 
 def test_offer_tells_the_task_and_leaves_out_what_it_does_not_have() -> None:
-    assert offered() == {
-        "type": "offer",
-        "attempt_id": ATTEMPT_ID,
-        "fencing_token": "7",
-        "reserved_until": NOON_TEXT,
-        "task": {
-            "task_id": TASK_ID,
-            "queue_id": QUEUE_ID,
-            "handler": "object.prepare",
-            "handler_version": "v1",
-            "payload_version": "v1",
-            "payload": {"order": 4711},
-            "attempt": 1,
-            "available_at": NOON_TEXT,
-        },
-    }
+    task = TASK | {"payload": {"order": 4711}, "attempt": 1, "available_at": NOON_TEXT}
+    assert offered(payload='{"order":4711}') == held(type="offer", reserved_until=NOON_TEXT, task=task)
 
 
 def test_offer_tells_all_that_the_task_has() -> None:
-    traceparent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    frame = offered(
-        priority=9,
-        attempt=3,
-        deadline_at=NOON + 876_544,
-        attempt_timeout_ms=60_000,
-        resource_key="tenant/ä",
-        parent_task_id=OTHER_ATTEMPT_ID,
-        traceparent=traceparent,
-    )
-    assert frame["task"] | {"payload": None} == {
-        "task_id": TASK_ID,
-        "queue_id": QUEUE_ID,
-        "handler": "object.prepare",
-        "handler_version": "v1",
-        "payload_version": "v1",
-        "payload": None,
+    more = {
         "priority": 9,
         "attempt": 3,
-        "available_at": NOON_TEXT,
-        "deadline_at": "2026-09-21T14:13:21Z",
         "attempt_timeout_ms": 60_000,
         "resource_key": "tenant/ä",
-        "parent_task_id": OTHER_ATTEMPT_ID,
-        "traceparent": traceparent,
+        "parent_task_id": SESSION_ID,
+        "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
     }
+    times = {"available_at": NOON_TEXT, "deadline_at": "2026-09-21T14:13:21Z"}
+    assert offered(**more, deadline_at=NOON + 876_544)["task"] == TASK | more | times | {"payload": None}
 
 
 @pytest.mark.parametrize(
@@ -158,115 +80,74 @@ def test_priority_is_left_out_only_when_0_in_an_aged_namespace(policy: Policy, p
 
 @pytest.mark.parametrize("payload", ["9007199254740993", "1.10", "1e400", "0.1000000000000000055", '{ "a" : [-0] }'])
 def test_payload_goes_out_as_the_text_that_came_in(payload: str) -> None:
-    text = server_messages.offer(
-        attempt_id=ATTEMPT_ID, fencing_token=7, reserved_until=NOON, task=task(payload=payload, priority=3)
-    )
+    text = wire.offer_of(payload=payload, priority=3)
     assert f'"payload":{payload}}}' in text
     sent(text)
 
 
-_scalars = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
-_json = st.recursive(_scalars, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8)
-
-
-@given(payload=_json, indent=st.sampled_from([None, 1]), handler=st.text(min_size=1, max_size=128))
+@given(payload=ANY_JSON, indent=st.sampled_from([None, 1]), handler=st.text(min_size=1, max_size=128))
 def test_no_payload_or_name_can_break_out_of_its_place(payload: Any, indent: int | None, handler: str) -> None:
     frame = offered(payload=json.dumps(payload, indent=indent), handler=handler)
-    assert frame["task"]["payload"] == payload
-    assert frame["task"]["handler"] == handler
+    assert (frame["task"]["payload"], frame["task"]["handler"]) == (payload, handler)
     assert set(frame) == {"type", "attempt_id", "fencing_token", "reserved_until", "task"}
 
 
-def test_started_answers_each_item_in_order() -> None:
-    frame = sent(
-        server_messages.started(
-            re=5, items=[Started(ATTEMPT_ID, NOON), *(StartRefused(ATTEMPT_ID, code) for code in StartRefusal)]
-        )
-    )
-    assert frame == {
-        "type": "started",
-        "re": 5,
-        "items": [
-            {"attempt_id": ATTEMPT_ID, "status": "STARTED", "lease_until": NOON_TEXT},
-            *(
-                {"attempt_id": ATTEMPT_ID, "status": "REFUSED", "code": code}
-                for code in ("LEASE_LOST", "CANCELED", "EXPIRED", "QUEUE_PAUSED", "LIMITED")
-            ),
-        ],
-    }
+def result(status: str, **values: Any) -> Result:
+    return Result(ATTEMPT_ID, Answer(status), **values)
 
 
-def test_renewed_answers_each_item_in_order() -> None:
-    items = [
-        Renewed(ATTEMPT_ID, NOON, cancel_requested=True),
-        Renewed(ATTEMPT_ID, NOON, cancel_requested=False, progress_fault="progress.percent must be 0 to 100"),
-        Lost(ATTEMPT_ID),
-    ]
-    assert sent(server_messages.renewed(re=5, items=items))["items"] == [
-        {"attempt_id": ATTEMPT_ID, "status": "RENEWED", "lease_until": NOON_TEXT, "cancel_requested": True},
-        {
-            "attempt_id": ATTEMPT_ID,
-            "status": "RENEWED",
-            "lease_until": NOON_TEXT,
-            "cancel_requested": False,
-            "code": "INVALID_ARGUMENT",
-            "message": "progress.percent must be 0 to 100",
-        },
-        {"attempt_id": ATTEMPT_ID, "status": "LOST"},
-    ]
+LEASE = {"lease_until": NOON_TEXT}
+WHY = {"code": "INVALID_ARGUMENT", "message": "why"}
+STEPS = (RecordedStep("a", is_open=False, result="[1]"), RecordedStep("b", is_open=True, result=None))
+ANSWERS: dict[str, list[tuple[Result, Frame]]] = {
+    "started": [
+        (result("STARTED", lease_until=NOON), LEASE),
+        (
+            result("STARTED", lease_until=NOON, steps=STEPS),
+            LEASE | {"steps": [{"name": "a", "state": "DONE", "result": [1]}, {"name": "b", "state": "OPEN"}]},
+        ),
+        *((result(one.value, lease_until=NOON), {"status": "REFUSED", "code": one.value}) for one in START_REFUSALS),
+    ],
+    "renewed": [
+        (result("RENEWED", lease_until=NOON, cancel_requested=True), LEASE | {"cancel_requested": True}),
+        (result("RENEWED", lease_until=NOON, message="why"), LEASE | WHY | {"cancel_requested": False}),
+        (result("LOST"), {}),
+    ],
+    "finished": [
+        (result("COMMITTED", state=TaskState.SUCCEEDED, revision=3), {"state": "SUCCEEDED", "revision": "3"}),
+        (result("ALREADY", state=TaskState.SCHEDULED, revision=4), {"state": "SCHEDULED", "revision": "4"}),
+        (result("LOST"), {}),
+        (result("INVALID", message="why"), WHY),
+    ],
+    "released": [(result("RELEASED"), {}), (Result("not an id", Answer.LOST), {})],
+}
 
 
-def test_finished_answers_each_item_in_order() -> None:
-    items = [
-        Finished(ATTEMPT_ID, TaskState.SUCCEEDED, 3),
-        Finished(ATTEMPT_ID, TaskState.SCHEDULED, 4, repeated=True),
-        Lost(ATTEMPT_ID),
-        ItemInvalid(ATTEMPT_ID, "INVALID_ARGUMENT", "error: is required with outcome FAILED"),
-    ]
-    assert sent(server_messages.finished(re=5, items=items))["items"] == [
-        {"attempt_id": ATTEMPT_ID, "status": "COMMITTED", "state": "SUCCEEDED", "revision": "3"},
-        {"attempt_id": ATTEMPT_ID, "status": "ALREADY", "state": "SCHEDULED", "revision": "4"},
-        {"attempt_id": ATTEMPT_ID, "status": "LOST"},
-        {
-            "attempt_id": ATTEMPT_ID,
-            "status": "INVALID",
-            "code": "INVALID_ARGUMENT",
-            "message": "error: is required with outcome FAILED",
-        },
-    ]
-
-
-def test_released_answers_each_item_in_order() -> None:
-    frame = sent(server_messages.released(re=5, items=[Released(ATTEMPT_ID), Lost("not an id")]))
-    assert frame["items"] == [
-        {"attempt_id": ATTEMPT_ID, "status": "RELEASED"},
-        {"attempt_id": "not an id", "status": "LOST"},
-    ]
+@pytest.mark.parametrize("kind", ANSWERS)
+def test_items_are_answered_in_order(kind: Any) -> None:
+    text = server_messages.answer(kind, re=5, items=[one for one, _ in ANSWERS[kind]])
+    items = [{"attempt_id": one.attempt_id, "status": one.answer.name} | members for one, members in ANSWERS[kind]]
+    assert sent(text) == {"type": kind, "re": 5, "items": items}
 
 
 @pytest.mark.parametrize(
-    ("text", "frame"),
+    ("kind", "members"),
     [
-        (
-            server_messages.heartbeat_ack(re=5, server_time=NOON),
-            {"type": "heartbeat_ack", "re": 5, "server_time": NOON_TEXT},
-        ),
-        (server_messages.resized(re=5, capacity=0), {"type": "resized", "re": 5, "capacity": 0}),
-        (server_messages.draining(re=5, running=2), {"type": "draining", "re": 5, "running": 2}),
-        (server_messages.drained(), {"type": "drained"}),
-        (server_messages.drain(), {"type": "drain"}),
-        (
-            server_messages.error(code="UNAVAILABLE", message="ask again", re=5),
-            {"type": "error", "code": "UNAVAILABLE", "message": "ask again", "re": 5},
-        ),
-        (
-            server_messages.error(code="NODE_FULL", message="128 connections"),
-            {"type": "error", "code": "NODE_FULL", "message": "128 connections"},
-        ),
+        ("resized", {"re": 5, "capacity": 0}),
+        ("draining", {"re": 5, "running": 2}),
+        ("drained", {}),
+        ("drain", {}),
+        ("error", {"code": "UNAVAILABLE", "message": "ask again", "re": 5}),
+        ("error", {"code": "NODE_FULL", "message": "128 connections"}),
     ],
 )
-def test_simple_messages_say_what_they_were_given(text: str, frame: Frame) -> None:
-    assert sent(text) == frame
+def test_simple_messages_say_what_they_were_given(kind: str, members: Frame) -> None:
+    assert sent(getattr(server_messages, kind)(**members)) == {"type": kind, **members}
+
+
+def test_heartbeat_ack_tells_the_time() -> None:
+    text = server_messages.heartbeat_ack(re=5, server_time=NOON)
+    assert sent(text) == {"type": "heartbeat_ack", "re": 5, "server_time": NOON_TEXT}
 
 
 def test_revoke_and_cancel_name_their_reasons() -> None:

@@ -18,20 +18,22 @@ def main() -> None:
 
     django.setup()
     from tasks_app import ids
-    from tasks_app.attempt_items import Held
+    from tasks_app.attempt_items import Claimant, Held
     from tasks_app.domain.tasks import claims, releases
+    from tasks_app.states import Policy
 
     order_json: dict[str, Any] = json.loads(sys.argv[1])
     session_id = ids.new_id(time.time_ns() // 1000)
-    order = claims.ClaimOrder(
+    claimant = Claimant(
         application_id=order_json["application_id"],
         namespace_id=order_json["namespace_id"],
         queue_ids=(order_json["queue_id"],),
         handler_refs=tuple(order_json["handler_refs"]),
         resource_keys=True,
-        limit=8,
+        policy=Policy.AGED,
         session_id=session_id,
     )
+    order = claims.ClaimOrder(claimant, claimant.queue_ids, limit=8)
     times: list[float] = []
     claimed = 0
     for _ in range(order_json["samples"]):

@@ -1,4 +1,4 @@
-"""Defines the items of `start`, `renew`, `step`, `finish` and `release`, and the result of each. Values only.
+"""Defines the values of work on attempts: who claims, the items of a worker's messages, and their results.
 
 One object goes the whole way: the protocol parses an item, its connection adds what the worker did not send, the domain
 (`domain/tasks/attempts.py`) returns a `Result`, and the protocol writes that.
@@ -14,7 +14,7 @@ from typing import Final
 
 from tasks_app.endings import Report
 from tasks_app.errors import OrbitError
-from tasks_app.states import TaskState
+from tasks_app.states import Policy, TaskState
 
 UNKNOWN_TASK: Final = ""  # no task has this id
 NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
@@ -51,6 +51,19 @@ class Held:
     fencing_token: int
     namespace_id: str
     unsent: bool = False  # its claim started it, and the offer never left the node
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """A worker session that claims tasks, and which ones it can take. Its credential decides the application."""
+
+    application_id: str
+    namespace_id: str
+    policy: Policy
+    session_id: str
+    queue_ids: tuple[str, ...]
+    handler_refs: tuple[int, ...]
+    resource_keys: bool
 
 
 @dataclass(frozen=True, slots=True)

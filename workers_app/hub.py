@@ -24,7 +24,8 @@ from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.claiming.dispatcher import Admit, Dispatcher
-from workers_app.claiming.scheduler import ClaimScheduler, Pacing, SchedulerLimits
+from workers_app.claiming.rounds import Pacing
+from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.connection import Outlet, WorkerConnection
 from workers_app.database_clock import DatabaseClock
@@ -33,7 +34,7 @@ from workers_app.hint_relay import HintRelay
 from workers_app.protocol.closing import CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 from workers_app.sessions import Connected, WatchReport
-from workers_app.yields import GivingWay
+from workers_app.yields import Yields
 
 TICK_SECONDS = 0.1
 WATCH_SECONDS = 1.0
@@ -73,7 +74,7 @@ class WorkersHub:
             running_attempts=self._running_by_application,
         )
         self.commit_queues = CommitQueues(threads=configuration.control_pool, claim_beside=self.dispatcher.claim_beside)
-        self.giving_way = GivingWay(dispatcher=self.dispatcher, pool=self.claim_pool)
+        self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool)
         self._relay = relay
         self._tail = EventTail()
         self._connections: dict[str, WorkerConnection] = {}
@@ -216,7 +217,7 @@ class WorkersHub:
         else:
             self.dispatcher.hint(hint)
             if hint.kind is HintKind.WORK_ADDED:
-                self.giving_way.work_added(hint, self._in_namespace(hint.namespace_id))
+                self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
     def _holders(self, hint: Hint) -> list[tuple[WorkerConnection, str]]:
         """Who holds the attempt that a hint is about, named by its session or, from another node, by its task."""
@@ -253,7 +254,7 @@ class WorkersHub:
 
     async def _scan(self) -> None:
         """Makes room for urgent tasks, and looks into queues that nobody could claim from in this cycle."""
-        self.giving_way.scan(self._connections.values())
+        self._yields.scan(self._connections.values())
         await self.dispatcher.look_at_queues_left_out()
 
     async def _watch(self) -> None:

@@ -17,6 +17,7 @@ from django.db import connection
 from tasks_app import ids
 from tasks_app.attempt_items import (
     Answer,
+    Claimant,
     ErrorReport,
     FinishItem,
     Held,
@@ -276,16 +277,16 @@ def order(
         for row in rows_of("orbit_handler", "namespace_id = %s", [tenant.namespace_id])
     }
     lines = [(name, recorded) for name in handlers for recorded in (False, True)[: 1 + knows_steps]]
-    return ClaimOrder(
+    claimant = Claimant(
         application_id=tenant.application_id,
         namespace_id=tenant.namespace_id,
         queue_ids=tuple(queue_ids or (tenant.queue_id,)),
         handler_refs=tuple(known[line] for line in lines if line in known),
         resource_keys=resource_keys,
-        limit=limit,
+        policy=tenant.policy,
         session_id=session_id or tenant.session_id,
-        **more,
     )
+    return ClaimOrder(claimant, claimant.queue_ids, limit, **more)
 
 
 def claim(tenant: Tenant, **more: Any) -> ClaimOutcome:

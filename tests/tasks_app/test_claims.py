@@ -144,7 +144,8 @@ def test_a_claim_of_a_foreign_queue_brings_nothing(tenant: Tenant):
     task_id = f.submit(other)
     f.submit(tenant)
     ref = f.row(task_id).handler_ref
-    order = replace(f.order(tenant, queue_ids=[other.queue_id]), handler_refs=(ref,))
+    order = f.order(tenant, queue_ids=[other.queue_id])
+    order = replace(order, claimant=replace(order.claimant, handler_refs=(ref,)))
     assert claims.claim(order).offers == ()
     assert f.state(task_id) is S.READY
 

@@ -109,7 +109,7 @@ def test_submitters_workers_and_sweepers_at_once_do_every_task(database: None, p
 
 def order_of(tenant: Tenant, order: Any) -> Any:
     """The same order with the handlers that are known by now."""
-    return order if order.handler_refs else f.order(tenant, queue_ids=order.queue_ids, limit=order.limit)
+    return order if order.claimant.handler_refs else f.order(tenant, queue_ids=order.queue_ids, limit=order.limit)
 
 
 def at_once(choose: random.Random) -> dict[str, Any]:

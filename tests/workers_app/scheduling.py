@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 
+from tasks_app.attempt_items import Claimant
 from tasks_app.states import Policy
-from workers_app.claiming.scheduler import Claimant, ClaimScheduler, ClaimTurn, Pacing, SchedulerLimits
+from workers_app.claiming.rounds import Pacing
+from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn, SchedulerLimits
 
-RENDER = ("render", "v1")
-PREPARE = ("prepare", "v1")
+RENDER, PREPARE, OTHER_HANDLER = 1, 2, 3
 
 
 def claimant(
@@ -17,7 +18,7 @@ def claimant(
     *queues: str,
     policy: Policy = Policy.AGED,
     namespace: str | None = None,
-    handlers: tuple[Hashable, ...] = (RENDER,),
+    handlers: tuple[int, ...] = (RENDER,),
     resource_keys: bool = False,
 ) -> Claimant:
     return Claimant(
@@ -25,7 +26,8 @@ def claimant(
         namespace_id=namespace or f"{application}/default",
         policy=policy,
         queue_ids=queues or (f"{application}-q",),
-        capabilities=frozenset(handlers),
+        session_id="session",
+        handler_refs=handlers,
         resource_keys=resource_keys,
     )
 
@@ -94,7 +96,7 @@ class ModelConnection:
     def keys(self, *, takes_urgent: bool) -> list[tuple[object, ...]]:
         strict = self.who.policy == Policy.STRICT
         sets = [tuple(sorted(self.who.queue_ids))] if strict else [(queue,) for queue in self.who.queue_ids]
-        rest = (self.who.capabilities, self.who.resource_keys, takes_urgent or not strict)
+        rest = (frozenset(self.who.handler_refs), self.who.resource_keys, takes_urgent or not strict)
         return [(self.who.namespace_id, queues, *rest) for queues in sets]
 
     def current_keys(self) -> list[tuple[object, ...]]:

@@ -15,7 +15,7 @@ from tasks_app.limits import RESULT_BYTES_MAX
 from tasks_app.states import TaskState
 from tasks_app.threads import BoundedPool
 from tests.tasks_app import factories
-from workers_app.claiming.dispatcher import Claimer, Dispatcher
+from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler
 from workers_app.connections.commit_queues import CommitQueues
 
@@ -77,18 +77,7 @@ def test_the_claim_for_slots_that_get_free_is_part_of_the_transaction_that_frees
         dispatcher = Dispatcher(ClaimScheduler(), pool=BoundedPool("c", threads=1, waiting_max=1), claim=of_its_own)
         commit_queues = CommitQueues(threads=1, claim_beside=dispatcher.claim_beside)
         connection = FullConnection()
-        dispatcher.register(
-            Claimer(
-                connection=connection,
-                session_id=tenant.session_id,
-                application_id=tenant.application_id,
-                namespace_id=tenant.namespace_id,
-                policy=tenant.policy,
-                queue_ids=order.queue_ids,
-                handler_refs=order.handler_refs,
-                resource_keys=True,
-            )
-        )
+        dispatcher.register(connection, order.claimant)
         report = replace(factories.report_of(running), connection_id="c")
         for result in await commit_queues.finish.run([report], application_id=tenant.application_id):
             connection.told.append(result.answer)

@@ -88,7 +88,7 @@ async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
         actions={Action.WORKERS_CONSUME},
     )  # fmt: skip
     dispatcher = SimpleNamespace(
-        register=lambda claimer: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
+        register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
     )
     node = SimpleNamespace(
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(),

@@ -14,9 +14,9 @@ from django.db import OperationalError
 from tasks_app import overload
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
 from tasks_app.hints import Hint, HintKind
-from tasks_app.states import Policy
 from tasks_app.threads import BoundedPool
-from workers_app.claiming.dispatcher import Claimer, Dispatcher
+from tests.workers_app.scheduling import claimant
+from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 
 pytestmark = pytest.mark.usefixtures("no_database")
@@ -97,18 +97,7 @@ def connect(
     dispatcher: Dispatcher, name: str = "c1", *, application: str = "a", queues: tuple[str, ...] = ("q",)
 ) -> Connection:
     connection = Connection(name)
-    dispatcher.register(
-        Claimer(
-            connection=connection,
-            session_id=f"session-{name}",
-            application_id=application,
-            namespace_id=f"namespace-{application}",
-            policy=Policy.AGED,
-            queue_ids=queues,
-            handler_refs=(7,),
-            resource_keys=False,
-        )
-    )
+    dispatcher.register(connection, claimant(application, *queues, namespace=f"namespace-{application}", handlers=(7,)))
     return connection
 
 
@@ -131,7 +120,7 @@ async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
     await connection.came.wait()
     assert len(connection.offers) == 3
     (order,) = database.orders
-    assert (order.session_id, order.handler_refs, order.queue_ids, order.limit) == ("session-c1", (7,), ("q",), 3)
+    assert (order.claimant.handler_refs, order.queue_ids, order.limit) == ((7,), ("q",), 3)
 
 
 async def test_connection_that_wants_nothing_makes_no_claim(dispatcher: Dispatcher, database: Database) -> None:
@@ -272,9 +261,9 @@ async def test_one_claim_of_an_application_at_once_and_four_of_a_node(
             connect(dispatcher, f"{application}{number}", application=application, queues=(f"q-{application}",))
             dispatcher.want(f"{application}{number}", 1)
     await until(lambda: database.at_once == 4)
-    assert len({order.application_id for order in database.orders}) == 4
+    assert len({order.claimant.application_id for order in database.orders}) == 4
     database.gate.set()
-    await until(lambda: {order.application_id for order in database.orders} == set("abcdef"))
+    await until(lambda: {order.claimant.application_id for order in database.orders} == set("abcdef"))
     assert database.at_once_max == 4
 
 

@@ -9,9 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tasks_app.attempt_items import Claimant
 from tasks_app.states import Policy
-from tests.workers_app.scheduling import PREPARE, RENDER, Node, claimant
-from workers_app.claiming.scheduler import Claimant, ClaimTurn, Occupancy, Pacing, SchedulerLimits
+from tests.workers_app.scheduling import OTHER_HANDLER, PREPARE, RENDER, Node, claimant
+from workers_app.claiming.rounds import Pacing
+from workers_app.claiming.scheduler import ClaimTurn, Occupancy, SchedulerLimits
 
 LITERAL = SchedulerLimits(pacing=Pacing.LITERAL)
 
@@ -134,7 +136,7 @@ def test_applications_take_turns_whatever_they_bring() -> None:
     turns = []
     for _ in range(10):
         turn = node.one()
-        turns.append(turn.application_id)
+        turns.append(turn.claimant.application_id)
         node.finish(turn, 1)
         node.scheduler.clear()
     assert turns == ["a", "b"] * 5
@@ -148,7 +150,7 @@ def test_where_turns_coincide_the_application_with_fewer_running_attempts_goes_f
     turns = []
     for _ in range(6):
         (turn,) = node.next(attempts)
-        turns.append(turn.application_id)
+        turns.append(turn.claimant.application_id)
         node.finish(turn, turn.limit)
         node.scheduler.clear()
     assert turns == ["b", "c", "a"] * 2  # still one each per round: fewer running attempts win no further turns
@@ -165,7 +167,7 @@ def test_an_application_saves_up_no_turns_while_it_wants_nothing() -> None:
     turns = []
     for _ in range(6):
         turn = node.one()
-        turns.append(turn.application_id)
+        turns.append(turn.claimant.application_id)
         node.finish(turn, 32)
         node.scheduler.clear()
     assert turns == ["b", "a"] * 3
@@ -178,7 +180,7 @@ def test_an_application_gains_no_turns_by_reconnecting() -> None:
     for number in range(20):
         node.connect(f"a{number}", claimant("a"), capacity=1)
         turn = node.one()
-        turns.append(turn.application_id)
+        turns.append(turn.claimant.application_id)
         node.finish(turn, 1)
         node.scheduler.unregister(f"a{number}")
         node.scheduler.clear()
@@ -216,7 +218,7 @@ def test_a_claim_in_a_strict_namespace_is_for_the_sessions_whole_queue_set() -> 
     node.connect("a", claimant("a", "q2", "q1", policy=Policy.STRICT), capacity=5)
     turn = node.one()
     assert turn.queue_ids == ("q1", "q2")
-    assert turn.policy == Policy.STRICT
+    assert turn.claimant.policy == Policy.STRICT
 
 
 def test_connections_of_a_queue_are_served_in_request_order() -> None:
@@ -346,7 +348,7 @@ def test_connections_of_one_line_share_an_empty_answer_for_a_cycle() -> None:
 
 OTHERS = {
     "handlers": claimant("app", "q", handlers=(RENDER, PREPARE)),
-    "handler version": claimant("app", "q", handlers=(("render", "v2"),)),
+    "handler version": claimant("app", "q", handlers=(OTHER_HANDLER,)),
     "resource keys": claimant("app", "q", resource_keys=True),
     "queue": claimant("app", "other"),
     "namespace": claimant("app", "q", namespace="app/other"),
@@ -420,9 +422,9 @@ def test_a_hint_leaves_lines_alone_that_could_not_take_the_task() -> None:
     node.connect("prepare", claimant("a", "q", handlers=(PREPARE,)), capacity=1)
     node.connect("keys", claimant("a", "q", handlers=(PREPARE,), resource_keys=True), capacity=1)
     assert set(node.probe()) == {"render", "prepare", "keys"}
-    node.scheduler.clear(queue_id="q", capability=PREPARE)
+    node.scheduler.clear(queue_id="q", handler_ref=PREPARE)
     assert set(node.probe()) == {"prepare", "keys"}
-    node.scheduler.clear(queue_id="q", capability=PREPARE, resource_key=True)
+    node.scheduler.clear(queue_id="q", handler_ref=PREPARE, resource_key=True)
     assert node.probe() == ["keys"]
 
 
@@ -456,7 +458,7 @@ def test_orders_are_reported_once_and_within_their_limit() -> None:
     with pytest.raises(ValueError, match="at most 2"):
         node.finish(turn, 3)
     node.finish(turn, 2)
-    with pytest.raises(ValueError, match="not being run"):
+    with pytest.raises(ValueError, match="not running"):
         node.finish(turn, 2)
 
 
@@ -477,9 +479,9 @@ def test_nothing_is_kept_of_connections_that_are_gone() -> None:
     for number in range(20):
         node.scheduler.unregister(number)
     scheduler = node.scheduler
-    kept = [scheduler._connections, scheduler._claimants, scheduler._lines, scheduler._lines_by_scope]
+    kept = [scheduler._connections, scheduler._lines, scheduler._lines_by_scope]
     kept += [scheduler._empty, scheduler._places, scheduler._paced, scheduler._unqueued, scheduler._running]
-    assert [len(one) for one in (*kept, scheduler._turns.applications)] == [0] * 10
+    assert [len(one) for one in (*kept, scheduler._turns.applications)] == [0] * 9
 
 
 # -- Wake-ups and shutting down
@@ -504,13 +506,13 @@ def test_shutting_down_cancels_what_waits_and_awaits_what_runs() -> None:
     node.connect("a", claimant("a"), capacity=100)
     node.connect("b", claimant("a"), capacity=100)
     turn = node.one()
-    assert node.scheduler.shut_down() == ("b",)
-    assert node.scheduler.running == (turn,)
+    node.scheduler.shut_down()
+    assert node.scheduler.occupancy == Occupancy(waiting=0, running=1, unqueued=0, empty_answers=0)
     node.request("b", 5)
     node.finish(turn, 32)
     node.next_cycle()
     assert node.next() == []
-    assert node.scheduler.running == ()
+    assert node.scheduler.occupancy.running == 0
     assert node.scheduler.next_wake_up(node.now) is None
 
 
@@ -520,7 +522,8 @@ def test_shutting_down_cancels_unqueued_and_paced_requests_too() -> None:
     node.finish(node.one(), 32)
     node.connect("placed", claimant("b"), capacity=1)
     node.connect("unqueued", claimant("c"), capacity=1)
-    assert set(node.scheduler.shut_down()) == {"paced", "placed", "unqueued"}
+    assert node.scheduler.occupancy == Occupancy(waiting=1, running=0, unqueued=2, empty_answers=0)
+    node.scheduler.shut_down()
     assert node.scheduler.occupancy == Occupancy(waiting=0, running=0, unqueued=0, empty_answers=0)
 
 
@@ -550,7 +553,7 @@ def test_more_queues_or_connections_win_no_further_turns_and_nobody_starves(
     running: list[ClaimTurn] = []
     for choice in choices * 3:
         for turn in node.next(attempts):
-            history.append(turn.application_id)
+            history.append(turn.claimant.application_id)
             running.append(turn)
         node.finish(running.pop(choice % len(running)), 32)
     if at_once == 1:

@@ -9,9 +9,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initialize, invariant, precondition, rule
 
+from tasks_app.attempt_items import Claimant
 from tasks_app.states import Policy
-from tests.workers_app.scheduling import PREPARE, RENDER, ModelScheduler, claimant
-from workers_app.claiming.scheduler import Claimant, ClaimScheduler, ClaimTurn, Pacing, SchedulerLimits
+from tests.workers_app.scheduling import OTHER_HANDLER, PREPARE, RENDER, ModelScheduler, claimant
+from workers_app.claiming.rounds import Pacing
+from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn, SchedulerLimits
 
 APPLICATIONS = ("a", "b", "c")
 
@@ -116,7 +118,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
             assert turn.urgent_limit is None or 0 <= turn.urgent_limit <= turn.limit
             who = self.alive[turn.connection_id]
             assert set(turn.queue_ids) <= set(who.queue_ids)
-            assert (turn.application_id, turn.namespace_id) == (who.application_id, who.namespace_id)
+            assert turn.claimant == who
             key = (turn.connection_id, self.model.cycle)
             self.counted[key] = self.counted.get(key, 0) + turn.counted
             assert self.counted[key] <= self.limits.claims_per_cycle
@@ -141,7 +143,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         application=st.sampled_from(APPLICATIONS),
         policy=st.sampled_from(Policy),
         queue=st.sampled_from(["q1", "q2", "q3"]),
-        capability=st.none() | st.sampled_from([RENDER, PREPARE, ("other", "v1")]),
+        capability=st.none() | st.sampled_from([RENDER, PREPARE, OTHER_HANDLER]),
         resource_key=st.booleans(),
         known=st.booleans(),
     )
@@ -151,7 +153,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         application: str,
         policy: Policy,
         queue: str,
-        capability: Hashable | None,
+        capability: int | None,
         resource_key: bool,
         known: bool,
     ) -> None:
@@ -165,7 +167,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         }[where]
         self.scheduler.clear(
             **{f"{kind}_id": name for kind, name in matches.items()},
-            capability=capability,
+            handler_ref=capability,
             resource_key=resource_key,
             work_known=known,
         )
@@ -175,9 +177,9 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
     def bounds_hold(self) -> None:
         if not hasattr(self, "scheduler"):
             return
-        running, occupancy = self.scheduler.running, self.scheduler.occupancy
+        running, occupancy = self.turns, self.scheduler.occupancy
         assert len(running) <= self.limits.claims_at_once
-        assert len({turn.application_id for turn in running}) == len(running)
+        assert len({turn.claimant.application_id for turn in running}) == len(running)
         assert len({turn.connection_id for turn in running}) == len(running)
         assert occupancy.waiting + occupancy.running <= self.limits.requests_max
         assert occupancy.empty_answers <= self.limits.empty_answers_max

@@ -21,7 +21,7 @@ from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import beside, together
 from tests.tasks_app.conftest import points
 from tests.tasks_app.factories import Tenant
-from workers_app.claiming.strict_allocation import StrictShares
+from workers_app.claiming.tier_shares import Allocation
 
 __all__ = ["points"]  # the fixtures
 
@@ -108,7 +108,7 @@ def test_every_guarantee_has_a_test_that_exists() -> None:
 
 
 def claim(tenant: Tenant, limit: int = 1, **more: Any) -> list[Offer]:
-    allocation = StrictShares().allocation(tenant.namespace_id)
+    allocation = Allocation({}, tenant.namespace_id)
     return list(f.claim(tenant, limit=limit, allocate=allocation, **more).offers)
 
 

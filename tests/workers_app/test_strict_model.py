@@ -18,8 +18,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from tasks_app.attempt_items import Answer
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import yields
-from tasks_app.domain.tasks.claims import Offer
+from tasks_app.domain.tasks import claims, yields
+from tasks_app.domain.tasks.claims import Candidate, Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.endings import Report
 from tasks_app.retries import RetryPolicy
@@ -38,8 +38,7 @@ from tests.workers_app.strict_model import (
     ModelTask,
     StrictMachine,
 )
-from workers_app.claiming.strict_allocation import StrictShares
-from workers_app.claiming.tier_shares import Tier, allocate, settle
+from workers_app.claiming.tier_shares import Allocation, Credits
 from workers_app.yields import urgent_limit
 
 LONG = "ORBIT_TEST_LONG" in os.environ
@@ -60,13 +59,13 @@ def profile(*, examples: int, steps: int, long_examples: int) -> settings:
 
 
 class PureDriver:
-    """A namespace in memory that decides with `tiers` and `yielding`, as a node does with rows."""
+    """A namespace in memory that decides with `tier_shares` and `yielding`, as a node does with rows."""
 
     def __init__(self) -> None:
         self.rows: dict[str, ModelTask] = {}
         self.places: dict[str, tuple[int, str]] = {}
         self.clock = itertools.count(1)
-        self.credits: dict[tuple[str, int, str], int] = {}
+        self.credits: Credits = {}
         self.paused: set[int] = set()
 
     def make(self, weights: Sequence[int]) -> None:
@@ -83,27 +82,13 @@ class PureDriver:
         return self.places[task_id]
 
     def claim(self, session: ModelSession, limit: int, urgent_limit: int | None) -> list[str]:
-        ready = self._claimable(session)
-        lines = {
-            (priority, f"q{queue}"): sorted(
-                (row.task_id for row in ready if (row.priority, row.queue) == (priority, queue)), key=self.place
-            )
-            for priority in {row.priority for row in ready}
-            for queue in session.queues
-        }
-        plan = allocate(
-            namespace_id="n",
-            limit=limit,
-            tiers=(
-                Tier(priority, {f"q{queue}": len(lines[priority, f"q{queue}"]) for queue in session.queues})
-                for priority in sorted({priority for priority, _ in lines}, reverse=True)
-            ),
-            weights=self.weights,
-            credits=self.credits,
-            urgent_limit=urgent_limit,
-        )
-        settle(self.credits, plan.credits)
-        taken = [task_id for take in plan.takes for task_id in lines[take.priority, take.queue_id][: take.count]]
+        candidates = [
+            Candidate(-row.priority, 0, *self.place(row.task_id), f"q{row.queue}") for row in self._claimable(session)
+        ]
+        allocation = Allocation(self.credits, "n")
+        picked = allocation(candidates, limit, self.weights, limit if urgent_limit is None else urgent_limit)
+        allocation.keep()
+        taken = [candidate.task_id for candidate in picked]
         for task_id in taken:
             self.rows[task_id].state = "reserved"
         return taken
@@ -196,7 +181,7 @@ class DatabaseDriver:
 
     def __init__(self) -> None:
         self.offers: dict[str, Offer] = {}
-        self.shares = StrictShares()
+        self.credits: Credits = {}
 
     def make(self, weights: Sequence[int]) -> None:
         empty_tables()
@@ -221,9 +206,7 @@ class DatabaseDriver:
         )
 
     def claim(self, session: ModelSession, limit: int, urgent_limit: int | None) -> list[str]:
-        from tasks_app.domain.tasks import claims
-
-        allocation = self.shares.allocation(self.tenant.namespace_id)
+        allocation = Allocation(self.credits, self.tenant.namespace_id)
         order = self._order(session, limit=limit, urgent_limit=urgent_limit, allocate=allocation)
         outcome = claims.claim(order)
         allocation.keep()

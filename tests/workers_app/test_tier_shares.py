@@ -3,42 +3,46 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from workers_app.claiming.tier_shares import CreditKey, Take, Tier, allocate, settle
+from tasks_app.domain.tasks.claims import Candidate
+from workers_app.claiming.tier_shares import Allocation, Credits
 
 NAMESPACE = "n"
+
+
+def candidates(limit: int, *tiers: tuple[int, Mapping[str, int]]) -> list[Candidate]:
+    """So many tasks by priority and queue, as far as a claim reads them."""
+    return [
+        Candidate(-priority, 0, number, "task", queue)
+        for priority, available in tiers
+        for queue, count in available.items()
+        for number in range(min(count, limit))
+    ]
 
 
 def plan(
     limit: int,
     *tiers: tuple[int, Mapping[str, int]],
     weights: Mapping[str, int],
-    credits: dict[CreditKey, int] | None = None,
+    credits: Credits | None = None,
     urgent_limit: int | None = None,
 ) -> list[tuple[int, str, int]]:
     """The takes of one claim that commits."""
-    kept = {} if credits is None else credits
-    allocation = allocate(
-        namespace_id=NAMESPACE,
-        limit=limit,
-        tiers=(Tier(priority, available) for priority, available in tiers),
-        weights=weights,
-        credits=kept,
-        urgent_limit=urgent_limit,
-    )
-    settle(kept, allocation.credits)
-    assert allocation.count <= max(limit, 0)
-    return [(take.priority, take.queue_id, take.count) for take in allocation.takes]
+    allocation = Allocation({} if credits is None else credits, NAMESPACE)
+    picked = allocation(candidates(limit, *tiers), limit, weights, limit if urgent_limit is None else urgent_limit)
+    allocation.keep()
+    assert len(picked) <= limit
+    return [(*take, count) for take, count in Counter((-one.tier, one.queue_id) for one in picked).items()]
 
 
 def shares(limits: list[int], available: Mapping[str, int], weights: Mapping[str, int]) -> Counter[str]:
     """What each queue got over one claim after the other, with ever the same work available."""
-    credits: dict[CreditKey, int] = {}
+    credits: Credits = {}
     got: Counter[str] = Counter()
     for limit in limits:
         for _, queue, count in plan(limit, (0, available), weights=weights, credits=credits):
@@ -56,15 +60,6 @@ def test_the_highest_tier_is_served_first_across_all_queues() -> None:
 
 def test_weights_do_not_count_across_tiers() -> None:
     assert plan(2, (1, {"light": 2}), (0, {"heavy": 9}), weights={"light": 1, "heavy": 100}) == [(1, "light", 2)]
-
-
-def test_a_lower_tier_is_not_even_looked_at_once_the_claim_is_full() -> None:
-    def tiers() -> Iterator[Tier]:
-        yield Tier(5, {"a": 4})
-        raise AssertionError("the claim was full")
-
-    allocation = allocate(namespace_id=NAMESPACE, limit=4, tiers=tiers(), weights={"a": 1}, credits={})
-    assert allocation.takes == (Take(5, "a", 4),)
 
 
 def test_urgent_tasks_take_no_more_than_their_slots_and_normal_ones_take_the_rest() -> None:
@@ -109,7 +104,7 @@ def test_where_not_all_can_be_served_each_claim_serves_different_queues_until_al
 
 
 def test_credit_from_earlier_claims_takes_nobodys_rounded_down_share() -> None:
-    credits: dict[CreditKey, int] = {(NAMESPACE, 0, "a"): -4, (NAMESPACE, 0, "b"): 4}
+    credits: Credits = {(NAMESPACE, 0, "a"): -4, (NAMESPACE, 0, "b"): 4}
     takes = plan(8, (0, {"a": 99, "b": 99}), weights={"a": 3, "b": 1}, credits=credits)
     assert {queue: count for _, queue, count in takes} == {"a": 6, "b": 2}
 
@@ -118,7 +113,7 @@ def test_credit_from_earlier_claims_takes_nobodys_rounded_down_share() -> None:
 
 
 def test_with_limit_1_the_picks_are_smooth() -> None:
-    credits: dict[CreditKey, int] = {}
+    credits: Credits = {}
     weights = {"a": 5, "b": 1, "c": 1}
     picks = [plan(1, (0, dict.fromkeys(weights, 99)), weights=weights, credits=credits)[0][1] for _ in range(14)]
     assert "".join(picks) == "aabacaa" * 2
@@ -141,14 +136,14 @@ def test_of_100_and_100_tasks_the_first_hundred_follow_the_weights(
 
 
 def test_what_one_each_withholds_for_ever_is_not_saved_up_for_ever() -> None:
-    credits: dict[CreditKey, int] = {}
+    credits: Credits = {}
     for _ in range(100):
         plan(2, (0, {"a": 99, "b": 99}), weights={"a": 3, "b": 1}, credits=credits)
     assert credits == {(NAMESPACE, 0, "a"): 4, (NAMESPACE, 0, "b"): -4}
 
 
 def test_a_queue_found_without_such_work_loses_its_credit() -> None:
-    credits: dict[CreditKey, int] = {}
+    credits: Credits = {}
     weights = {"a": 1, "b": 2}
     assert plan(1, (0, {"a": 9, "b": 9}), weights=weights, credits=credits) == [(0, "b", 1)]
     assert credits == {(NAMESPACE, 0, "a"): 1, (NAMESPACE, 0, "b"): -1}
@@ -157,22 +152,20 @@ def test_a_queue_found_without_such_work_loses_its_credit() -> None:
 
 
 def test_a_queue_that_runs_out_in_the_middle_of_a_claim_loses_its_credit() -> None:
-    credits: dict[CreditKey, int] = {}
+    credits: Credits = {}
     plan(5, (0, {"a": 1, "b": 9}), weights={"a": 1, "b": 1}, credits=credits)
     assert (NAMESPACE, 0, "a") not in credits
 
 
 def test_credits_are_kept_apart_by_namespace_and_tier() -> None:
-    credits: dict[CreditKey, int] = {("other", 0, "a"): -50, (NAMESPACE, 1, "a"): -50}
+    credits: Credits = {("other", 0, "a"): -50, (NAMESPACE, 1, "a"): -50}
     assert plan(1, (0, {"a": 9, "b": 9}), weights={"a": 1, "b": 1}, credits=credits) == [(0, "a", 1)]
     assert credits["other", 0, "a"] == credits[NAMESPACE, 1, "a"] == -50
 
 
 def test_a_claim_that_was_rolled_back_leaves_the_credits_alone() -> None:
-    credits: dict[CreditKey, int] = {(NAMESPACE, 0, "b"): 1}
-    allocate(
-        namespace_id=NAMESPACE, limit=3, tiers=[Tier(0, {"a": 9, "b": 9})], weights={"a": 1, "b": 1}, credits=credits
-    )
+    credits: Credits = {(NAMESPACE, 0, "b"): 1}
+    assert Allocation(credits, NAMESPACE)(candidates(3, (0, {"a": 9, "b": 9})), 3, {"a": 1, "b": 1}, 3)
     assert credits == {(NAMESPACE, 0, "b"): 1}
 
 

@@ -3,7 +3,7 @@
 A claim runs in a pool of threads, or shares the transaction in which attempts of its connection end (`claim_beside`).
 
 Everything here belongs to the event loop; only the claim itself runs in a thread. The control loop of a connection
-never waits for any of it: a connection says what it wants (`want`) and is told what it got (`deliver`).
+never waits for any of it: a connection asks with `want` and receives tasks with `deliver`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
 from tasks_app import overload, tracing
-from tasks_app.attempt_items import Starter
+from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.tasks import claims, queues_with_work
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
 from tasks_app.hints import Hint, HintKind
@@ -25,8 +25,9 @@ from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.states import Policy
 from tasks_app.threads import BoundedPool
 from workers_app import telemetry
-from workers_app.claiming.scheduler import Claimant, ClaimScheduler, ClaimTurn
-from workers_app.claiming.strict_allocation import Allocation, StrictShares
+from workers_app.background import Background
+from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
+from workers_app.claiming.tier_shares import Allocation, Credits
 
 # Each task brings a start, renewals and a result, none of which may be delayed. The throttle can only space out claims,
 # so those of an application that floods the node must be small.
@@ -52,22 +53,8 @@ class Claiming(Protocol):
         """Committed reservations that are this connection's now, to be delivered or given back."""
 
 
-@dataclass(frozen=True, slots=True)
-class Claimer:
-    """What a connection's claims are made of."""
-
-    connection: Claiming
-    session_id: str
-    application_id: str
-    namespace_id: str
-    policy: Policy
-    queue_ids: tuple[str, ...]
-    handler_refs: tuple[int, ...]
-    resource_keys: bool
-
-
 class Dispatcher:
-    """See the module. `running_attempts()` counts attempts by application, for the order of turns that coincide."""
+    """`running_attempts()` counts attempts by application, for the order of turns that coincide."""
 
     def __init__(
         self,
@@ -87,9 +74,9 @@ class Dispatcher:
         self._running_attempts = running_attempts
         self._claim = claim
         self._with_work = with_work
-        self._claimers: dict[str, Claimer] = {}
-        self._shares = StrictShares()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._connections: dict[str, tuple[Claiming, Claimant]] = {}
+        self._credits: Credits = {}
+        self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_pumping = False
         # Queues and applications whose limit closed a claim: what frees a permit there is news for these lines.
@@ -98,44 +85,30 @@ class Dispatcher:
 
     # -- Connections
 
-    def register(self, claimer: Claimer) -> None:
+    def register(self, connection: Claiming, claimant: Claimant) -> None:
         """A connection has been welcomed. It wants nothing yet."""
-        self._claimers[claimer.connection.connection_id] = claimer
-        self._scheduler.register(
-            claimer.connection.connection_id,
-            Claimant(
-                application_id=claimer.application_id,
-                namespace_id=claimer.namespace_id,
-                policy=claimer.policy,
-                queue_ids=claimer.queue_ids,
-                capabilities=frozenset(claimer.handler_refs),
-                resource_keys=claimer.resource_keys,
-            ),
-        )
+        self._connections[connection.connection_id] = connection, claimant
+        self._scheduler.register(connection.connection_id, claimant)
 
     def unregister(self, connection_id: str) -> None:
         """The connection makes no claims any more. What a running claim still brings is handed to `deliver`."""
-        if connection_id in self._claimers:
+        if connection_id in self._connections:
             self._scheduler.unregister(connection_id)
-            del self._claimers[connection_id]
+            del self._connections[connection_id]
             self._pump_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """The connection can hold `capacity` tasks more; told whenever that changes."""
-        if connection_id in self._claimers:
+        """The connection can hold `capacity` tasks more; called whenever that changes."""
+        if connection_id in self._connections:
             self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
             self._pump_soon()
-
-    def claimer(self, connection_id: str) -> Claimer | None:
-        """What the connection's claims are made of, while it makes any."""
-        return self._claimers.get(connection_id)
 
     # -- Hints
 
     def hint(self, hint: Hint) -> None:
         """Something changed, here or on another node."""
         if hint.kind is HintKind.WORK_ADDED:
-            self._scheduler.clear(queue_id=hint.queue_id, capability=hint.handler_ref or None)
+            self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:
             self._scheduler.clear(application_id=hint.application_id, work_known=False)
         elif hint.kind is HintKind.PERMIT_FREED:
@@ -152,24 +125,19 @@ class Dispatcher:
             self._limited_queues.discard(hint.queue_id)
             self._scheduler.clear(queue_id=hint.queue_id)
         if self._limited_applications:
-            for application_id in self._applications_of(hint.namespace_id):
+            claimants = (claimant for _, claimant in self._connections.values())
+            applications = {one.application_id for one in claimants if one.namespace_id == hint.namespace_id}
+            for application_id in applications & self._limited_applications:
                 self._limited_applications.discard(application_id)
                 self._scheduler.clear(application_id=application_id)
         if hint.resource_key:
             # Its permit may have gone to a waiter in another queue: to look there is speculative.
             self._scheduler.clear(namespace_id=hint.namespace_id, resource_key=True, work_known=False)
 
-    def _applications_of(self, namespace_id: str) -> set[str]:
-        return {
-            claimer.application_id
-            for claimer in self._claimers.values()
-            if claimer.namespace_id == namespace_id and claimer.application_id in self._limited_applications
-        }
-
     # -- Claims
 
     def _pump_soon(self) -> None:
-        """Once per turn of the loop, after everything that it brought was told to the scheduler."""
+        """At most once per turn of the event loop, after the scheduler has heard all events of that turn."""
         if not self._is_pumping:
             self._is_pumping = True
             asyncio.get_running_loop().call_soon(self._pump)
@@ -189,11 +157,12 @@ class Dispatcher:
             self._wake_up = asyncio.get_running_loop().call_later(max(0.0, at - now), self._pump)
 
     async def _in_pool(self, order: ClaimOrder) -> ClaimOutcome:
-        return await self._pool.run(lambda: self._claim(order), key=order.application_id)
+        return await self._pool.run(lambda: self._claim(order), key=order.claimant.application_id)
 
     def claim_beside(self, ended: Mapping[str, int]) -> tuple[ClaimOrder, asyncio.Future[ClaimOutcome | None]] | None:
-        """The claim that may share the transaction in which attempts end, so many of each connection: if the next turn
-        is that of one of them. The caller tells what became of it, once it has answered those whose attempts ended.
+        """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
+
+        The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
         """
         turn = next(filter(None, map(self._next_of, ended, ended.values())), None)
         if turn is None:
@@ -202,11 +171,13 @@ class Dispatcher:
         return self._begin(turn, lambda order: outcome), outcome
 
     def _next_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
-        claimer = self._claimers.get(connection_id)
-        if claimer is None or not (slots := claimer.connection.slots_after(ended)):
+        if connection_id not in self._connections:
+            return None
+        connection, claimant = self._connections[connection_id]
+        if not (slots := connection.slots_after(ended)):
             return None
         # What ends may free the permit that a queue waits for. The hint of that would come only after the commit.
-        for queue_id in self._limited_queues.intersection(claimer.queue_ids):
+        for queue_id in self._limited_queues.intersection(claimant.queue_ids):
             self._scheduler.clear(queue_id=queue_id)
         turn = self._scheduler.next_of(connection_id, slots, time.monotonic(), self._running_attempts())
         if turn is not None:
@@ -214,28 +185,17 @@ class Dispatcher:
         return turn
 
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimOrder], Awaitable[ClaimOutcome | None]]) -> ClaimOrder:
-        claimer = self._claimers[str(turn.connection_id)]
-        if turn.application_id in overload.flooding:
+        connection, claimant = self._connections[str(turn.connection_id)]
+        if claimant.application_id in overload.flooding:
             turn = replace(turn, limit=min(turn.limit, FLOODING_CLAIM_MAX))
-        allocation = self._shares.allocation(turn.namespace_id) if turn.policy is Policy.STRICT else None
-        order = ClaimOrder(
-            application_id=turn.application_id,
-            namespace_id=turn.namespace_id,
-            queue_ids=turn.queue_ids,
-            handler_refs=claimer.handler_refs,
-            resource_keys=claimer.resource_keys,
-            limit=turn.limit,
-            session_id=claimer.session_id,
-            urgent_limit=turn.urgent_limit,
-            starter=claimer.connection.starts_at_once,
-            **({} if allocation is None else {"allocate": allocation}),
+        allocate = (
+            Allocation(self._credits, claimant.namespace_id) if claimant.policy is Policy.STRICT else claims.in_order
         )
-        task = asyncio.get_running_loop().create_task(self._run(turn, claimer, claim(order), allocation))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, connection.starts_at_once)
+        self._claims.spawn(self._run(turn, order, connection, claim(order)), "claim")
         # The next claim waits for this one's admission: a claim that waited itself would hold a place of the node's.
-        self._scheduler.pause(turn.application_id, paused=True)
-        self._admit(turn.application_id, partial(self._resume, turn.application_id))
+        self._scheduler.pause(claimant.application_id, paused=True)
+        self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return order
 
     def _resume(self, application_id: str) -> None:
@@ -243,81 +203,65 @@ class Dispatcher:
         self._pump_soon()
 
     async def _run(
-        self,
-        turn: ClaimTurn,
-        claimer: Claimer,
-        claim: Awaitable[ClaimOutcome | None],
-        allocation: Allocation | None,
+        self, turn: ClaimTurn, order: ClaimOrder, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
         try:
             outcome = await claim
-        except Exception as error:
-            # Reservations of unknown fate return by their lease; the next cycle asks again. A fault of ours must not
-            # take the scheduler's place away for ever either.
-            telemetry.failed("claim", error)
         finally:
-            self._ended(turn, claimer, outcome, began_ns)
-        if allocation is not None and outcome is not None:
-            allocation.keep()
+            # Also after an error, which must not take the scheduler's place away for ever. Reservations of unknown fate
+            # return by their lease, and the next cycle claims again.
+            if outcome is None:
+                self._scheduler.finished(turn, None, time.monotonic())
+            else:
+                self._claimed(turn, connection, outcome, began_ns)
+                if isinstance(order.allocate, Allocation):
+                    order.allocate.keep()
+            self._pump_soon()
 
-    def _ended(self, turn: ClaimTurn, claimer: Claimer, outcome: ClaimOutcome | None, began_ns: int) -> None:
-        now = time.monotonic()
-        if outcome is None:
-            self._scheduler.finished(turn, None, now)
-        else:
-            count = len(outcome.offers)
-            if outcome.look_again:
-                for queue_id in turn.queue_ids:
-                    self._scheduler.clear(queue_id=queue_id, work_known=False)
-            self._scheduler.finished(turn, count, now, dry=0 < count < turn.limit)
-            self._note_limits(turn, outcome)
-            if outcome.offers:
-                tracing.claimed(
-                    outcome.offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=claimer.session_id
-                )
-                # Also to a connection that is gone by now: it gives them back.
-                claimer.connection.deliver(outcome.offers)
-        self._pump_soon()
+    def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
+        offers = outcome.offers
+        if outcome.look_again:
+            for queue_id in turn.queue_ids:
+                self._scheduler.clear(queue_id=queue_id, work_known=False)
+        self._scheduler.finished(turn, len(offers), time.monotonic(), dry=0 < len(offers) < turn.limit)
+        self._note_limits(turn, outcome)
+        if offers:
+            tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
+            connection.deliver(offers)  # also if it is gone by now: it gives them back
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
         """Remember what may have closed the claim, so that a permit which frees there is answered at once."""
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
-        across = turn.policy is Policy.STRICT and not outcome.offers  # one of several queues may be at its limit
+        across = (
+            turn.claimant.policy is Policy.STRICT and not outcome.offers
+        )  # one of several queues may be at its limit
         if is_short or across or outcome.reason in (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED):
             self._limited_queues.update(turn.queue_ids)
         if is_short or outcome.reason is EmptyReason.APPLICATION_LIMIT:
-            self._limited_applications.add(turn.application_id)
+            self._limited_applications.add(turn.claimant.application_id)
         if outcome.retry_at is not None and outcome.reason is EmptyReason.START_RATE:
             seconds = (outcome.retry_at - self._database_now_us()) / US_PER_SECOND
-            queue_id = turn.queue_ids[0]
             if seconds < self._scheduler.limits.cycle_seconds:  # later the cycle's end comes first
-                asyncio.get_running_loop().call_later(max(0.0, seconds), self._budget_freed, queue_id)
+                asyncio.get_running_loop().call_later(max(0.0, seconds), self.work_found, turn.queue_ids[:1])
 
-    def look_again(self, claimer: Claimer) -> None:
-        """Something urgent waits for a slot that has just become free: empty answers of its lines are out of date."""
-        for queue_id in claimer.queue_ids:
+    def work_found(self, queue_ids: Iterable[str]) -> None:
+        """These queues have work to claim now: their empty answers are out of date."""
+        for queue_id in queue_ids:
             self._scheduler.clear(queue_id=queue_id)
         self._pump_soon()
 
     async def look_at_queues_left_out(self) -> None:
-        """Find work in queues that connections with many of them did not get to in this cycle.
+        """Finds work in queues that connections with many queues did not get to in this cycle.
 
-        What is accepted is told by hints; what came due or was given back on another node is not.
+        Hints announce accepted tasks, but not those that came due or were given back on another node.
         """
-        queue_ids = self._scheduler.left_out()
-        if queue_ids:
-            for queue_id in await self._pool.run(lambda: self._with_work(queue_ids)):
-                self._scheduler.clear(queue_id=queue_id)
-            self._pump_soon()
-
-    def _budget_freed(self, queue_id: str) -> None:
-        self._scheduler.clear(queue_id=queue_id)
-        self._pump_soon()
+        if queue_ids := self._scheduler.left_out():
+            self.work_found(await self._pool.run(lambda: self._with_work(queue_ids)))
 
     def measure(self) -> None:
-        """Show what the scheduler is doing; called now and then."""
+        """Updates the metrics of the scheduler."""
         occupancy = self._scheduler.occupancy
         telemetry.CLAIM_REQUESTS.labels(standing="waiting").set(occupancy.waiting)
         telemetry.CLAIM_REQUESTS.labels(standing="running").set(occupancy.running)
@@ -335,4 +279,4 @@ class Dispatcher:
 
     @property
     def claims_running(self) -> int:
-        return len(self._tasks)
+        return len(self._claims.tasks)

@@ -1,8 +1,8 @@
 """The fair claim scheduler: decides which connection may ask the database for tasks next. No I/O.
 
-Pure: it takes what happened (`request`, `finished`, `clear`) with the moment in monotonic seconds, and says what is to
-be run (`next`) and when to look again (`next_wake_up`). It knows no tasks: a claim that it orders may come back empty,
-and nothing that it remembers or forgets can authorise anything. Whose turn it is stands in `rounds.py`.
+It is told what happened (`request`, `finished`, `clear`) and when, in monotonic seconds. It answers which claims to run
+(`next`) and when to ask again (`next_wake_up`). It knows no tasks: a claim may come back empty, and nothing that it
+remembers or forgets can authorise anything. `rounds.py` decides whose turn it is.
 
 **Requests.** A connection has one request or none. It holds a place from its request to the end of its claim, and asks
 again by itself while it has free capacity. Where all places are taken it waits unqueued for the next cycle and is then
@@ -32,11 +32,10 @@ from itertools import count
 from types import MappingProxyType
 from typing import Final
 
+from tasks_app.attempt_items import Claimant
 from tasks_app.limits import EMPTY_ANSWERS_MAX
 from tasks_app.states import Policy
-from workers_app.claiming.rounds import Connection, Line, LineKey, Pacing, Standing, Turns
-
-__all__ = ["ClaimTurn", "ClaimScheduler", "Claimant", "Occupancy", "Pacing", "SchedulerLimits"]
+from workers_app.claiming.rounds import Application, Connection, Line, LineKey, Pacing, Standing, Turns
 
 _NOBODY_RUNS: Final[Mapping[str, int]] = MappingProxyType({})
 _Scope = tuple[str, str]
@@ -56,21 +55,6 @@ class SchedulerLimits:
 
 
 @dataclass(frozen=True, slots=True)
-class Claimant:
-    """What a connection may claim. The application comes from the credential's namespace, never from the client.
-
-    `capabilities` are the handlers with their versions, in whatever form the caller gives them; they are only compared.
-    """
-
-    application_id: str
-    namespace_id: str
-    policy: Policy
-    queue_ids: tuple[str, ...]
-    capabilities: frozenset[Hashable]
-    resource_keys: bool
-
-
-@dataclass(frozen=True, slots=True)
 class ClaimTurn:
     """One claim to be run now: at most `limit` tasks, of one queue (AGED) or across the queues (STRICT).
 
@@ -80,9 +64,7 @@ class ClaimTurn:
 
     number: int
     connection_id: Hashable
-    application_id: str
-    namespace_id: str
-    policy: Policy
+    claimant: Claimant
     queue_ids: tuple[str, ...]
     limit: int
     urgent_limit: int | None
@@ -100,13 +82,12 @@ class Occupancy:
 
 
 class ClaimScheduler:
-    """See the module. Not thread-safe: it belongs to the node's event loop."""
+    """Not thread-safe: it belongs to the node's event loop."""
 
     def __init__(self, limits: SchedulerLimits | None = None) -> None:
         self.limits = limits or SchedulerLimits()
         self._turns = Turns()
         self._connections: dict[Hashable, Connection] = {}
-        self._claimants: dict[Connection, Claimant] = {}
         self._lines: dict[LineKey, Line] = {}
         self._lines_by_scope: dict[_Scope, dict[Line, None]] = {}
         self._empty: OrderedDict[Line, None] = OrderedDict()  # used longest ago first
@@ -127,23 +108,20 @@ class ClaimScheduler:
             raise ValueError(f"connection {connection_id!r} is registered already")
         application = self._turns.application(claimant.application_id)
         application.connections += 1
-        connection = Connection(connection_id, application)
-        self._connections[connection_id] = connection
-        self._claimants[connection] = claimant
-        connection.line_sets = self._line_sets(connection, claimant)
+        line_sets = self._line_sets(application, claimant)
+        self._connections[connection_id] = Connection(connection_id, claimant, application, line_sets)
 
     def unregister(self, connection_id: Hashable) -> None:
-        """The connection is gone. A claim that is being run for it still takes its application's and the node's room
+        """The connection is gone. A claim that is running for it still takes its application's and the node's room
         until `finished`. Unknown ids are ignored: a close may be noticed twice."""
         connection = self._connections.pop(connection_id, None)
         if connection is None:
             return
-        connection.gone = True
+        connection.capacity = 0
         self._withdraw(connection)
         for lines in connection.line_sets:
             for line in lines:
-                self._leave_for_good(line)
-        del self._claimants[connection]
+                self._drop_member(line)
         connection.application.connections -= 1
         self._turns.drop_if_unused(connection.application)
         self._queue_unqueued()
@@ -153,8 +131,7 @@ class ClaimScheduler:
     ) -> None:
         """The connection can take `capacity` tasks more, at most `urgent_capacity` of them urgent (STRICT; None: all).
 
-        To be told whenever it changes; 0 withdraws the request. The tasks of a claim that is being run are not to be
-        taken off: that happens in `finished`.
+        Call it whenever that changes; 0 withdraws the request. `finished` subtracts the tasks of a running claim.
         """
         if capacity < 0:
             raise ValueError("capacity must not be negative")
@@ -217,10 +194,10 @@ class ClaimScheduler:
 
         `dry`: the claim saw that nothing else of this line can be claimed now, so that the answer is as good as an
         empty one. The connection goes on wanting what it has not got; where it counts urgent slots, tell the new count
-        by `request`. Raises ValueError for a turn that is not being run.
+        by `request`. Raises ValueError for a turn that is not running.
         """
         if turn.number not in self._running:
-            raise ValueError(f"claim {turn.number} is not being run")
+            raise ValueError(f"claim {turn.number} is not running")
         if claimed is not None and not 0 <= claimed <= turn.limit:
             raise ValueError(f"claimed {claimed} of at most {turn.limit}")
         self._advance(now)
@@ -235,14 +212,14 @@ class ClaimScheduler:
             connection.capacity = max(0, connection.capacity - claimed)
             if connection.urgent_capacity is not None:
                 connection.urgent_capacity = max(0, connection.urgent_capacity - claimed)
-            if (claimed == 0 or dry) and not line.hinted and line.alive:
+            if (claimed == 0 or dry) and not line.hinted and line.members:
                 self._remember_empty(line)
         self._turns.refresh([line])
         self._turns.ended(connection.application)
         self._places.pop(connection, None)
         connection.standing = Standing.IDLE
         self._queue_unqueued()
-        if connection.capacity and not connection.gone and not self._shut_down:
+        if connection.capacity and not self._shut_down:
             self._queue(connection)
 
     def pause(self, application_id: str, *, paused: bool) -> None:
@@ -260,13 +237,13 @@ class ClaimScheduler:
         queue_id: str | None = None,
         namespace_id: str | None = None,
         application_id: str | None = None,
-        capability: Hashable | None = None,
+        handler_ref: int | None = None,
         resource_key: bool = False,
         work_known: bool = True,
     ) -> None:
-        """Something changed: forget the empty answers that it touches, and do not believe those of claims being run.
+        """Something changed: forget the empty answers that it touches, and do not believe those of running claims.
 
-        A task was accepted, came due or was given back: tell its queue, with `capability` and `resource_key` as the
+        A task was accepted, came due or was given back: tell its queue, with `handler_ref` and `resource_key` as the
         task has them, and lines that could not take it are left alone. A permit was freed: tell the queue, namespace or
         application whose it is. Without any scope, everything. `work_known` False: to look is still speculative.
         """
@@ -276,9 +253,9 @@ class ClaimScheduler:
         for line in tuple(nearest):
             if line.promised and line.promising and not line.empty:
                 continue  # it has heard of work already, as it does for every task of a batch
-            if capability is not None and capability not in line.capabilities:
+            if handler_ref is not None and handler_ref not in line.key.handler_refs:
                 continue
-            if (resource_key and not line.resource_keys) or not set(scopes).issubset(_scopes_of(line)):
+            if (resource_key and not line.key.resource_keys) or not set(scopes).issubset(_scopes_of(line)):
                 continue
             line.hinted = True
             if work_known:
@@ -292,7 +269,7 @@ class ClaimScheduler:
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
         lines = {line for connection in self._paced for line in connection.lines if not line.empty}
-        return frozenset(queue_id for line in lines if line.first() is None for queue_id in line.queue_ids)
+        return frozenset(queue_id for line in lines if line.first() is None for queue_id in line.key.queue_ids)
 
     # -- The node
 
@@ -304,19 +281,11 @@ class ClaimScheduler:
             return None
         return self._cycle_began + self.limits.cycle_seconds
 
-    def shut_down(self) -> tuple[Hashable, ...]:
-        """Cancel what waits and order nothing more; gives the connections whose requests ended so. Claims that are
-        being run (`running`) are to be awaited and reported as ever."""
+    def shut_down(self) -> None:
+        """Cancels the waiting requests and orders no more claims. Running ones are still reported by `finished`."""
         self._shut_down = True
-        held = (*self._places, *self._unqueued)
-        waiting = [connection for connection in held if connection.standing is not Standing.RUNNING]
-        for connection in waiting:
+        for connection in (*self._places, *self._unqueued):
             self._withdraw(connection)
-        return tuple(connection.id for connection in waiting)
-
-    @property
-    def running(self) -> tuple[ClaimTurn, ...]:
-        return tuple(turn for turn, _, _ in self._running.values())
 
     @property
     def occupancy(self) -> Occupancy:
@@ -358,16 +327,13 @@ class ClaimScheduler:
             if connection.claims_cycle != self._cycle:
                 connection.claims, connection.claims_cycle = 0, self._cycle
             connection.claims += 1
-        claimant = self._claimants[connection]
         limit = min(connection.capacity, self.limits.tasks_per_claim_max)
         urgent = connection.urgent_capacity
         turn = ClaimTurn(
             number=next(self._tickets),
             connection_id=connection.id,
-            application_id=claimant.application_id,
-            namespace_id=claimant.namespace_id,
-            policy=claimant.policy,
-            queue_ids=line.queue_ids,
+            claimant=connection.claimant,
+            queue_ids=line.key.queue_ids,
             limit=limit,
             urgent_limit=None if urgent is None else min(urgent, limit),
             counted=counted,
@@ -422,7 +388,7 @@ class ClaimScheduler:
         self._unqueued[connection] = self._cycle
 
     def _withdraw(self, connection: Connection) -> None:
-        """Without a request, and without a place unless its claim is being run."""
+        """Withdraws the request and frees its place, unless its claim is running."""
         if connection.standing is Standing.RUNNING:
             return
         self._leave(connection)
@@ -431,7 +397,7 @@ class ClaimScheduler:
         connection.standing = Standing.IDLE
 
     def _enter(self, connection: Connection) -> None:
-        """Stand at the end of its lines."""
+        """Puts the connection at the end of its lines."""
         paced = self._has_spent_its_claims(connection)
         connection.standing = Standing.PACED if paced else Standing.WAITING
         connection.lines = connection.lines_to_stand_in
@@ -454,7 +420,7 @@ class ClaimScheduler:
 
     # -- Lines
 
-    def _line_sets(self, connection: Connection, claimant: Claimant) -> tuple[tuple[Line, ...], ...]:
+    def _line_sets(self, application: Application, claimant: Claimant) -> tuple[tuple[Line, ...], ...]:
         """The lines for a connection that could take an urgent task, then those for one that could not.
 
         In a STRICT namespace a claim looks across all queues of the session, so it is one line; in an AGED one it is
@@ -462,15 +428,20 @@ class ClaimScheduler:
         """
         if claimant.policy == Policy.STRICT:
             queue_set = tuple(sorted(claimant.queue_ids))
-            return tuple((self._line(connection, claimant, queue_set, takes_urgent),) for takes_urgent in (True, False))
+            return tuple(
+                (self._line(application, claimant, queue_set, takes_urgent),) for takes_urgent in (True, False)
+            )
         queues = dict.fromkeys(claimant.queue_ids)
-        return (tuple(self._line(connection, claimant, (queue_id,), True) for queue_id in queues),)
+        return (tuple(self._line(application, claimant, (queue_id,), True) for queue_id in queues),)
 
-    def _line(self, connection: Connection, claimant: Claimant, queue_ids: tuple[str, ...], takes_urgent: bool) -> Line:
-        key = (claimant.namespace_id, queue_ids, claimant.capabilities, claimant.resource_keys, takes_urgent)
+    def _line(
+        self, application: Application, claimant: Claimant, queue_ids: tuple[str, ...], takes_urgent: bool
+    ) -> Line:
+        handler_refs = frozenset(claimant.handler_refs)
+        key = LineKey(claimant.namespace_id, queue_ids, handler_refs, claimant.resource_keys, takes_urgent)
         line = self._lines.get(key)
         if line is None:
-            queue = self._turns.queue(connection.application, (claimant.namespace_id, queue_ids))
+            queue = self._turns.queue(application, (claimant.namespace_id, queue_ids))
             queue.lines += 1
             line = self._lines[key] = Line(key, queue, self.limits.pacing)
             for scope in _scopes_of(line):
@@ -478,11 +449,10 @@ class ClaimScheduler:
         line.members += 1
         return line
 
-    def _leave_for_good(self, line: Line) -> None:
+    def _drop_member(self, line: Line) -> None:
         line.members -= 1
         if line.members:
             return
-        line.alive = False
         self._forget_empty(line)
         del self._lines[line.key]
         for scope in _scopes_of(line):
@@ -508,6 +478,6 @@ class ClaimScheduler:
 
 
 def _scopes_of(line: Line) -> Iterable[_Scope]:
-    yield from (("queue", queue_id) for queue_id in line.queue_ids)
-    yield "namespace", line.key[0]
+    yield from (("queue", queue_id) for queue_id in line.key.queue_ids)
+    yield "namespace", line.key.namespace_id
     yield "application", line.queue.application.name

@@ -13,108 +13,75 @@ picks of all stages are paid for, what the rounding of one claim withholds from 
 over time the shares are the weights, with a limit of 1 and with a limit of 6 alike. Only "one each" can hold a share
 away from its weight for good (two queues weighted 3:1 under a limit of 2), so no credit passes one sum of weights.
 
-Pure: the node keeps the credits, by (namespace, tier, queue), and hands them in. One application has at most one claim
-in flight on a node (`scheduler.py`), so nobody else moves the credits of its namespaces in between.
+The node keeps the credits. An application has at most one running claim on a node (`scheduler.py`), so nobody else
+changes the credits of its namespaces in between.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, MutableMapping
-from dataclasses import dataclass
+from collections import ChainMap, defaultdict
+from collections.abc import Mapping, Sequence
+from itertools import groupby
+from typing import TYPE_CHECKING
 
-CreditKey = tuple[str, int, str]  # (namespace_id, priority, queue_id)
-Credits = Mapping[CreditKey, int]  # a queue without an entry has no credit
+if TYPE_CHECKING:
+    from tasks_app.domain.tasks.claims import Candidate
 
-
-@dataclass(frozen=True, slots=True)
-class Tier:
-    """What a session can claim at one priority: how many tasks each of its queues could give now.
-
-    A queue that was looked at and has nothing counts 0 and is to be listed: it loses its credit.
-    """
-
-    priority: int
-    available: Mapping[str, int]
+Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a queue without credit has no entry
 
 
-@dataclass(frozen=True, slots=True)
-class Take:
-    """Take `count` ≥ 1 tasks of `priority` from the queue, in the queue's own order."""
-
-    priority: int
-    queue_id: str
-    count: int
-
-
-@dataclass(frozen=True, slots=True)
 class Allocation:
-    """The takes in the order in which they are to be claimed, and the credits that changed (0: to be dropped)."""
+    """Shares one claim among queues, as its `ClaimOrder.allocate`. The node's credits change only with `keep`."""
 
-    takes: tuple[Take, ...]
-    credits: Mapping[CreditKey, int]
+    def __init__(self, credits: Credits, namespace_id: str) -> None:
+        self._credits = credits
+        self._changed: Credits = {}
+        self._namespace_id = namespace_id
 
-    @property
-    def count(self) -> int:
-        return sum(take.count for take in self.takes)
+    def __call__(
+        self, candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
+    ) -> list[Candidate]:
+        """Picks up to `limit` candidates, at most `urgent_limit` of them with a priority above 0."""
+        credits = ChainMap(self._changed, self._credits)
+        picked: list[Candidate] = []
+        for priority, tier in groupby(sorted(candidates), key=lambda one: -one.tier):
+            room = (min(limit, urgent_limit) if priority > 0 else limit) - len(picked)
+            if room <= 0:
+                continue
+            lines: dict[str, list[Candidate]] = defaultdict(list)
+            for candidate in tier:
+                lines[candidate.queue_id].append(candidate)
+            counts, after = _share_tier(
+                limit=room,
+                available={queue: len(lines[queue]) for queue in weights},
+                weights=weights,
+                credits={queue: credits.get((self._namespace_id, priority, queue), 0) for queue in weights},
+            )
+            self._changed.update({(self._namespace_id, priority, queue): credit for queue, credit in after.items()})
+            for queue, count in counts.items():
+                picked += lines[queue][:count]
+        return picked
 
-
-def allocate(
-    *,
-    namespace_id: str,
-    limit: int,
-    tiers: Iterable[Tier],
-    weights: Mapping[str, int],
-    credits: Credits,
-    urgent_limit: int | None = None,
-) -> Allocation:
-    """Share `limit` tasks over the tiers, which come highest priority first.
-
-    `tiers` may be a generator: a tier is asked for only while there is room for it, so that a claim that fills up in
-    the first tier never looks at the second. `urgent_limit` bounds what is taken at priorities above 0 (the session's
-    `normal_reserved_slots`); None is no such bound. Weights are ≥ 1; a queue missing from `weights` is an error.
-
-    The credits describe the plan. Keep them (`settle`) once the claim has committed; a claim that was rolled back
-    leaves them as they were.
-    """
-    room = limit
-    urgent_room = limit if urgent_limit is None else min(limit, urgent_limit)
-    takes: list[Take] = []
-    changed: dict[CreditKey, int] = {}
-    remaining = iter(tiers)
-    while room > 0 and (tier := next(remaining, None)) is not None:
-        tier_room = min(room, urgent_room) if tier.priority > 0 else room
-        if tier_room <= 0:
-            continue
-        counts, after = allocate_tier(
-            limit=tier_room,
-            available=tier.available,
-            weights=weights,
-            credits={queue: credits.get((namespace_id, tier.priority, queue), 0) for queue in tier.available},
-        )
-        takes += (Take(priority=tier.priority, queue_id=queue, count=count) for queue, count in counts.items())
-        changed.update({(namespace_id, tier.priority, queue): credit for queue, credit in after.items()})
-        taken = sum(counts.values())
-        room -= taken
-        if tier.priority > 0:
-            urgent_room -= taken
-    return Allocation(takes=tuple(takes), credits=changed)
+    def keep(self) -> None:
+        """The claim has committed. One that was rolled back leaves the credits as they were."""
+        for key, credit in self._changed.items():
+            if credit:
+                self._credits[key] = credit
+            else:
+                self._credits.pop(key, None)
 
 
-def allocate_tier(
+def _share_tier(
     *, limit: int, available: Mapping[str, int], weights: Mapping[str, int], credits: Mapping[str, int]
 ) -> tuple[dict[str, int], dict[str, int]]:
-    """Share `limit` inside one tier: (tasks to take by queue, credits afterwards by queue).
-
-    Every queue in `available` gets its credit back, those without such work a credit of 0. Queues stand in the result
-    in the order in which they were first picked.
-    """
+    """Returns how many tasks each queue gives, in the order of their first picks, and the credits afterwards."""
     left = dict(available)
-    credit = {queue: credits.get(queue, 0) for queue in available}
+    credit = dict(credits)
     taken: dict[str, int] = {}
     competing = _competing(left, credit)
     total_weight = sum(weights[queue] for queue in competing)
     bound = total_weight
-    floors = {queue: limit * weights[queue] // total_weight for queue in competing} if competing else {}
+    floors = {queue: limit * weights[queue] // total_weight for queue in competing}
 
     for _ in range(limit):
         if not competing:
@@ -143,12 +110,3 @@ def _competing(left: Mapping[str, int], credit: dict[str, int]) -> list[str]:
         if left[queue] <= 0:
             credit[queue] = 0
     return sorted(queue for queue in left if left[queue] > 0)
-
-
-def settle(credits: MutableMapping[CreditKey, int], changed: Mapping[CreditKey, int]) -> None:
-    """Write the changes of a claim that committed into the node's credits. A queue without credit takes no memory."""
-    for key, credit in changed.items():
-        if credit:
-            credits[key] = credit
-        else:
-            credits.pop(key, None)

@@ -18,7 +18,7 @@ from typing import Any, Protocol, TypeVar
 
 from django.conf import settings
 
-from tasks_app.attempt_items import Starter
+from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.tasks import logs
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.credentials import Principal
@@ -27,7 +27,7 @@ from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_
 from tasks_app.states import Policy
 from tasks_app.yielding import free_urgent_slots
 from workers_app import sessions, telemetry
-from workers_app.claiming.dispatcher import Claimer, Dispatcher
+from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.freed_slots import FreedSlots
@@ -75,6 +75,7 @@ class WorkerConnection:
         self.principal = principal
         self.session_id: str | None = None
         self.queue_ids: tuple[str, ...] = ()
+        self.claimant: Claimant | None = None  # once it is registered for claims
         self.held = HeldAttempts()
         self.capacity = 0
         self._slots = FreedSlots(self._update_claim_request)
@@ -197,7 +198,8 @@ class WorkerConnection:
         if self._offers_stopped:
             await self._outlet.send(server_messages.drain())
         elif self._ended is None:
-            self._node.dispatcher.register(self._claimer(hello, opened))
+            self.claimant = self._claimant(hello, opened)
+            self._node.dispatcher.register(self, self.claimant)
             await self._shrink()
             self._update_claim_request()
 
@@ -236,9 +238,8 @@ class WorkerConnection:
             address=self._address,
         )
 
-    def _claimer(self, hello: client_messages.Hello, opened: OpenedSession) -> Claimer:
-        return Claimer(
-            connection=self,
+    def _claimant(self, hello: client_messages.Hello, opened: OpenedSession) -> Claimant:
+        return Claimant(
             session_id=opened.session_id,
             application_id=self.principal.application_id,
             namespace_id=self.principal.namespace_id,
@@ -419,8 +420,8 @@ class WorkerConnection:
     # -- Giving way (STRICT)
 
     def reservations_that_could_yield(self) -> list[HeldAttempt]:
-        """Unstarted reservations of a full session; with a free slot an urgent task needs nobody's place."""
-        if not self._takes_offers or len(self.held) < self.capacity:
+        """Unstarted reservations of a full STRICT session; with a free slot an urgent task needs nobody's place."""
+        if self.principal.policy is not Policy.STRICT or not self._takes_offers or len(self.held) < self.capacity:
             return []
         return self.held.unstarted_newest_first()
 

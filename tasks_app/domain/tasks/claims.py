@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from django.conf import settings
 
 from tasks_app import dialect, faults, ids, telemetry
-from tasks_app.attempt_items import Starter
+from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.limits import resource_keys as resources
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.domain.tasks.attempts import begin, consumer_of
@@ -87,13 +87,9 @@ class ClaimOrder:
     transaction that claims it; None: nothing is.
     """
 
-    application_id: str
-    namespace_id: str
+    claimant: Claimant
     queue_ids: tuple[str, ...]
-    handler_refs: tuple[int, ...]
-    resource_keys: bool
     limit: int
-    session_id: str
     urgent_limit: int | None = None
     allocate: Allocate = in_order
     starter: Starter | None = None
@@ -138,7 +134,7 @@ def count(outcome: ClaimOutcome) -> None:
 
 
 def _claim(order: ClaimOrder) -> ClaimOutcome:
-    if not order.handler_refs or not order.queue_ids or order.limit < 1:
+    if not order.claimant.handler_refs or not order.queue_ids or order.limit < 1:
         return ClaimOutcome((), EmptyReason.NO_WORK)
     reserved: list[Offer] = []
 
@@ -243,7 +239,7 @@ def _gates_query(tx: Tx, order: ClaimOrder) -> Query:
         f" ON a.application_id = q.application_id WHERE q.queue_id IN ({dialect.placeholders(order.queue_ids)})"
         " AND q.namespace_id = %s"
     )
-    return sql, [*order.queue_ids, order.namespace_id]
+    return sql, [*order.queue_ids, order.claimant.namespace_id]
 
 
 def _room(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Room:
@@ -259,7 +255,7 @@ def _room(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Room:
             room.reason = room.reason or EmptyReason.QUEUE_PAUSED
             continue
         if app_max is not None:
-            limit = min(limit, app_max - app_running - ledger.running_change(order.application_id))
+            limit = min(limit, app_max - app_running - ledger.running_change(order.claimant.application_id))
             if limit < 1:
                 return _Room(reason=EmptyReason.APPLICATION_LIMIT)
         if max_running is not None and running >= max_running:
@@ -295,7 +291,7 @@ def _reserved(tx: Tx, order: ClaimOrder) -> dict[str, int]:
         "SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t ON t.queue_id = q.queue_id"
         " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
     )
-    return dict(tx.rows(sql, [order.application_id]))
+    return dict(tx.rows(sql, [order.claimant.application_id]))
 
 
 def _first_read(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Room, _Rows]:
@@ -323,8 +319,9 @@ def _candidates(
 
 
 def _ranges(order: ClaimOrder, queue_ids: Sequence[str]) -> _Ranges:
-    lanes = (Lane.OPEN.value, Lane.KEYED.value) if order.resource_keys else (Lane.OPEN.value,)
-    return {(queue_id, lane): order.handler_refs for queue_id in queue_ids for lane in lanes if order.handler_refs}
+    lanes = (Lane.OPEN.value, Lane.KEYED.value) if order.claimant.resource_keys else (Lane.OPEN.value,)
+    refs = order.claimant.handler_refs
+    return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
 
 
 def _direct_seeks(ranges: _Ranges) -> list[_Seek]:
@@ -444,7 +441,7 @@ def _take_permit(tx: Tx, task: TaskRow, permits: dict[int, int | None]) -> bool:
 def _take(ledger: Ledger, order: ClaimOrder, task: TaskRow, *, starter: Starter | None) -> None:
     """Gives the session the task: running at once for a starter, else reserved."""
     now_us, token = ledger.tx.now_us, task.fencing_token + 1
-    changes = {"attempt_id": ids.new_id(now_us), "session_id": order.session_id, "fencing_token": token}
+    changes = {"attempt_id": ids.new_id(now_us), "session_id": order.claimant.session_id, "fencing_token": token}
     if starter is not None:
         begin(ledger, task, starter, changes)
     else:

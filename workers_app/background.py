@@ -1,0 +1,29 @@
+"""Runs coroutines that nobody awaits, and logs their errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+from workers_app import telemetry
+
+
+class Background:
+    """Holds its tasks until they end: the event loop keeps only weak references."""
+
+    def __init__(self) -> None:
+        self.tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(self, work: Awaitable[object], name: str = "background") -> asyncio.Task[None]:
+        task = asyncio.create_task(logging_errors(work, name))
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+
+async def logging_errors(work: Awaitable[object], name: str) -> None:
+    """For work that is repeated later, or whose failure a lease makes up for."""
+    try:
+        await work
+    except Exception as error:
+        telemetry.failed(name, error)

@@ -1,4 +1,4 @@
-"""The published description of `orbit.worker.v1` (JSON Schema 2020-12, AsyncAPI 3.1).
+"""Builds the published description of `orbit.worker.v1` (JSON Schema 2020-12, AsyncAPI 3.1).
 
 `worker_schema()` is what `/v1/worker-schema.json` serves, `worker_asyncapi()` what `/v1/worker-asyncapi.json` serves.
 Both are made from the limits and enums that the codec uses; the tests validate every message of the suite against them.
@@ -10,7 +10,7 @@ still reaches its items and that item alone is refused; everything else that doe
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import Enum
 from typing import Any, Final
 
@@ -28,7 +28,7 @@ SCHEMA_URI: Final = "https://json-schema.org/draft/2020-12/schema"
 SCHEMA_ID: Final = "urn:orbit:worker:v1"
 CHANNEL_ADDRESS: Final = "/v1/workers/connect"
 
-# What answers what; the drain has a second, later answer that answers nothing by itself.
+# Each message of a worker and its answer. `drained` comes later and carries no `re`.
 ANSWERS: Final[dict[str, str]] = {
     "hello": "welcome",
     "heartbeat": "heartbeat_ack",
@@ -42,14 +42,7 @@ ANSWERS: Final[dict[str, str]] = {
     "log": "logged",
 }
 UNASKED: Final = ("offer", "revoke", "cancel", "node_drain", "drained", "node_error")
-
-
-def client_message_names() -> tuple[str, ...]:
-    return tuple(ANSWERS)
-
-
-def server_message_names() -> tuple[str, ...]:
-    return (*ANSWERS.values(), *UNASKED)
+SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNASKED)
 
 
 def worker_schema() -> Schema:
@@ -65,8 +58,8 @@ def worker_schema() -> Schema:
         ),
         "oneOf": [{"$ref": "#/$defs/worker_message"}, {"$ref": "#/$defs/server_message"}],
         "$defs": {
-            "worker_message": {"oneOf": [{"$ref": f"#/$defs/{name}"} for name in client_message_names()]},
-            "server_message": {"oneOf": [{"$ref": f"#/$defs/{name}"} for name in server_message_names()]},
+            "worker_message": {"oneOf": [{"$ref": f"#/$defs/{name}"} for name in ANSWERS]},
+            "server_message": {"oneOf": [{"$ref": f"#/$defs/{name}"} for name in SERVER_MESSAGES]},
             **_client_messages(),
             **_server_messages(),
             **_values(),
@@ -77,7 +70,6 @@ def worker_schema() -> Schema:
 def worker_asyncapi() -> Schema:
     """The AsyncAPI 3.1 document of the same messages, seen from the server: it receives `worker`, it sends `server`."""
     defs = worker_schema()["$defs"]
-    client, server = client_message_names(), server_message_names()
     return {
         "asyncapi": "3.1.0",
         "info": {
@@ -92,15 +84,15 @@ def worker_asyncapi() -> Schema:
         },
         "defaultContentType": "application/json",
         "channels": {
-            "worker": _channel("What a worker sends.", client),
-            "server": _channel("What the server sends.", server),
+            "worker": _channel("What a worker sends.", ANSWERS),
+            "server": _channel("What the server sends.", SERVER_MESSAGES),
         },
         "operations": {
-            **{f"receive_{name}": _receive(name, ANSWERS[name]) for name in client},
+            **{f"receive_{name}": _receive(name, ANSWERS[name]) for name in ANSWERS},
             **{f"send_{name}": _send(name) for name in UNASKED},
         },
         "components": {
-            "messages": {name: _message(name) for name in (*client, *server)},
+            "messages": {name: _message(name) for name in (*ANSWERS, *SERVER_MESSAGES)},
             "schemas": {name: _moved(schema) for name, schema in defs.items()},
             "correlationIds": {
                 "seq": {"description": "The number of a worker's message.", "location": "$message.payload#/seq"},
@@ -142,7 +134,7 @@ def _values() -> dict[str, Schema]:
                 _object({"name": _ref("name"), "state": {"const": "DONE"}, "result": _any_json("As it was reported.")}),
             ]
         },
-        "held_item": _object({"attempt_id": _ref("id"), "fencing_token": _ref("decimal")}),
+        "held_item": _attempt(),
         "error_report": _object(
             {
                 "code": _text(limits.ERROR_CODE_LENGTH_MAX, at_least=1),
@@ -156,6 +148,8 @@ def _values() -> dict[str, Schema]:
 
 def _client_messages() -> dict[str, Schema]:
     held = _items(_ref("held_item"))
+    flag = {"type": "boolean", "default": False}
+    progress = _object({"percent": _integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
     return {
         "hello": _object(
             {
@@ -171,20 +165,17 @@ def _client_messages() -> dict[str, Schema]:
                 ),
             },
             {
-                "resource_keys": {"type": "boolean", "default": False},
+                "resource_keys": flag,
                 "start_on_offer": {
-                    "type": "boolean",
-                    "default": False,
+                    **flag,
                     "description": "The worker runs at once whatever it is offered: offers may have `started` already.",
                 },
                 "steps": {
-                    "type": "boolean",
-                    "default": False,
+                    **flag,
                     "description": "The worker knows recorded steps. Tasks that have some are offered to no others.",
                 },
                 "logs": {
-                    "type": "boolean",
-                    "default": False,
+                    **flag,
                     "description": "The worker would send `log`; it may if `welcome` says `log_bytes_max`.",
                 },
                 "normal_reserved_slots": {
@@ -203,88 +194,61 @@ def _client_messages() -> dict[str, Schema]:
         "start": _asked("start", {"items": held}),
         "release": _asked("release", {"items": held}),
         "log": _asked("log", {"items": _items(_log_item())}),
-        "renew": _asked("renew", {"items": _items(_renew_item())}),
+        "renew": _asked("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
         "step": _asked("step", {"items": _items({"oneOf": _step_items()})}),
         "finish": _asked("finish", {"items": _items({"oneOf": _finish_items()})}),
     }
 
 
+def _attempt(required: Schema | None = None, optional: Schema | None = None) -> Schema:
+    return _object({"attempt_id": _ref("id"), "fencing_token": _ref("decimal"), **(required or {})}, optional)
+
+
 def _log_item() -> Schema:
-    return _object(
-        {
-            "attempt_id": _ref("id"),
-            "fencing_token": _ref("decimal"),
-            "text": {"type": "string", "description": "Whole lines. Of an attempt, the newest 64 KiB are kept."},
-        },
-        {"dropped": {**_integer(0, LOG_LINES_DROPPED_MAX), "default": 0, "description": "Lines left out before them."}},
-    )
-
-
-def _renew_item() -> Schema:
-    progress = _object({"percent": _integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
-    return _object({"attempt_id": _ref("id"), "fencing_token": _ref("decimal")}, {"progress": progress})
+    text = {"type": "string", "description": "Whole lines. Of an attempt, the newest 64 KiB are kept."}
+    dropped = {**_integer(0, LOG_LINES_DROPPED_MAX), "default": 0, "description": "Lines left out before them."}
+    return _attempt({"text": text}, {"dropped": dropped})
 
 
 def _step_items() -> list[Schema]:
     result = {**_any_json("At most 512 KiB for all steps of a task together."), "default": None}
-    held = {"attempt_id": _ref("id"), "fencing_token": _ref("decimal"), "name": _ref("step_name")}
     return [
-        _object({**held, "event": {"enum": [StepEvent.BEGUN.value, StepEvent.UNDONE.value]}}),
-        _object({**held, "event": {"const": StepEvent.DONE.value}}, {"result": result}),
+        _attempt({"name": _ref("step_name"), "event": _enum([StepEvent.BEGUN, StepEvent.UNDONE])}),
+        _attempt({"name": _ref("step_name"), "event": {"const": StepEvent.DONE.value}}, {"result": result}),
     ]
 
 
 def _finish_items() -> list[Schema]:
     result = {**_any_json(f"At most {limits.RESULT_BYTES_MAX} bytes."), "default": None}
-    retry_after = _integer(0, limits.HORIZON_MS_MAX)
-    report = _ref("error_report")
-
-    def item(outcome: Report, required: Schema, optional: Schema) -> Schema:
-        named = {"attempt_id": _ref("id"), "fencing_token": _ref("decimal"), "outcome": {"const": outcome.value}}
-        return _object({**named, **required}, optional)
-
-    retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": retry_after}
-    return [
-        item(Report.SUCCEEDED, {}, {"result": result}),
-        item(Report.FAILED, {"error": report}, retry),
-        item(Report.CANCELED, {}, {"error": report}),
-        item(Report.UNKNOWN, {"error": report}, {}),
-        item(Report.WAITING, {"wait": _wait()}, {}),
-    ]
-
-
-def _wait() -> Schema:
+    error = {"error": _ref("error_report")}
+    retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": _integer(0, limits.HORIZON_MS_MAX)}
     signals = _array(_text(limits.SIGNAL_NAME_LENGTH_MAX, at_least=1), limits.WAIT_SIGNALS_MAX)
-    # A time that a client says may have any offset and any number of fractional digits up to six.
+    # Unlike the server's instants, it may have any offset and any number of fractional digits up to six.
     until = {"type": "string", "format": "date-time", "description": "At most 31 days ahead."}
     wait = _object(
         {},
         {"until": until, "signals": signals, "children": {"const": True}},
         description="The task comes back at the first of these.",
     )
-    return {**wait, "minProperties": 1}
-
-
-def _started() -> Schema:
-    item = _item("STARTED", {"lease_until": _ref("instant")})
-    item["properties"]["steps"] = {
-        "type": "array",
-        "items": _ref("recorded_step"),
-        "minItems": 1,
-        "description": "What is recorded of the task, in order; only for workers that know steps.",
-    }
-    return item
+    return [
+        _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result}),
+        _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry),
+        _attempt({"outcome": {"const": Report.CANCELED.value}}, error),
+        _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": {**wait, "minProperties": 1}}),
+    ]
 
 
 def _server_messages() -> dict[str, Schema]:
     lease = {"lease_until": _ref("instant")}
     task_end = {"state": _enum(TaskState), "revision": _ref("decimal")}
     why = {"code": {"type": "string"}, "message": {"type": "string"}}
-    renewed = _item("RENEWED", {**lease, "cancel_requested": {"type": "boolean"}})
-    renewed["properties"] |= {
-        name: {**schema, "description": "Why a progress was not taken."} for name, schema in why.items()
-    }
+    steps = {"type": "array", "items": _ref("recorded_step"), "minItems": 1}
+    steps["description"] = "What is recorded of the task, in order; only for workers that know steps."
+    why_not = {name: {**schema, "description": "Why a progress was not taken."} for name, schema in why.items()}
+    renewed = _item("RENEWED", {**lease, "cancel_requested": {"type": "boolean"}}, why_not)
     renewed["dependentRequired"] = {"code": ["message"], "message": ["code"]}
+    held = _attempt({"task_id": _ref("id"), "state": _enum(sorted(LEASED)), **lease})
     return {
         "welcome": _object(
             {
@@ -298,7 +262,7 @@ def _server_messages() -> dict[str, Schema]:
                 "max_message_bytes": _integer(1),
                 "namespace_policy": _enum(Policy),
                 "resumed": {"type": "boolean"},
-                "held": {"type": "array", "items": _held_attempt(), "maxItems": limits.CAPACITY_MAX},
+                "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
             },
             {"log_bytes_max": {**_integer(1), "description": "Only after `logs`: so much is kept of an attempt."}},
         ),
@@ -307,7 +271,9 @@ def _server_messages() -> dict[str, Schema]:
         "resized": _answer("resized", {"capacity": _integer(0, limits.CAPACITY_MAX)}),
         "draining": _answer("draining", {"running": _integer(0)}),
         "drained": _object({"type": {"const": "drained"}}),
-        "started": _answers("started", _started(), _item("REFUSED", {"code": _enum(START_REFUSALS)})),
+        "started": _answers(
+            "started", _item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)})
+        ),
         "renewed": _answers("renewed", renewed, _ref("lost")),
         "stepped": _answers("stepped", _item("RECORDED"), _item("ALREADY"), _ref("lost"), _item("INVALID", why)),
         "finished": _answers(
@@ -324,7 +290,7 @@ def _server_messages() -> dict[str, Schema]:
             },
             {
                 "started": {
-                    **_object({"lease_until": _ref("instant")}),
+                    **_object(lease),
                     "description": "Only after `start_on_offer`: the attempt runs already. No `start` is sent for it.",
                 }
             },
@@ -348,18 +314,6 @@ def _server_messages() -> dict[str, Schema]:
             {"re": _ref("seq")},
         ),
     }
-
-
-def _held_attempt() -> Schema:
-    return _object(
-        {
-            "attempt_id": _ref("id"),
-            "fencing_token": _ref("decimal"),
-            "task_id": _ref("id"),
-            "state": {"enum": sorted(state.value for state in LEASED)},
-            "lease_until": _ref("instant"),
-        }
-    )
 
 
 def _offered_task() -> Schema:
@@ -410,9 +364,9 @@ def _answers(name: str, *items: Schema) -> Schema:
     return _answer(name, {"items": _items({"oneOf": list(items)})})
 
 
-def _item(status: str, required: Schema | None = None) -> Schema:
-    # An id that was none is echoed, cut short: the answer must not be stricter than the question.
-    return _object({"attempt_id": {"type": "string"}, "status": {"const": status}, **(required or {})})
+def _item(status: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
+    # A malformed id is echoed, cut short, so this is any string.
+    return _object({"attempt_id": {"type": "string"}, "status": {"const": status}, **(required or {})}, optional)
 
 
 def _items(item: Schema) -> Schema:
@@ -447,7 +401,7 @@ def _ref(name: str) -> Schema:
     return {"$ref": f"#/$defs/{name}"}
 
 
-def _channel(description: str, names: Sequence[str]) -> Schema:
+def _channel(description: str, names: Iterable[str]) -> Schema:
     return {
         "address": CHANNEL_ADDRESS,
         "description": description,

@@ -11,7 +11,7 @@ from jsonschema import Draft202012Validator
 
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
 from workers_app.protocol.client_messages import _READERS
-from workers_app.protocol.schema import ANSWERS, UNASKED, server_message_names, worker_asyncapi, worker_schema
+from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNASKED, worker_asyncapi, worker_schema
 
 
 def references(document: Any) -> Iterator[str]:
@@ -94,7 +94,7 @@ def test_asyncapi_names_both_directions_of_the_one_address() -> None:
     assert document["asyncapi"] == "3.1.0"
     assert {channel["address"] for channel in document["channels"].values()} == {"/v1/workers/connect"}
     assert set(document["channels"]["worker"]["messages"]) == set(ANSWERS)
-    assert set(document["channels"]["server"]["messages"]) == set(server_message_names())
+    assert set(document["channels"]["server"]["messages"]) == set(SERVER_MESSAGES)
 
 
 @pytest.mark.parametrize("name", ANSWERS)

@@ -1,4 +1,4 @@
-"""Admin pages of worker sessions: who is connected, with what capacity, and what each holds."""
+"""Shows the admin pages of worker sessions: who is connected, with what capacity, and what each holds."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class ConnectedFilter(admin.SimpleListFilter):
 
 
 class SessionList(KeysetChangeList):
-    """Each row with its lost leases: one question for the whole page."""
+    """Each row with its lost leases: one query for the whole page."""
 
     def get_results(self, request: Any) -> None:
         super().get_results(request)
@@ -92,13 +92,13 @@ class SessionList(KeysetChangeList):
             session.leases_lost = lost.get(session.pk, 0)
 
 
-def _drain(operator: Operator, session: WorkerSession, said: dict[str, Any]) -> Outcome:
+def _drain(operator: Operator, session: WorkerSession, form: dict[str, Any]) -> Outcome:
     is_new = drain_session(
         operator,
         session.namespace_id,
         session.session_id,
         connection_id=session.connection_id,
-        reason=said["reason"],
+        reason=form["reason"],
     )
     return Outcome(_("The worker is told to drain.") if is_new else _("It was told to drain before."))
 
@@ -113,7 +113,7 @@ DRAIN = Verb(
     right=Right.DRAIN,
     run=_drain,
     fits=lambda session: session.connection_id is not None and session.drain_requested_at is None,
-    # Another connection is another moment: what was meant for the one before does not reach it.
+    # A drain that was meant for an earlier connection must not reach a later one.
     seen=lambda session: f"{session.node_id} · {session.connected_at:%Y-%m-%d %H:%M:%S}",
 )
 

@@ -1,7 +1,7 @@
 """Estimates the database's clock from a recent reading and this machine's monotonic clock.
 
 It times notices (a deadline passed, a reservation ran out) and never decides anything: the database does, by its own
-clock. A reading is older than the moment at which it is noted by the way back, so this clock runs late, never early: a
+clock. A reading is already old when it arrives, so this clock runs late, never early: a
 worker is not told that a deadline has passed before it has.
 """
 
@@ -22,11 +22,10 @@ class DatabaseClock:
         self._noted_at = float("-inf")
 
     def note(self, now_us: int) -> None:
-        """A reading of the database's clock, just come back. The least late of recent readings is kept."""
-        monotonic_us = time.monotonic_ns() // 1000
-        offset = now_us - monotonic_us
+        """A reading of the database's clock, just received. The least late of recent readings is kept."""
+        offset = now_us - time.monotonic_ns() // 1000
         now = time.monotonic()
-        if offset > self._offset_us or now - self._noted_at > READING_MAX_AGE_SECONDS or self._noted_at < 0:
+        if offset > self._offset_us or now - self._noted_at > READING_MAX_AGE_SECONDS:
             self._offset_us = offset
             self._noted_at = now
 

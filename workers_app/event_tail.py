@@ -1,9 +1,9 @@
 """Reads what other nodes committed, every 100 ms, and passes it on as hints.
 
 A hint never authorises anything, so this read may be cheap and a little blind: an event whose transaction commits after
-younger ones were read may be missed, which costs a scan cycle at most. Events of this process's own commits were told
-already and are left out: those of a task in a state that it brought it to a moment ago. (Not all events of the task:
-what is accepted here often ends on another node a moment later, and somebody here waits for its permit.)
+younger ones were read may be missed, which costs a scan cycle at most. Events of this process's own commits had their
+hints already; they are recognised by task and state. The task alone would not do: a task accepted here often ends on
+another node a moment later, and a worker here may wait for its permit.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections import OrderedDict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from tasks_app import ids, overload
 from tasks_app.hints import Hint, HintKind
@@ -24,24 +24,10 @@ LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still 
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # where every transaction is slow
 OWN_SECONDS = 2.0
 
-_WAITS_FOR_CLAIM = frozenset({TaskState.READY.value})
-_FREES = frozenset(
-    state.value
-    for state in (
-        TaskState.SUCCEEDED,
-        TaskState.FAILED,
-        TaskState.CANCELED,
-        TaskState.EXPIRED,
-        TaskState.UNKNOWN,
-        TaskState.SCHEDULED,
-    )
-)
+_FREES_PERMITS = frozenset(TaskState) - {TaskState.READY, TaskState.RESERVED, TaskState.RUNNING}
 
 
-@dataclass(frozen=True, slots=True)
-class TailEvent:
-    """One event as the tail shows it."""
-
+class TailEvent(NamedTuple):
     event_id: str
     namespace_id: str
     queue_id: str
@@ -51,12 +37,12 @@ class TailEvent:
 
 
 class EventTail:
-    """The newest events of all namespaces. `own(hint)` is told what this process committed; `read` runs in a thread."""
+    """The newest events of all namespaces. Only `read` runs in a thread, the rest in the event loop."""
 
     def __init__(self) -> None:
         self._after: str | None = None
         self._seen: OrderedDict[str, None] = OrderedDict()
-        self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was told
+        self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def own(self, hint: Hint) -> None:
         """A commit of this process touched a task."""
@@ -68,8 +54,10 @@ class EventTail:
                 self._own.popitem(last=False)
 
     def read(self) -> tuple[list[TailEvent], int]:
-        """The events since the last read (none on the first), and the database's clock. More than can be told one by
-        one are left out: the node is busy then, and looks by itself."""
+        """The events since the last read (none on the first), and the database's clock.
+
+        Beyond `ROWS_MAX` the oldest are left out: the node is busy then, and claims anyway.
+        """
         with reading() as tx:
             now_us = tx.now_us
             floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if overload.is_heavy else LOOK_BACK_US))
@@ -87,7 +75,7 @@ class EventTail:
         return events, now_us
 
     def news(self, events: Iterable[TailEvent]) -> list[Hint]:
-        """In the loop: the hints that those events are worth, each event once."""
+        """The hints for those events; each event counts once."""
         now = time.monotonic()
         found: list[Hint] = []
         for event in events:
@@ -97,17 +85,17 @@ class EventTail:
             if len(self._seen) > ROWS_MAX * 4:
                 self._seen.popitem(last=False)
             is_own = now - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
-            # What takes something from a worker is told whoever wrote it: a holder that knows already does nothing.
+            # Cancels and revokes are passed on even for own commits: a connection that knows already ignores them.
             if event.type == EventType.CANCEL_REQUESTED:
                 found.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
-            if event.state in (TaskState.CANCELED.value, TaskState.EXPIRED.value):
+            if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
                 found.append(_hint(HintKind.RESERVATION_REVOKED, event, detail=event.state))
             if is_own:
                 continue
             found.append(_hint(HintKind.TASK_CHANGED, event))
-            if event.state in _WAITS_FOR_CLAIM:
+            if event.state == TaskState.READY:
                 found.append(_hint(HintKind.WORK_ADDED, event))
-            if event.state in _FREES and event.type != EventType.ACCEPTED:
+            if event.state in _FREES_PERMITS and event.type != EventType.ACCEPTED:
                 found.append(_hint(HintKind.PERMIT_FREED, event))
         return found
 

@@ -36,7 +36,7 @@ class HintRelay:
         self._loop = None
 
     def tell(self, hint: Hint, *, but: Callable[[Hint], None] | None = None) -> None:
-        """Tell the subscribers; `but` names the one that tells it, of something that another node committed."""
+        """Calls the subscribers, except `but`: the one that found the hint among the events of other nodes."""
         for subscriber in self._subscribers:
             if subscriber != but:
                 subscriber(hint)

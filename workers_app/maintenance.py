@@ -60,7 +60,3 @@ class Maintenance:
         self.ask_to_stop()
         for loop in self._loops:
             loop.stop(wait_seconds=wait_seconds)
-
-    @property
-    def is_running(self) -> bool:
-        return any(loop.is_running for loop in self._loops)

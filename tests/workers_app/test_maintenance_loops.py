@@ -55,7 +55,7 @@ def run() -> Iterator:  # type: ignore[type-arg]
     yield start
     for one in started:
         one.stop(wait_seconds=10)
-        assert not one.is_running
+        assert not any(loop.is_running for loop in one._loops)
 
 
 def test_loop_works_again_and_again(run, work: Work) -> None:  # type: ignore[no-untyped-def]

@@ -1,4 +1,4 @@
-"""The WebSocket endpoint of workers, `/v1/workers/connect`: handshake, frames, close."""
+"""Serves the WebSocket endpoint of workers, `/v1/workers/connect`: handshake, frames, close."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from channels.consumer import AsyncConsumer, get_handler_name
-from channels.exceptions import StopConsumer
+from channels.consumer import AsyncConsumer
 from django.conf import settings
 
 from tasks_app import limits
@@ -16,7 +15,6 @@ from tasks_app.errors import Unauthenticated
 from tasks_app.states import Action
 from tasks_app.threads import PoolSaturated
 from tasks_app.transactions import AWAY
-from workers_app.connections.connection import WorkerConnection
 from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import CloseCode
@@ -26,64 +24,40 @@ REFUSED_REQUEST, REFUSED_TOKEN, REFUSED_ACTION, REFUSED_NOW = 4400, 4401, 4403, 
 
 
 class _Refused(Exception):
-    """The handshake is refused with this close code."""
-
-    def __init__(self, code: int, reason: str) -> None:
-        super().__init__(reason)
-        self.code = code
-        self.reason = reason
+    """The handshake is refused. The arguments are close code and reason."""
 
 
 class WorkerConsumer(AsyncConsumer):
-    """`/v1/workers/connect`. `hub` is the node's."""
+    """Feeds the frames of one socket to a `WorkerConnection`, and is its outlet."""
 
     def __init__(self, hub: WorkersHub) -> None:
         self._hub = hub
-        self._connection: WorkerConnection | None = None
 
     async def __call__(self, scope: Mapping[str, Any], receive: Any, send: Any) -> None:
-        """Frames in, one after the other. There is no channel layer here, and no thread per message: Channels' own loop
-        would close database connections in a shared thread before each of them."""
+        """Replaces Channels' own loop, which would close database connections in a shared thread before each frame."""
         self.scope = scope
         self.base_send = send
-        try:
-            while True:
-                message = await receive()
-                await getattr(self, get_handler_name(message))(message)
-        except StopConsumer:
-            return
-        finally:
-            # Also when a handler raised: reservations must not wait for their leases.
-            if self._connection is not None:
-                await self._connection.lost()
-
-    async def websocket_connect(self, message: Mapping[str, Any]) -> None:
+        await receive()  # websocket.connect
         try:
             principal = await self._admit()
         except _Refused as refused:
-            await self.close(refused.code, refused.reason)
-            raise StopConsumer from None
-        await self.base_send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
-        address = (self.scope.get("client") or ("", 0))[0]
+            await self.close(*refused.args)
+            return
+        await send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # who is refused at once would be back at once
-        self._connection = self._hub.connect(principal=principal, address=address, outlet=self)
-        if has_room:
-            self._connection.opened()
-        else:
-            self._connection.end(
-                CloseCode.NODE_FULL, f"the node has {self._hub.connections_max} connections; try another one"
-            )
-
-    async def websocket_receive(self, message: Mapping[str, Any]) -> None:
-        if self._connection is not None:
-            await self._connection.received(message.get("text"))
-
-    async def websocket_disconnect(self, message: Mapping[str, Any]) -> None:
-        raise StopConsumer
-
-    # -- The outlet of the connection
+        connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], outlet=self)
+        try:
+            if has_room:
+                connection.opened()
+            else:
+                reason = f"the node has {settings.ORBIT.max_connections} connections; try another one"
+                connection.end(CloseCode.NODE_FULL, reason)
+            while (message := await receive())["type"] == "websocket.receive":
+                await connection.received(message.get("text"))
+        finally:  # also after an error: reservations must not wait for their leases
+            await connection.lost()
 
     async def send(self, text: str) -> None:
         await self.base_send({"type": "websocket.send", "text": text})
@@ -91,14 +65,11 @@ class WorkerConsumer(AsyncConsumer):
     async def close(self, code: int, reason: str) -> None:
         await self.base_send({"type": "websocket.close", "code": int(code), "reason": reason})
 
-    # -- The handshake, refused in the order of the HTTP API
-
     async def _admit(self) -> Principal:
-        headers = self._headers()
-        origins = headers.get("origin", [])
-        if any(origin not in settings.ORBIT.ws_origins for origin in origins):
+        """Checks the handshake in the order in which the HTTP API checks a request."""
+        if any(origin not in settings.ORBIT.ws_origins for origin in self._header(b"origin")):
             raise _Refused(REFUSED_ACTION, "this origin may not open sockets here")
-        principal = await self._principal(headers.get("authorization", []))
+        principal = await self._principal(self._header(b"authorization"))
         if not principal.may(Action.WORKERS_CONNECT):
             raise _Refused(REFUSED_ACTION, f"the credential lacks the action {Action.WORKERS_CONNECT.value}")
         if SUBPROTOCOL not in self.scope.get("subprotocols", ()):
@@ -118,8 +89,5 @@ class WorkerConsumer(AsyncConsumer):
         except (*AWAY, PoolSaturated):
             raise _Refused(REFUSED_NOW, "the credential could not be looked at; try again") from None
 
-    def _headers(self) -> dict[str, list[str]]:
-        found: dict[str, list[str]] = {}
-        for name, value in self.scope["headers"]:
-            found.setdefault(name.decode("latin-1").lower(), []).append(value.decode("latin-1"))
-        return found
+    def _header(self, name: bytes) -> list[str]:
+        return [value.decode("latin-1") for key, value in self.scope["headers"] if key.lower() == name]

@@ -1,9 +1,9 @@
 """Manages the workers that are connected to one node, and the timers of their connections.
 
-- every 100 ms: leases, deadlines and time-outs that ended, and the event tail of other nodes;
-- every second: are the sessions still ours, are the credentials still good, are queues paused;
+- every 100 ms: leases, deadlines and time-outs that have passed, and the events of other nodes;
+- every second: sessions that were taken over, credentials that are no longer valid, paused queues;
 - every scan cycle: room for urgent tasks, and queues that nobody could claim from;
-- at a drain: tell everybody, wait, close with 1012.
+- at a drain: tell every worker, wait, close with 1012.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from django.conf import settings
 
@@ -23,6 +22,7 @@ from tasks_app.instants import process_now_us
 from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 from workers_app import sessions, telemetry
+from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
@@ -33,7 +33,6 @@ from workers_app.event_tail import EventTail
 from workers_app.hint_relay import HintRelay
 from workers_app.protocol.closing import CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
-from workers_app.sessions import Connected, WatchReport
 from workers_app.yields import Yields
 
 TICK_SECONDS = 0.1
@@ -41,6 +40,7 @@ WATCH_SECONDS = 1.0
 GOODBYE_SECONDS = 2.0
 CLAIM_WAITING_MAX = 16
 WATCH_WAITING_MAX = 512  # a full node of handshakes at once, and room for the watching beside them
+TAKEN_OVER = "the session goes on on another connection"
 
 
 class WorkersHub:
@@ -51,23 +51,23 @@ class WorkersHub:
     def __init__(self, *, node_id: str, relay: HintRelay, admit_claim: Admit) -> None:
         configuration = settings.ORBIT
         self.node_id = node_id
+        self.is_draining = False
         self.clock = DatabaseClock()
         self.claim_pool = BoundedPool(
             "orbit-claim", threads=configuration.claim_pool, waiting_max=CLAIM_WAITING_MAX, billed_as=Use.RUNNING_TASKS
         )
         # Handshakes, watching and the event tail have two threads of their own: they must not wait for what workers do.
         self.watch_pool = BoundedPool("orbit-watch", threads=2, waiting_max=WATCH_WAITING_MAX)
+        limits = SchedulerLimits(
+            claims_at_once=configuration.claim_pool,
+            requests_max=configuration.claim_pending,
+            claims_per_cycle=configuration.claims_per_cycle,
+            tasks_per_claim_max=configuration.claim_batch,
+            cycle_seconds=configuration.scan_cycle_ms / 1000,
+            pacing=Pacing(configuration.claim_pacing),
+        )
         self.dispatcher = Dispatcher(
-            ClaimScheduler(
-                SchedulerLimits(
-                    claims_at_once=configuration.claim_pool,
-                    requests_max=configuration.claim_pending,
-                    claims_per_cycle=configuration.claims_per_cycle,
-                    tasks_per_claim_max=configuration.claim_batch,
-                    cycle_seconds=configuration.scan_cycle_ms / 1000,
-                    pacing=Pacing(configuration.claim_pacing),
-                )
-            ),
+            ClaimScheduler(limits),
             pool=self.claim_pool,
             admit=admit_claim,
             database_now_us=self.clock.now_us,
@@ -80,28 +80,24 @@ class WorkersHub:
         self._connections: dict[str, WorkerConnection] = {}
         self._by_namespace: defaultdict[str, dict[str, WorkerConnection]] = defaultdict(dict)
         self._by_session: dict[str, WorkerConnection] = {}
-        self._tasks: list[asyncio.Task[None]] = []
-        self._background: set[asyncio.Task[None]] = set()
-        self._is_draining = False
+        self._timers: list[asyncio.Task[None]] = []
+        self._background = Background()
         self._watches = 0
-        for figures in (self.claim_pool.figures, self.watch_pool.figures):
-            telemetry.POOLS.add(figures)
-        telemetry.POOLS.add(self.commit_queues.pool.figures)
-        telemetry.POOLS.add(self.commit_queues.renewal_pool.figures)
+        for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
+            telemetry.POOLS.add(pool.figures)
 
     # -- A part of the node
 
     async def start(self) -> None:
-        self._relay.subscribe(self._hint)
-        loop = asyncio.get_running_loop()
-        self._tasks = [
-            loop.create_task(self._every(TICK_SECONDS, self._tick)),
-            loop.create_task(self._every(WATCH_SECONDS, self._watch)),
-            loop.create_task(self._every(settings.ORBIT.scan_cycle_ms / 1000, self._scan)),
+        self._relay.subscribe(self._own_hint)
+        self._timers = [
+            asyncio.create_task(_every(TICK_SECONDS, self._tick, "tick")),
+            asyncio.create_task(_every(WATCH_SECONDS, self._watch, "watch")),
+            asyncio.create_task(_every(settings.ORBIT.scan_cycle_ms / 1000, self._scan, "scan")),
         ]
 
     def begin_drain(self) -> None:
-        self._is_draining = True
+        self.is_draining = True
         self.dispatcher.shut_down()
         for connection in list(self._connections.values()):
             connection.leave()
@@ -123,7 +119,7 @@ class WorkersHub:
             async with asyncio.timeout(GOODBYE_SECONDS):
                 while self._connections:  # noqa: ASYNC110 - once in the life of a node
                     await asyncio.sleep(TICK_SECONDS / 4)
-        for task in self._tasks:
+        for task in self._timers:
             task.cancel()
         self.commit_queues.close(wait_seconds=0.5)
         self.claim_pool.close(wait_seconds=0.5)
@@ -131,34 +127,26 @@ class WorkersHub:
 
     # -- Connections
 
-    @property
-    def connections_max(self) -> int:
-        return int(settings.ORBIT.max_connections)
-
     def make_room_for(self, application_id: str) -> bool:
         """Whether the application may have one more connection. One application alone may have them all; on a full node
         it then gives one up to any that has fewer: the one that holds least, among equals the newest.
         """
         connections = [one for one in self._connections.values() if not one.has_ended]
-        if len(connections) < self.connections_max:
+        if len(connections) < settings.ORBIT.max_connections:
             return True
         counts = Counter(one.principal.application_id for one in connections)
         most = max(counts, key=counts.__getitem__)
         if counts[application_id] + 1 >= counts[most]:
             return False
-        gives_way = min(
+        closing = min(
             (one for one in reversed(connections) if one.principal.application_id == most),
             key=lambda one: len(one.held),
         )
-        gives_way.end(CloseCode.NODE_FULL, "the node is full and made room for another application; try another one")
+        closing.end(CloseCode.NODE_FULL, "the node is full and made room for another application; try another one")
         return True
 
-    @property
-    def is_draining(self) -> bool:
-        return self._is_draining
-
     async def authenticate(self, token: str) -> Principal:
-        """Who opens a handshake. Raises Unauthenticated, what says that the database is away, PoolSaturated."""
+        """Who opens a handshake. Raises Unauthenticated, PoolSaturated, or an error of `transactions.AWAY`."""
         return await self.watch_pool.run(lambda: authenticate(token), key=token)
 
     def connect(self, *, principal: Principal, address: str, outlet: Outlet) -> WorkerConnection:
@@ -169,24 +157,23 @@ class WorkersHub:
         self._connections[connection.connection_id] = connection
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
         telemetry.CONNECTIONS.set(len(self._connections))
-        if self._is_draining:
+        if self.is_draining:
             connection.leave()
         return connection
 
-    def speaks_for(self, session_id: str, connection: WorkerConnection) -> None:
-        before = self._by_session.get(session_id)
+    def take_over(self, session_id: str, connection: WorkerConnection) -> None:
+        if (before := self._by_session.get(session_id)) is not None:
+            before.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
         self._by_session[session_id] = connection
-        if before is not None and before is not connection:
-            before.end(CloseCode.TAKEN_OVER, "the session goes on on another connection")
 
     def forget(self, connection: WorkerConnection) -> None:
-        self._connections.pop(connection.connection_id, None)
+        del self._connections[connection.connection_id]
         neighbours = self._by_namespace[connection.principal.namespace_id]
-        neighbours.pop(connection.connection_id, None)
+        del neighbours[connection.connection_id]
         if not neighbours:
             del self._by_namespace[connection.principal.namespace_id]
-        if connection.session_id is not None and self._by_session.get(connection.session_id) is connection:
-            del self._by_session[connection.session_id]
+        if connection.claimant is not None and self._by_session.get(connection.claimant.session_id) is connection:
+            del self._by_session[connection.claimant.session_id]
         telemetry.CONNECTIONS.set(len(self._connections))
 
     def _in_namespace(self, namespace_id: str) -> list[WorkerConnection]:
@@ -200,8 +187,7 @@ class WorkersHub:
 
     # -- Hints
 
-    def _hint(self, hint: Hint) -> None:
-        """From this process's own commits."""
+    def _own_hint(self, hint: Hint) -> None:
         self._tail.own(hint)
         self._act_on(hint)
 
@@ -213,14 +199,14 @@ class WorkersHub:
             for connection, attempt_id in self._holders(hint):
                 connection.take_back(attempt_id, RevokeReason(hint.detail))
         elif hint.kind is HintKind.CREDENTIAL_CHANGED:
-            self._spawn(self._watch())
+            self._background.spawn(self._watch(), "watch")
         else:
             self.dispatcher.hint(hint)
             if hint.kind is HintKind.WORK_ADDED:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
     def _holders(self, hint: Hint) -> list[tuple[WorkerConnection, str]]:
-        """Who holds the attempt that a hint is about, named by its session or, from another node, by its task."""
+        """Who holds the attempt of a hint. Hints from other nodes name only the task, not session and attempt."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
             candidates = [] if connection is None else [connection]
@@ -233,7 +219,7 @@ class WorkersHub:
                 found.append((connection, attempt.attempt_id))
         return found
 
-    # -- What goes on beside the connections
+    # -- Timers
 
     async def _tick(self) -> None:
         self.dispatcher.measure()
@@ -249,7 +235,7 @@ class WorkersHub:
             events, read_at = await self.watch_pool.run(self._tail.read)
             self.clock.note(read_at)
             for hint in self._tail.news(events):
-                self._relay.tell(hint, but=self._hint)
+                self._relay.tell(hint, but=self._own_hint)
                 self._act_on(hint)
 
     async def _scan(self) -> None:
@@ -258,31 +244,22 @@ class WorkersHub:
         await self.dispatcher.look_at_queues_left_out()
 
     async def _watch(self) -> None:
+        connections = self._connections.values()
         connected = [
-            Connected(one.session_id, one.connection_id, one.principal.credential_id, one.queue_ids)
-            for one in self._connections.values()
-            if one.session_id is not None and not one.is_gone
+            sessions.Connected(one.connection_id, one.principal.credential_id, one.claimant)
+            for one in connections
+            if one.claimant is not None and not one.is_gone
         ]
         if not connected:
             return
-        held_queues = {
-            attempt.queue_id
-            for one in self._connections.values()
-            for attempt in one.held
-            if not attempt.is_running and attempt.queue_id
-        }
+        queues = {attempt.queue_id for one in connections for attempt in one.held if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
-        report = await self.watch_pool.run(
-            lambda: sessions.watch(connected, held_queues=held_queues, mark_seen=mark_seen)
-        )
+        report = await self.watch_pool.run(lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen))
         self.clock.note(report.now_us)
-        await self._act_on_report(report)
-
-    async def _act_on_report(self, report: WatchReport) -> None:
-        for connection in list(self._connections.values()):
+        for connection in list(connections):
             if connection.connection_id in report.taken_over:
-                connection.end(CloseCode.TAKEN_OVER, "the session goes on on another connection")
+                connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
             elif connection.connection_id in report.unauthorised:
                 connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or was narrowed")
             elif connection.connection_id in report.sent_away:
@@ -290,18 +267,8 @@ class WorkersHub:
             elif report.paused_queues:
                 await connection.give_back_paused(report.paused_queues)
 
-    async def _every(self, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
-        while True:
-            await asyncio.sleep(seconds)
-            await self._guarded(work(), name=work.__name__.strip("_"))
 
-    async def _guarded(self, work: Awaitable[Any], *, name: str = "watch") -> None:
-        try:
-            await work
-        except Exception as error:  # the next round goes on
-            telemetry.failed(name, error)
-
-    def _spawn(self, work: Awaitable[Any]) -> None:
-        task = asyncio.get_running_loop().create_task(self._guarded(work))
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
+async def _every(seconds: float, work: Callable[[], Awaitable[None]], name: str) -> None:
+    while True:
+        await asyncio.sleep(seconds)
+        await logging_errors(work(), name)

@@ -1,4 +1,4 @@
-"""Log events and metrics of workers."""
+"""Defines the log events and metrics of workers."""
 
 from __future__ import annotations
 
@@ -52,14 +52,14 @@ for _reason in RevokeReason:
     REVOKES.labels(reason=_reason.value)
 
 
-def session_opened(*, session_id: str, worker_name: str, resumed: bool, held: int, address: str) -> None:
+def session_opened(session_id: str, worker_name: str, *, resumed: bool, held: int, address: str) -> None:
     _log.info(
         "session opened", session_id=session_id, worker_name=worker_name, resumed=resumed, held=held, address=address
     )
 
 
 def attempt_started(session_id: str, attempt_id: str, task_id: str) -> None:
-    if _levels.isEnabledFor(logging.DEBUG):  # on the way of every task: nothing is put together for nobody
+    if _levels.isEnabledFor(logging.DEBUG):  # a hot path
         _log.debug("attempt started", session_id=session_id, attempt_id=attempt_id, task_id=task_id)
 
 
@@ -69,7 +69,7 @@ def attempt_reported(session_id: str, attempt_id: str, task_id: str, state: str)
 
 
 def connection_closed(*, session_id: str | None, code: int, reason: str) -> None:
-    """By this node's decision."""
+    """The node closed it."""
     CONNECTIONS_CLOSED.labels(code=str(code)).inc()
     _log.info("connection closed", session_id=session_id, code=code, reason=reason)
 
@@ -80,8 +80,7 @@ def connection_lost(*, session_id: str | None, reserved: int, running: int) -> N
 
 
 def failed(what: str, error: BaseException) -> None:
-    """Work on workers' connections. While the database is away or the node has too much to do, that is one line now and
-    then; anything else is a fault of ours, with its traceback."""
+    """Logs an outage or overload with one line now and then, and any other error with its traceback."""
     if is_busy(error):
         database_failed(what, error)
     else:
@@ -89,7 +88,7 @@ def failed(what: str, error: BaseException) -> None:
 
 
 def is_busy(error: BaseException) -> bool:
-    """Nothing is wrong with what was asked: it can be asked again later."""
+    """The request itself is fine and can be repeated later."""
     return isinstance(error, PoolSaturated) or is_away(error)
 
 

@@ -59,7 +59,7 @@ class Queues:
 
     async def _run(self, work: Callable[[], Any], *, key: str) -> OpenedSession:
         """A connection first asks the pool to open its session; these tests need no other answer."""
-        return OpenedSession(SESSION, False, {HANDLER: 1}, (), 1)
+        return OpenedSession(SESSION, False, {1: HANDLER}, (), 1)
 
     async def _release(self, items: Sequence[Item], *, application_id: str) -> list[Result]:
         if self.fails_with is not None:
@@ -92,7 +92,7 @@ async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     )
     node = SimpleNamespace(
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(),
-        speaks_for=lambda session_id, connection: None, forget=lambda connection: None,
+        take_over=lambda session_id, connection: None, forget=lambda connection: None,
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
     made.opened()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from workers_app.connections.held_attempts import Due, HeldAttempt, HeldAttempts
+from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.database_clock import DatabaseClock
+from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 S = 1_000_000
 
@@ -18,10 +19,6 @@ def attempt(attempt_id: str, *, lease_until: int = 10 * S, **changes: object) ->
         **changes,
     }
     return HeldAttempt(attempt_id=attempt_id, lease_until=lease_until, **values)
-
-
-def dues(held: HeldAttempts, now: int) -> list[tuple[str, Due]]:
-    return [(one.attempt_id, due) for one, due in held.due(now)]
 
 
 def test_counts_follow_what_is_added_started_and_dropped() -> None:
@@ -53,9 +50,9 @@ def test_unstarted_come_newest_claim_first() -> None:
 def test_lease_that_ran_out_is_due_once() -> None:
     held = HeldAttempts()
     held.add(attempt("a", lease_until=10 * S))
-    assert dues(held, 10 * S - 1) == []
-    assert dues(held, 10 * S) == [("a", Due.LEASE)]
-    assert dues(held, 11 * S) == []
+    assert held.due(10 * S - 1) == []
+    assert held.due(10 * S) == [("a", RevokeReason.LEASE_LOST)]
+    assert held.due(11 * S) == []
 
 
 def test_extended_lease_is_due_at_its_new_end() -> None:
@@ -63,8 +60,8 @@ def test_extended_lease_is_due_at_its_new_end() -> None:
     one = attempt("a", lease_until=10 * S)
     held.add(one)
     held.extended(one, lease_until=20 * S)
-    assert dues(held, 15 * S) == []
-    assert dues(held, 20 * S) == [("a", Due.LEASE)]
+    assert held.due(15 * S) == []
+    assert held.due(20 * S) == [("a", RevokeReason.LEASE_LOST)]
 
 
 def test_shortened_lease_is_due_at_its_new_end() -> None:
@@ -73,25 +70,25 @@ def test_shortened_lease_is_due_at_its_new_end() -> None:
     one = attempt("a", lease_until=10 * S)
     held.add(one)
     held.started(one, lease_until=4 * S, started_at=0)
-    assert dues(held, 4 * S) == [("a", Due.LEASE)]
+    assert held.due(4 * S) == [("a", RevokeReason.LEASE_LOST)]
 
 
 def test_limits_are_watched_only_while_it_runs() -> None:
     held = HeldAttempts()
     one = attempt("a", lease_until=100 * S, deadline_at=5 * S, attempt_timeout_ms=2000)
     held.add(one)
-    assert dues(held, 6 * S) == []
+    assert held.due(6 * S) == []
     held.started(one, lease_until=100 * S, started_at=7 * S)
-    assert dues(held, 8 * S) == [("a", Due.DEADLINE)]
-    assert dues(held, 9 * S) == [("a", Due.TIMEOUT)]
-    assert dues(held, 50 * S) == []
+    assert held.due(8 * S) == [("a", CancelReason.DEADLINE)]
+    assert held.due(9 * S) == [("a", CancelReason.ATTEMPT_TIMEOUT)]
+    assert held.due(50 * S) == []
 
 
 def test_dropped_attempt_is_never_due() -> None:
     held = HeldAttempts()
     held.add(attempt("a", is_running=True, deadline_at=1 * S))
     held.drop("a")
-    assert dues(held, 100 * S) == []
+    assert held.due(100 * S) == []
 
 
 def test_clock_never_runs_early() -> None:

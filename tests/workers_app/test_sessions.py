@@ -72,9 +72,8 @@ def test_session_keeps_what_the_worker_announced(tenant: Tenant) -> None:
 def test_handlers_that_nobody_submitted_to_yet_are_known_afterwards(tenant: Tenant) -> None:
     handlers = tuple(Capability(f"h{number}", "1") for number in range(256))
     opened = open_session(tenant, handlers=handlers)
-    assert set(opened.handler_refs) == set(handlers)
-    assert len(set(opened.handler_refs.values())) == 256
-    assert open_session(tenant, handlers=handlers).handler_refs == opened.handler_refs
+    assert sorted(opened.capabilities.values()) == sorted(handlers)
+    assert open_session(tenant, handlers=handlers).capabilities == opened.capabilities
 
 
 def test_unknown_and_foreign_queues_are_not_found(tenant: Tenant) -> None:
@@ -149,7 +148,9 @@ def test_reservation_that_has_run_out_is_not_held(tenant: Tenant) -> None:
 
 
 def connected(opened: OpenedSession, tenant: Tenant, *, connection_id: str = "c" * 32) -> Connected:
-    return Connected(opened.session_id, connection_id, tenant.credential_id, (tenant.queue_id,))
+    return Connected(
+        connection_id, tenant.credential_id, factories.order(tenant, session_id=opened.session_id).claimant
+    )
 
 
 def watch(*who: Connected, queues: tuple[str, ...] = (), mark_seen: bool = False) -> sessions.WatchReport:

@@ -172,8 +172,7 @@ class AttemptMessages:
         A message with another token says nothing about the attempt that is held here. Neither does a message for a
         `running` attempt while it is only reserved, or the other way round: the right message may still come.
         """
-        attempt = self._held.get(held.attempt_id)
-        if attempt and attempt.fencing_token == held.fencing_token and running in (None, attempt.is_running):
+        if (attempt := self._held.find(held)) and running in (None, attempt.is_running):
             self._held.drop(held.attempt_id)
 
 

@@ -1,30 +1,30 @@
-"""Commits starts, renewals, steps, finishes and releases of all connections together, apart from claims.
+"""Commits the starts, renewals, steps, finishes and releases of all connections in groups, apart from claims.
 
-What one application's connections report while its last unit runs is the next one. No thread waits for a task that
-somebody else holds, and each application has its fair share of the threads, so a long lock on the rows of one costs the
-others nothing. Renewals own a thread, which waits for no lock at all, and may borrow the others'.
+What an application's workers send while its last transaction runs makes up the next one. No thread waits for a locked
+task, and each application has its fair share of the threads, so a long lock on the rows of one costs the others
+nothing. Renewals have a thread of their own, which waits for no lock at all, and may borrow the other threads.
 
-What ends leaves slots: if the next claim is that of one of the workers that report an end, it shares the transaction.
+A finish frees slots: if the next claim is for one of the finishing workers, it shares their transaction.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import partial
 from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
-from tasks_app.attempt_items import UNKNOWN_TASK, Answer, FinishItem, Item, RenewItem, Result, StartItem, StepItem
+from tasks_app.attempt_items import UNKNOWN_TASK, Answer, FinishItem, Held, Item, RenewItem, Result, StartItem, StepItem
 from tasks_app.domain.tasks import attempts, releases, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.group_commit import Gatherer, Unit, in_thread
 from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool, PoolFigures
+from tasks_app.threads import BoundedPool
 from tasks_app.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 
 T = TypeVar("T", bound=Item)
@@ -36,7 +36,7 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue(Generic[T]):
-    """One verb for all connections. `unit` answers each item, LOCKED where somebody else holds its task."""
+    """One operation for all connections. `unit` answers each item, with LOCKED if its task is locked."""
 
     def __init__(self, unit: Unit[T, Result], *pools: BoundedPool) -> None:
         self._gatherer: Gatherer[T, Result] = Gatherer(
@@ -44,7 +44,7 @@ class CommitQueue(Generic[T]):
         )
 
     async def run(self, items: Sequence[T], *, application_id: str) -> Sequence[Result]:
-        """The answers, after their commits. An item that met a lock is asked again by itself a moment later.
+        """The answers, after their commits. An item that met a lock is tried again a moment later.
 
         Raises PoolSaturated, or what the database raised; OperationalError also where a task stays locked.
         """
@@ -62,7 +62,7 @@ class CommitQueue(Generic[T]):
         return results
 
 
-# How many attempts of each connection end -> the claim that may share their transaction, and what its outcome is told.
+# How many attempts of each connection end -> the claim that may share their transaction, and a future for its outcome.
 ClaimBeside = Callable[[Mapping[str, int]], tuple[ClaimOrder, "asyncio.Future[ClaimOutcome | None]"] | None]
 
 
@@ -86,18 +86,15 @@ class CommitQueues:
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
         beside = self._claim_beside(Counter(item.connection_id for item in items))
         if beside is None:
-            return await _finish_alone(items, pool, key)
-        order, told = beside
+            return await pool.run(lambda: attempts.finish(_with_tasks(items), wait=False), key=key)
+        order, claimed = beside
         outcome: ClaimOutcome | None = None
         try:
             results, outcome = await pool.run(lambda: finish_and_claim(_with_tasks(items), order), key=key)
             return results
         finally:
-            # Not before those whose attempts ended have heard of it: the claimed tasks go where these were held.
-            asyncio.get_running_loop().call_soon(told.set_result, outcome)
-
-    def figures(self) -> list[PoolFigures]:
-        return [self.pool.figures(), self.renewal_pool.figures()]
+            # Only after the connections have dropped the finished attempts: the claimed tasks take their slots.
+            asyncio.get_running_loop().call_soon(claimed.set_result, outcome)
 
     def close(self, *, wait_seconds: float) -> None:
         self.pool.close(wait_seconds=wait_seconds)
@@ -115,19 +112,15 @@ def _located(verb: Callable[[Sequence[T]], list[Result]]) -> Unit[T, Result]:
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Looks up the tasks of attempts that their connection does not hold. One that is not found is answered LOST."""
-    unknown = [item.held for item in items if item.held.task_id == UNKNOWN_TASK]
-    if unknown:  # a unit is of one application, which may have several namespaces
-        tasks: dict[str, str] = {}
-        for namespace_id in {held.namespace_id for held in unknown}:
-            tasks |= attempts.locate(
-                namespace_id, [one.attempt_id for one in unknown if one.namespace_id == namespace_id]
-            )
-        for held in unknown:
+    unknown: dict[str, list[Held]] = defaultdict(list)
+    for item in items:
+        if item.held.task_id == UNKNOWN_TASK:
+            unknown[item.held.namespace_id].append(item.held)
+    for namespace_id, strangers in unknown.items():
+        tasks = attempts.locate(namespace_id, [held.attempt_id for held in strangers])
+        for held in strangers:
             held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
     return items
-
-
-_finish_alone = _located(partial(attempts.finish, wait=False))
 
 
 def _release(items: Sequence[Item]) -> Sequence[Result]:

@@ -11,22 +11,24 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-BRIEF_SECONDS: Final = 0.02  # a task that ended so soon after it was offered says that those offered with it will too
+BRIEF_SECONDS: Final = (
+    0.02  # a task that ended so soon after it was offered suggests that those offered with it will too
+)
 MOMENT_SECONDS: Final = 0.005
 
 
 class FreedSlots:
-    """`tell` says what the connection wants now. Belongs to the event loop."""
+    """Calls `request` when the connection should ask the dispatcher. Belongs to the event loop."""
 
-    def __init__(self, tell: Callable[[], None]) -> None:
-        self._tell = tell
+    def __init__(self, request: Callable[[], None]) -> None:
+        self._request = request
         self._brief_until = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     def taken(self) -> None:
         """Tasks were offered."""
         self._brief_until = time.monotonic() + BRIEF_SECONDS
-        self._tell_now()
+        self._request_now()
 
     @property
     def more_will_end(self) -> bool:
@@ -36,12 +38,12 @@ class FreedSlots:
     def changed(self, *, by_end: bool, is_any_left: bool) -> None:
         """Something happened to the slots: `by_end`, tasks ended; `is_any_left`, the connection holds others."""
         if not (by_end and is_any_left and self.more_will_end):
-            self._tell_now()
+            self._request_now()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(MOMENT_SECONDS, self._tell_now)
+            self._timer = asyncio.get_running_loop().call_later(MOMENT_SECONDS, self._request_now)
 
-    def _tell_now(self) -> None:
+    def _request_now(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self._tell()
+        self._request()

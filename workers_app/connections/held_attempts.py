@@ -1,4 +1,4 @@
-"""The attempts that one connection holds, and when each lease, deadline or time-out ends.
+"""Tracks the attempts that one connection holds, and when each lease, deadline or time-out ends.
 
 Pure bookkeeping by the database's clock (microseconds since the epoch); it decides no right to run anything.
 """
@@ -7,21 +7,15 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from enum import Enum
+from dataclasses import dataclass
 from itertools import count
 
 from tasks_app.attempt_items import Held
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.states import TaskState
+from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
-
-class Due(Enum):
-    """Why an attempt needs a look."""
-
-    LEASE = "lease"  # its reservation or running lease has run out
-    DEADLINE = "deadline"  # the task's deadline has passed while it runs
-    TIMEOUT = "timeout"  # it has run for longer than it may
+Due = RevokeReason | CancelReason
 
 
 @dataclass(slots=True)
@@ -39,9 +33,9 @@ class HeldAttempt:
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None
     order: int = 0  # of its claim: what was claimed last is given back first
-    is_delivered: bool = True  # the worker was told of it, or is being told
+    is_delivered: bool = True  # its offer was sent, or is being sent
     early_renewals: int = 0  # less those that came in time
-    told: frozenset[str] = frozenset()  # reasons for which it was asked to stop
+    cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod
     def of(cls, task: TaskRow, *, is_delivered: bool) -> HeldAttempt:
@@ -64,16 +58,14 @@ class HeldAttempt:
         return Held(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
-@dataclass(slots=True)
 class HeldAttempts:
-    """See the module."""
-
-    _attempts: dict[str, HeldAttempt] = field(default_factory=dict)
-    _dues: list[tuple[int, int, str, Due]] = field(default_factory=list)
-    _numbers: Iterator[int] = field(default_factory=lambda: count(1))
-    _by_task: dict[str, str] = field(default_factory=dict)
-    running: int = 0
-    urgent: int = 0  # those with a priority above 0
+    def __init__(self) -> None:
+        self.running = 0
+        self.urgent = 0  # those with a priority above 0
+        self._attempts: dict[str, HeldAttempt] = {}
+        self._by_task: dict[str, str] = {}
+        self._dues: list[tuple[int, int, str, Due]] = []  # a heap
+        self._numbers = count(1)
 
     def __len__(self) -> int:
         return len(self._attempts)
@@ -84,12 +76,16 @@ class HeldAttempts:
     def get(self, attempt_id: str) -> HeldAttempt | None:
         return self._attempts.get(attempt_id)
 
+    def find(self, held: Held) -> HeldAttempt | None:
+        """The attempt, if it is held under that very token."""
+        attempt = self._attempts.get(held.attempt_id)
+        return attempt if attempt is not None and attempt.fencing_token == held.fencing_token else None
+
     def of_task(self, task_id: str) -> HeldAttempt | None:
-        """The attempt of that task, if it is held here."""
         return self._attempts.get(self._by_task.get(task_id, ""))
 
     def add(self, attempt: HeldAttempt) -> None:
-        """Hold one more; one that is held already is replaced."""
+        """One that is held already is replaced."""
         self.drop(attempt.attempt_id)
         attempt.order = next(self._numbers)
         self._attempts[attempt.attempt_id] = attempt
@@ -97,12 +93,11 @@ class HeldAttempts:
             self._by_task[attempt.task_id] = attempt.attempt_id
         self.running += attempt.is_running
         self.urgent += attempt.priority > 0
-        self._watch(attempt.lease_until, attempt, Due.LEASE)
+        self._watch(attempt.lease_until, attempt, RevokeReason.LEASE_LOST)
         if attempt.is_running:
             self._watch_limits(attempt)
 
     def drop(self, attempt_id: str) -> HeldAttempt | None:
-        """It is not held any more."""
         attempt = self._attempts.pop(attempt_id, None)
         if attempt is not None:
             self.running -= attempt.is_running
@@ -122,37 +117,37 @@ class HeldAttempts:
             self._watch_limits(attempt)
 
     def extended(self, attempt: HeldAttempt, *, lease_until: int) -> None:
-        """Its lease ends at `lease_until` now; the look at the old end finds that and looks again then."""
+        """A longer lease needs no new timer: `due` finds it at the old end, and sets one then."""
         if lease_until < attempt.lease_until:
-            self._watch(lease_until, attempt, Due.LEASE)
+            self._watch(lease_until, attempt, RevokeReason.LEASE_LOST)
         attempt.lease_until = lease_until
 
     def unstarted_newest_first(self) -> list[HeldAttempt]:
-        """What can go back: reservations, and starts of which the worker does not know."""
+        """What can go back: reservations, and running attempts whose offer was never sent."""
         unstarted = [
             attempt for attempt in self._attempts.values() if not (attempt.is_running and attempt.is_delivered)
         ]
         return sorted(unstarted, key=lambda attempt: -attempt.order)
 
-    def due(self, now_us: int) -> list[tuple[HeldAttempt, Due]]:
-        """Those whose moment has come, each once."""
+    def due(self, now_us: int) -> list[tuple[str, Due]]:
+        """The attempts whose lease, deadline or time-out has passed, each once, with the reason to tell the worker."""
         found = []
         while self._dues and self._dues[0][0] <= now_us:
             _, _, attempt_id, due = heapq.heappop(self._dues)
             attempt = self._attempts.get(attempt_id)
             if attempt is None:
                 continue
-            if due is Due.LEASE and attempt.lease_until > now_us:
-                self._watch(attempt.lease_until, attempt, Due.LEASE)
+            if due is RevokeReason.LEASE_LOST and attempt.lease_until > now_us:
+                self._watch(attempt.lease_until, attempt, RevokeReason.LEASE_LOST)
             else:
-                found.append((attempt, due))
+                found.append((attempt_id, due))
         return found
 
     def _watch_limits(self, attempt: HeldAttempt) -> None:
         if attempt.deadline_at is not None:
-            self._watch(attempt.deadline_at, attempt, Due.DEADLINE)
+            self._watch(attempt.deadline_at, attempt, CancelReason.DEADLINE)
         if attempt.timeout_at is not None:
-            self._watch(attempt.timeout_at, attempt, Due.TIMEOUT)
+            self._watch(attempt.timeout_at, attempt, CancelReason.ATTEMPT_TIMEOUT)
 
     def _watch(self, at: int, attempt: HeldAttempt, due: Due) -> None:
         heapq.heappush(self._dues, (at, next(self._numbers), attempt.attempt_id, due))

@@ -1,4 +1,4 @@
-"""Close codes of worker connections, and the error that closes one."""
+"""Defines the close codes of worker connections, and the error that closes one."""
 
 from __future__ import annotations
 
@@ -42,14 +42,9 @@ CLOSE_CODES: Final[dict[str, CloseCode]] = {
 
 
 class ProtocolError(Exception):
-    """A message that ends its connection. `seq` is the message's, where it could be read: the answer's `re`."""
+    """A message that ends its connection with 4400. `seq` is the message's, if it could be read."""
 
-    def __init__(self, message: str, *, seq: int | None = None, close_code: CloseCode = CloseCode.PROTOCOL) -> None:
+    def __init__(self, message: str, *, seq: int | None = None) -> None:
         super().__init__(message)
-        self.close_code = close_code
         self.message = message
         self.seq = seq
-
-    @property
-    def code(self) -> str:
-        return ERROR_CODES[self.close_code]

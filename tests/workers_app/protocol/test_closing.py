@@ -6,7 +6,7 @@ import pytest
 
 from tests.workers_app.protocol.frames import sent
 from workers_app.protocol import server_messages
-from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode, ProtocolError
+from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
 
 
 def test_close_codes_are_those_of_the_protocol() -> None:
@@ -15,8 +15,7 @@ def test_close_codes_are_those_of_the_protocol() -> None:
 
 @pytest.mark.parametrize("code", [code for code in CloseCode if code != CloseCode.NORMAL])
 def test_every_close_but_the_normal_one_has_an_error_to_go_before_it(code: CloseCode) -> None:
-    error = ProtocolError("why", close_code=code)
-    assert sent(server_messages.error(code=error.code, message=error.message))["code"] == ERROR_CODES[code]
+    assert sent(server_messages.error(code=ERROR_CODES[code], message="why"))["code"] == ERROR_CODES[code]
 
 
 @pytest.mark.parametrize(

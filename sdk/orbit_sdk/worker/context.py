@@ -10,12 +10,12 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, MutableMapping, Sequence
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
-from orbit_sdk.errors import ConfigError, InvalidRequest, WaitTimeout
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, WaitTimeout
 from orbit_sdk.instants import parse_instant
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
@@ -28,6 +28,7 @@ from orbit_sdk.worker.steps import Steps, Work, adone, done
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
 
+T = TypeVar("T")
 _RAISE: Any = object()
 _log = logging.getLogger(OWN_LOGGER)
 
@@ -314,7 +315,8 @@ class Context:
         attempt is no longer the parent's current one, IdempotencyConflict if an earlier attempt published something
         else under this key.
         """
-        return self._publisher_or_refuse().publish(self._child_key(key), self.child(handler, payload, **options))
+        publisher = self._publisher_or_refuse()
+        return self._request(publisher.publish, self._child_key(key), self.child(handler, payload, **options))
 
     async def apublish(
         self,
@@ -325,7 +327,8 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        return await self._publisher_or_refuse().apublish(self._child_key(key), self.child(handler, payload, **options))
+        publisher, child = self._publisher_or_refuse(), self.child(handler, payload, **options)
+        return await asyncio.to_thread(self._request, publisher.publish, self._child_key(key), child)
 
     def child(
         self, handler: str | AppTask[Any, Any], payload: Any = None, **options: Unpack[ChildOptions]
@@ -379,10 +382,23 @@ class Context:
         items = [
             BatchItem(f"child:{self.task.task_id}:{place}:{number}", child) for number, child in enumerate(children)
         ]
-        outcomes = yield from steps.gather(name, len(items), lambda: publisher.publish_all(items), publisher.outcomes)
+        submit, read = partial(self._request, publisher.publish_all, items), partial(self._request, publisher.outcomes)
+        outcomes = yield from steps.gather(name, len(items), submit, read)
         if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
             raise ChildFailed(outcomes)
         return [outcome.result if outcome.succeeded else ChildFailed([outcome]) for outcome in outcomes]
+
+    def _request(self, send: Callable[..., T], *args: Any) -> T:
+        """Calls the publisher. If Orbit stays unreachable for an attempt that was asked to stop, raises Cancelled.
+
+        Orbit retries no failure after a cancel or a deadline, so the connection error would be the end of the task.
+        """
+        try:
+            return send(*args)
+        except OrbitError as error:
+            if error.outcome_unknown:
+                self.raise_if_cancelled()
+            raise
 
     def _publisher_or_refuse(self) -> ChildPublisher:
         if self._publisher is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -54,10 +53,7 @@ class ChildPublisher:
             return self._client
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
-        return self.client.submit_task_until_known(key, task, deadline=REPEAT_SECONDS)
-
-    async def apublish(self, key: str, task: SubmitTask) -> Accepted:
-        return await asyncio.to_thread(self.publish, key, task)
+        return _until_known(lambda: self.client.submit_task(key, task))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submits any number of tasks, and repeats what is not known. Their ids, in order. Raises what refuses one."""
@@ -112,11 +108,13 @@ class ChildPublisher:
 
 def _until_known(request: Callable[[], T]) -> T:
     """Repeats a request while Orbit gives no definite answer: a node that restarts must not fail the parent."""
-    repetition = Repetition(REPEAT_SECONDS)
+    repetition: Repetition | None = None
     while True:
         try:
             return request()
         except OrbitError as error:
+            # Counted from the first failure: a request that timed out has taken all of that time by itself.
+            repetition = repetition or Repetition(REPEAT_SECONDS)
             time.sleep(repetition.delay_after(error))
 
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import json
+import time
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from orbit_sdk import Accepted, Context, Credentials, FailedPrecondition, Worker
-from orbit_sdk.worker import OfferedTask, runtime
+from orbit_sdk import Accepted, Context, Credentials, FailedPrecondition, SubmitTask, Worker
+from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk.worker import OfferedTask, publishing, runtime
 from orbit_sdk.worker.publishing import ChildPublisher
 from tests.sdk.fake_api import FakeApi, accepted_object, receipt_object
 from tests.sdk.fake_node import QUEUE, FakeNode
+from tests.support import wire
 
 TASK = "2" * 32
 
@@ -21,9 +25,6 @@ class Publisher:
         self.sent: list[tuple[str, Any]] = []
 
     def publish(self, key: str, task: Any) -> Any:
-        self.sent.append((key, task))
-
-    async def apublish(self, key: str, task: Any) -> Any:
         self.sent.append((key, task))
 
 
@@ -112,3 +113,44 @@ def test_a_running_handler_publishes_over_http_and_repeats_what_is_unknown(
     body = json.loads(api.seen[0].body)
     assert (body["parent_task_id"], body["parent_fencing_token"]) == (task_id, "1")
     assert "priority" not in body
+
+
+@pytest.mark.parametrize("verb", ["gather", "publish"])
+@pytest.mark.parametrize(("canceled", "outcome"), [(True, "CANCELED"), (False, "FAILED")])
+def test_a_canceled_parent_that_cannot_reach_the_api_has_not_failed(
+    node: FakeNode,
+    make_worker: Callable[..., Worker],
+    monkeypatch: pytest.MonkeyPatch,
+    verb: str,
+    canceled: bool,
+    outcome: str,
+) -> None:
+    """Like a node that drains, this one keeps its workers and serves no request. After a cancel, FAILED is final."""
+    monkeypatch.setattr(publishing, "REPEAT_SECONDS", 0.05)
+    worker = make_worker()
+
+    @worker.handler("order", steps=True)
+    def order(ctx: Context, payload: Any) -> Any:
+        if canceled:
+            node.push(wire.cancel(attempt_id=ctx.attempt_id, reason=wire.CancelReason.REQUESTED))
+            ctx.wait_cancelled(60)
+        return ctx.gather([ctx.child("photo")]) if verb == "gather" else ctx.publish("photo")
+
+    attempt = node.submit("order")
+    with worker:
+        report = node.report_of(attempt)
+
+    assert (report.outcome, report.error and report.error.code) == (outcome, None if canceled else "ConnectionLost")
+
+
+def test_a_request_that_timed_out_is_repeated_however_long_that_took(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Slow(InMemoryOrbit):
+        def call(self, call: Any) -> Any:
+            time.sleep(0.1 if self.faults.lost_answers else 0)
+            return super().call(call)
+
+    monkeypatch.setattr(publishing, "REPEAT_SECONDS", 0.1)
+    orbit = Slow(queues=["work"])
+    orbit.lose_next_answer()
+
+    assert ChildPublisher(orbit.credentials, client=orbit).publish("k", SubmitTask("work", "photo", 1)).deduplicated

@@ -281,6 +281,8 @@ class WorkerProtocol:
             for attempt in sent.attempts:
                 attempt.renew_at = self._held_back_until
         elif sent.kind in ("drain", "resize"):
+            if sent.kind == "resize":
+                self._capacity_told = -1  # unknown
             self._control.append(sent.kind)
 
     def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:

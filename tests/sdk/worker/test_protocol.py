@@ -393,6 +393,16 @@ def test_a_refused_message_is_repeated_later_and_later() -> None:
     assert waits[0] == 0.2
 
 
+def test_a_resize_that_the_server_could_not_take_is_repeated() -> None:
+    talk = Talk()
+    talk.core.pause(True)
+    (resize,) = talk.say()
+    talk.hear(wire.error(code="UNAVAILABLE", message="m", re=resize.seq))
+    talk.now += 1
+
+    assert [message.capacity for message in talk.say()] == [0]
+
+
 def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals() -> None:
     talk = Talk()
     talk.offer(1)

@@ -314,7 +314,7 @@ class WorkerProtocol:
                 self._host.note("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
             if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, _CANCEL_IN_RENEWAL)
-        elif attempt.phase is Phase.RUNNING and not attempt.lost:
+        elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self._attempts:
             self._lose(attempt)
         # A LOST for an attempt that is being reported says nothing: the answer to its `finish` decides.
 

@@ -288,6 +288,18 @@ def test_a_lease_is_counted_from_when_its_renewal_was_sent() -> None:
     assert talk.host.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
 
 
+def test_a_lost_renewal_of_an_attempt_whose_process_died_costs_no_slot() -> None:
+    talk = Talk()
+    talk.offer(1)
+    (attempt,) = talk.start_all()
+    talk.now += 11
+    message = renew(talk)
+    talk.core.abandon(attempt)
+    talk.hear(wire.renewed(re=message.seq, items=[wire.Lost(attempt.attempt_id)]))
+
+    assert talk.say() == []
+
+
 def test_a_lease_runs_out_without_a_connection_and_the_report_is_sent_all_the_same() -> None:
     talk = Talk()
     talk.offer(1)

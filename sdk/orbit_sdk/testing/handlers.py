@@ -82,8 +82,8 @@ class RecordingContext(Context):
     ) -> None:
         """`recorded` are the results that earlier attempts left, by step. The worker `dies` (step, "after") it is
         recorded, or (step, "report") before."""
-        super().__init__(**members)
         self.reported: list[tuple[int, str | None]] = []
+        super().__init__(**members, on_progress=self.reported.append)
         self.recorded = dict(recorded)
         self.open_step: str | None = None
         self.dies = dies
@@ -106,9 +106,6 @@ class RecordingContext(Context):
     def _death(self) -> BaseException:
         self.has_died = True
         return Died()
-
-    def _report_progress(self, percent: int, message: str | None) -> None:
-        self.reported.append((percent, message))
 
 
 def run_handler(

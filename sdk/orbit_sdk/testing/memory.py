@@ -29,7 +29,7 @@ from orbit_sdk.testing.store import Acceptance, QueueRow, Store, TaskRow, as_jso
 from orbit_sdk.testing.submissions import Refused
 from orbit_sdk.wire import Request, Response
 from orbit_sdk.worker.context import OfferedTask
-from orbit_sdk.worker.flows import FLOWS
+from orbit_sdk.worker.flows import built_in_handler
 from orbit_sdk.worker.handlers import Handler, Handlers
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.publishing import ChildPublisher
@@ -189,7 +189,7 @@ class InMemoryOrbit(OrbitClient):
 def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
     document = task.document
     name, version = document["handler"], document["handler_version"]
-    return FLOWS if (name, version) == (FLOWS.name, FLOWS.version) else handlers.get(name, version)
+    return built_in_handler(name, version) or handlers.get(name, version)
 
 
 def _lose(store: Store, task: TaskRow) -> None:

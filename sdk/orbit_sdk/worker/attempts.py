@@ -1,4 +1,4 @@
-"""One attempt to run a task, as the worker sees it."""
+"""Holds the worker's state of one attempt."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orbit_sdk.worker.outcomes import Cancelled, Report
 
 
 class Phase(enum.Enum):
-    """Where an attempt stands for its worker.
+    """The phases of an attempt in its worker.
 
     OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (forgotten)
     """
@@ -28,14 +28,14 @@ class Phase(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Attempt:
-    """One attempt, or the reservation of one. Only the protocol core moves its phase."""
+    """One attempt, or the reservation of one. Only `WorkerProtocol` changes its phase."""
 
     attempt_id: str
     fencing_token: str
     task: Mapping[str, Any]
     holding: str = field(init=False)  # the item of `start`, `renew` and `release`
     phase: Phase = Phase.OFFERED
-    began_at: float = 0.0  # by the worker's clock, as all of these
+    began_at: float = 0.0  # like all times here, by the worker's clock
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     ends_at_latest: float = math.inf
@@ -47,34 +47,30 @@ class Attempt:
     report: Report | None = None
     report_refused: bool = False  # the server called the report INVALID once
     stop_at_start: str | None = None
-    expired: bool = False  # the lease has run out by the worker's count, and the handler was told
+    expired: bool = False  # the lease has run out by the worker's count, and the handler was cancelled
     lost: bool = False  # the server says that the lease is gone; what the handler still does will be thrown away
 
     def __post_init__(self) -> None:
         self.holding = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
 
-    @property
-    def label(self) -> str:
-        return f"{self.task['handler']}@{self.task['handler_version']}"
-
     def __repr__(self) -> str:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
 
     def give_up_steps(self) -> None:
-        """Nobody answers the reports of its steps any more: the handler has to stop."""
+        """Fail the step reports that wait for an answer, so that the handler stops."""
         reports, self.step_reports = self.step_reports, []
         for report in reports:
             report.answer.set_exception(Cancelled("LEASE_LOST"))
 
 
 class StepReport:
-    """What a handler says of a step. `answer` ends once Orbit has committed it."""
+    """The report of one step. `answer` is resolved once Orbit has committed it."""
 
     __slots__ = ("answer", "attempt", "attempt_id", "item")
 
     def __init__(self, attempt: Attempt, name: str, event: str, result: str | None) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id
-        words = f',"name":{encode_text(name)},"event":"{event}"'
-        self.item = attempt.holding[:-1] + words + ("" if result is None else f',"result":{result}') + "}"
+        members = f',"name":{encode_text(name)},"event":"{event}"' + ("" if result is None else f',"result":{result}')
+        self.item = f"{attempt.holding[:-1]}{members}}}"
         self.answer: Future[None] = Future()

@@ -1,40 +1,38 @@
-"""`ctx`, which a handler gets beside its payload: progress, cancellation, steps, child tasks."""
+"""Defines `ctx`, the first argument of a handler: progress, cancellation, steps and child tasks."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
-import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
-from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError, WaitTimeout
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.instants import parse_instant
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
-from orbit_sdk.worker.logs import OWN_LOGGER, line
+from orbit_sdk.worker.logs import ContextLog
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, clean_message
 from orbit_sdk.worker.publishing import ChildPublisher
-from orbit_sdk.worker.steps import Steps, Work, adone, done
+from orbit_sdk.worker.steps import NO_DEFAULT, Steps, Work, aperform, perform
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
 
 T = TypeVar("T")
-_RAISE: Any = object()
-_log = logging.getLogger(OWN_LOGGER)
+Progress = tuple[int, str | None]  # percent and message
 
 
 class ChildOptions(TypedDict, total=False):
-    """What may be said of a child beside its handler and payload. `priority` None: the parent's."""
+    """The options of a child task. `priority` None: the parent's."""
 
     args: Sequence[Any]
     kwargs: Mapping[str, Any] | None
@@ -85,14 +83,23 @@ class Context:
     """One running attempt. Safe to use from the threads that its handler starts."""
 
     def __init__(
-        self, *, attempt_id: str, fencing_token: str, task: OfferedTask, publisher: ChildPublisher | None = None
+        self,
+        *,
+        attempt_id: str,
+        fencing_token: str,
+        task: OfferedTask,
+        publisher: ChildPublisher | None = None,
+        on_progress: Callable[[Progress], None] = lambda progress: None,
+        on_log: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.attempt_id = attempt_id
         self.fencing_token = fencing_token
         self.task = task
         self.started_at = time.time()
         self._publisher = publisher
-        self._steps: Steps | None = None
+        self._report_progress = on_progress
+        self._write_log = on_log
+        self._steps: Steps | None = None  # set by whoever runs a handler with steps
         self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
         self._running: set[asyncio.Future[None]] = set()  # one for each of them that was begun
         self._cancel_reason: str | None = None
@@ -170,7 +177,7 @@ class Context:
     # -- Reporting
 
     def progress(self, percent: int, message: str | None = None) -> None:
-        """Tell how far the attempt is (0 to 100). Sent with the next renewal of the lease, the first one at once; the
+        """Report the progress (0 to 100). Sent with the next renewal of the lease, the first one at once; the
         newest wins, so that it may be called in a loop.
 
         Raises InvalidRequest for another percentage or more than 1000 characters.
@@ -181,29 +188,16 @@ class Context:
             message = clean_message(message)
             if len(message) > PROGRESS_MESSAGE_LENGTH_MAX:
                 raise InvalidRequest("message", f"must be at most {PROGRESS_MESSAGE_LENGTH_MAX} characters long")
-        self._report_progress(percent, message)
-
-    def _report_progress(self, percent: int, message: str | None) -> None:
-        """Overridden where somebody listens."""
-
-    def _write_log(self, text: str) -> None:
-        """Overridden where somebody listens."""
+        self._report_progress((percent, message))
 
     @cached_property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger whose lines stand on the task's page too, from INFO on and whatever Python's logging is set to.
+        """A logger whose lines also appear on the task's page, from INFO up, however Python's logging is set up.
 
         Its records carry `task_id`, `attempt_id`, `attempt` and `handler`, and show the first two.
         """
-        return _ContextLog(
-            self._write_log,
-            {
-                "task_id": self.task.task_id,
-                "attempt_id": self.attempt_id,
-                "attempt": self.attempt,
-                "handler": self.task.handler,
-            },
-        )
+        ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id}
+        return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
 
     # -- Steps
 
@@ -231,7 +225,7 @@ class Context:
 
         Raises DuplicateStep for a name that this attempt has used already.
         """
-        steps = self._steps_or_refuse()
+        steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
             raise ConfigError(f"step {name!r} is a coroutine function: make the handler `async def` and await the step")
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused))
@@ -242,42 +236,35 @@ class Context:
         The attempt ends here and the handler begins anew later, passing its recorded steps. A sleep under a second
         just sleeps. In a coroutine: `await ctx.sleep(…)`.
         """
-        return self._run(self._steps_or_refuse().sleep(name, _seconds(duration)))
+        return self._run(self._require_steps().sleep(name, _seconds(duration)))
 
-    def wait_for(self, name: str, *, timeout: float | timedelta | None = None, default: Any = _RAISE) -> Any:
+    def wait_for(self, name: str, *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT) -> Any:
         """The payload of the signal of that name (`client.signal_task`), without holding a slot until it comes.
 
         When `timeout` (seconds or a timedelta) is over: `default` if one is given, else WaitTimeout. What happened
         holds for every later attempt too. In a coroutine: `await ctx.wait_for(…)`.
         """
-        return self._run(self._wait_for(name, timeout, default))
-
-    def _wait_for(self, name: str, timeout: float | timedelta | None, default: Any) -> Work:
-        try:
-            return (yield from self._steps_or_refuse().wait_for(name, None if timeout is None else _seconds(timeout)))
-        except WaitTimeout:
-            if default is _RAISE:
-                raise
-            return default
+        seconds = None if timeout is None else _seconds(timeout)
+        return self._run(self._require_steps().wait_for(name, seconds, default))
 
     def _run(self, work: Work) -> Any:
-        if not self._steps_or_refuse().in_coroutine:
-            return drive(work, done)
-        self._called.append(self._run_beside(work))
+        if not self._require_steps().in_coroutine:
+            return drive(work, perform)
+        self._called.append(self._run_tracked(work))
         return self._called[-1]
 
-    async def _run_beside(self, work: Work) -> Any:
+    async def _run_tracked(self, work: Work) -> Any:
         over = asyncio.get_running_loop().create_future()
         self._running.add(over)
         try:
-            return await adrive(work, adone)
+            return await adrive(work, aperform)
         finally:
             self._running.discard(over)
             over.set_result(None)
 
     async def steps_ended(self) -> bool:
-        """Waits for what still runs beside the end of a coroutine handler: only this attempt can record it. False if
-        something was never awaited, and so never began."""
+        """Wait for the steps that outlive a coroutine handler: only this attempt can record them. False if a step
+        was never awaited, and so never began."""
         while self._running:
             await asyncio.wait(self._running)
         forgotten = [one for one in self._called if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
@@ -290,7 +277,7 @@ class Context:
         if self._steps is not None and self._steps.wait:
             raise Fail("WAIT_CAUGHT", "an `except` caught what ends the attempt for a wait: catch Exception at most")
 
-    def _steps_or_refuse(self) -> Steps:
+    def _require_steps(self) -> Steps:
         if self._steps is None:
             raise ConfigError(f"{self.task.handler}: register this handler with steps=True")
         return self._steps
@@ -315,7 +302,7 @@ class Context:
         attempt is no longer the parent's current one, IdempotencyConflict if an earlier attempt published something
         else under this key.
         """
-        publisher = self._publisher_or_refuse()
+        publisher = self._require_publisher()
         return self._request(publisher.publish, self._child_key(key), self.child(handler, payload, **options))
 
     async def apublish(
@@ -327,7 +314,7 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        publisher, child = self._publisher_or_refuse(), self.child(handler, payload, **options)
+        publisher, child = self._require_publisher(), self.child(handler, payload, **options)
         return await asyncio.to_thread(self._request, publisher.publish, self._child_key(key), child)
 
     def child(
@@ -370,7 +357,7 @@ class Context:
         return self._run(self._gather(children, return_exceptions, name))
 
     def _gather(self, children: Sequence[SubmitTask], return_exceptions: bool, name: str | None) -> Work:
-        steps, publisher = self._steps_or_refuse(), self._publisher_or_refuse()
+        steps, publisher = self._require_steps(), self._require_publisher()
         self._gathers += 1
         if not children:
             return []
@@ -378,10 +365,8 @@ class Context:
             if steps.wait or len(self._running) > 1:
                 raise ConfigError("branches may come to a gather in another order next time: give it a name=")
             name = f"gather {self._gathers}"
-        place = blake2b(name.encode(), digest_size=8).hexdigest()
-        items = [
-            BatchItem(f"child:{self.task.task_id}:{place}:{number}", child) for number, child in enumerate(children)
-        ]
+        prefix = f"child:{self.task.task_id}:{blake2b(name.encode(), digest_size=8).hexdigest()}"
+        items = [BatchItem(f"{prefix}:{number}", child) for number, child in enumerate(children)]
         submit, read = partial(self._request, publisher.publish_all, items), partial(self._request, publisher.outcomes)
         outcomes = yield from steps.gather(name, len(items), submit, read)
         if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
@@ -400,7 +385,7 @@ class Context:
                 self.raise_if_cancelled()
             raise
 
-    def _publisher_or_refuse(self) -> ChildPublisher:
+    def _require_publisher(self) -> ChildPublisher:
         if self._publisher is None:
             raise InvalidRequest("publish", "there is no client in this context")
         return self._publisher
@@ -416,31 +401,3 @@ class Context:
 
 def _seconds(duration: float | timedelta) -> float:
     return duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
-
-
-class _ContextLog(logging.LoggerAdapter[logging.Logger]):
-    def __init__(self, write: Callable[[str], None], extra: Mapping[str, object]) -> None:
-        super().__init__(_log, extra)
-        self._write = write
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        if level >= logging.INFO:
-            given = kwargs.get("exc_info")
-            error = given if isinstance(given, BaseException) else sys.exc_info()[1] if given else None
-            self._write(line(level, _filled_in(msg, args), error))
-        # Whoever called is one frame further up than usual.
-        super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
-
-    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
-        extra = self.extra or {}
-        kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
-        return f"[task {extra.get('task_id')} attempt {extra.get('attempt_id')}] {msg}", kwargs
-
-
-def _filled_in(msg: object, args: tuple[object, ...]) -> str:
-    """As logging does it; it also complains of arguments that do not fit."""
-    try:
-        values = args[0] if len(args) == 1 and isinstance(args[0], Mapping) and args[0] else args
-        return str(msg) % values if args else str(msg)
-    except (TypeError, ValueError, KeyError):
-        return f"{msg} {args}"

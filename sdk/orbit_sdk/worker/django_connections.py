@@ -1,7 +1,6 @@
-"""Looks after Django's database connections around each task, as Django itself does around each web request.
+"""Closes Django's stale database connections around each task, as Django does around each web request.
 
-Without that a worker's thread keeps a connection that the database server has closed meanwhile, and its next task
-fails. A program without Django pays one look into a dictionary.
+Otherwise a thread keeps a connection that the database server has closed meanwhile, and its next task fails.
 """
 
 from __future__ import annotations
@@ -9,39 +8,22 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
+from functools import partial
 
 
 @contextmanager
-def fresh_connections() -> Iterator[None]:
-    """For a handler in this thread."""
-    database = _django_database()
-    if database is None:
+def fresh_connections(*, in_coroutine: bool = False) -> Iterator[None]:
+    """Does nothing in a program without Django, which is never imported here."""
+    conf, db = sys.modules.get("django.conf"), sys.modules.get("django.db")
+    if conf is None or db is None or not conf.settings.configured:
         yield
         return
-    database.close_old_connections()
+    close = db.close_old_connections
+    if in_coroutine:
+        # No need to wait for it: all coroutines use the database in this one thread, in the order in which they ask.
+        close = partial(sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor.submit, close)
+    close()
     try:
         yield
     finally:
-        database.close_old_connections()
-
-
-@contextmanager
-def fresh_connections_of_coroutines() -> Iterator[None]:
-    """For a coroutine. Nothing is waited for: all of them use the database in one thread, in the order they ask."""
-    database = _django_database()
-    if database is None:
-        yield
-        return
-    thread = sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor
-    thread.submit(database.close_old_connections)
-    try:
-        yield
-    finally:
-        thread.submit(database.close_old_connections)
-
-
-def _django_database() -> Any:
-    """`django.db`, if this program uses it. Never imported here: the SDK does not need Django."""
-    conf = sys.modules.get("django.conf")
-    return sys.modules.get("django.db") if conf is not None and conf.settings.configured else None
+        close()

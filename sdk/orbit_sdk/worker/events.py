@@ -1,77 +1,71 @@
-"""Log events of the worker, with their levels."""
+"""Lists the worker's log events, and logs or prints them."""
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable
+import sys
 from dataclasses import dataclass
+from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
 logger = logging.getLogger("orbit_sdk.worker")
-Print = Callable[[str], None]
 
-
-@dataclass(frozen=True, slots=True)
-class _Event:
-    level: int
-    words: str
-    printed: bool = False
-
-
-EVENTS = {
-    "started": _Event(
-        logging.INFO,
+# Changes of state: printed by `Worker.run`, and logged by a quiet worker.
+_PRINTED = {
+    "started": (
+        INFO,
         "worker {name}: queues {queues}; handlers {handlers}; {concurrency} at once, {prefetch} held; node {node}",
-        printed=True,
     ),
-    "connected": _Event(logging.INFO, "connected to node {node}, session {session}, {held} attempts held"),
-    "reconnected": _Event(logging.INFO, "connected again to node {node}, {running} running", printed=True),
-    "unreachable": _Event(logging.WARNING, "cannot connect to {url}: {reason}; trying again", printed=True),
-    "disconnected": _Event(logging.WARNING, "connection lost: {reason}; {running} running", printed=True),
-    "task_ended": _Event(logging.DEBUG, "{handler} {task_id} {state} in {seconds} s", printed=True),
-    "task_failed": _Event(
-        logging.DEBUG, "{handler} {task_id} failed in {seconds} s, now {state}: {code}: {message}", printed=True
+    "reconnected": (INFO, "connected again to node {node}, {running} running"),
+    "unreachable": (WARNING, "cannot connect to {url}: {reason}; trying again"),
+    "disconnected": (WARNING, "connection lost: {reason}; {running} running"),
+    "task_ended": (DEBUG, "{handler} {task_id} {state} in {seconds} s"),
+    "task_failed": (DEBUG, "{handler} {task_id} failed in {seconds} s, now {state}: {code}: {message}"),
+    "draining": (INFO, "draining: {running} running, at most {drain_timeout} s"),
+    "node_drains": (INFO, "node {node} goes down: {running} running"),
+    "paused": (INFO, "paused: {running} running"),
+    "resumed": (INFO, "resumed"),
+    "refused": (ERROR, "refused: {reason}"),
+    "stopped": (INFO, "stopped: {left} attempts left to their leases"),
+}
+EVENTS = _PRINTED | {
+    "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
+    "credential_renewed": (INFO, "the token was rotated: reading {path} again"),
+    "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease: asked to stop"),
+    "result_discarded": (
+        WARNING,
+        "the result of attempt {attempt_id} of task {task_id} is thrown away: its lease is lost",
     ),
-    "draining": _Event(logging.INFO, "draining: {running} running, at most {drain_timeout} s", printed=True),
-    "node_drains": _Event(logging.INFO, "node {node} goes down: {running} running", printed=True),
-    "paused": _Event(logging.INFO, "paused: {running} running", printed=True),
-    "resumed": _Event(logging.INFO, "resumed", printed=True),
-    "refused": _Event(logging.ERROR, "refused: {reason}", printed=True),
-    "stopped": _Event(logging.INFO, "stopped: {left} attempts left to their leases", printed=True),
-    "credential_renewed": _Event(logging.INFO, "the token was rotated: reading {path} again"),
-    "lease_lost": _Event(logging.WARNING, "attempt {attempt_id} of task {task_id} lost its lease: asked to stop"),
-    "result_discarded": _Event(
-        logging.WARNING, "the result of attempt {attempt_id} of task {task_id} is thrown away: its lease is lost"
-    ),
-    "left_to_its_lease": _Event(logging.WARNING, "attempt {attempt_id} of task {task_id} is left to its lease"),
-    "report_refused": _Event(logging.ERROR, "the report of attempt {attempt_id} was refused: {code}: {message}"),
-    "progress_refused": _Event(logging.WARNING, "a progress of attempt {attempt_id} was not taken: {message}"),
-    "not_started": _Event(logging.DEBUG, "attempt {attempt_id} was not started: {code}"),
-    "revoked": _Event(logging.DEBUG, "reservation {attempt_id} was taken back: {reason}"),
-    "error": _Event(logging.WARNING, "the node says {code}: {message}"),
-    "unknown_message": _Event(logging.DEBUG, "a message of an unknown kind: {kind}"),
+    "left_to_its_lease": (WARNING, "attempt {attempt_id} of task {task_id} is left to its lease"),
+    "report_refused": (ERROR, "the report of attempt {attempt_id} was refused: {code}: {message}"),
+    "progress_refused": (WARNING, "a progress of attempt {attempt_id} was not taken: {message}"),
+    "not_started": (DEBUG, "attempt {attempt_id} was not started: {code}"),
+    "revoked": (DEBUG, "reservation {attempt_id} was taken back: {reason}"),
+    "error": (WARNING, "the node says {code}: {message}"),
+    "unknown_message": (DEBUG, "a message of an unknown kind: {kind}"),
 }
 
 
-class Announcer:
-    """Logs every event; prints state changes, one line each, as text or as JSON."""
+@dataclass(frozen=True)
+class EventLog:
+    """Prints changes of state, one line each, unless it is `quiet`. Logs whatever it does not print."""
 
-    def __init__(self, *, print_line: Print | None = None, as_json: bool = False) -> None:
-        self._print = print_line
-        self._as_json = as_json
+    quiet: bool = True
+    as_json: bool = False
 
-    def tell(self, event: str, **fields: Any) -> None:
-        known = EVENTS[event]
-        printed = known.printed and self._print is not None
-        if not printed and not logger.isEnabledFor(known.level):
-            return
-        words = known.words.format(**{name: _shown(value) for name, value in fields.items()})
-        if printed and self._print is not None:
-            self._print(json.dumps({"event": event, **fields}, default=str) if self._as_json else f"orbit: {words}")
-        else:
-            logger.log(known.level, words, extra={"orbit_event": event, "orbit_fields": fields})
+    def emit(self, event: str, **fields: Any) -> None:
+        level, template = EVENTS[event]
+        if event in _PRINTED and not self.quiet:
+            if self.as_json:
+                line = json.dumps({"event": event, **fields}, default=str)
+            else:
+                line = f"orbit: {_format(template, fields)}"
+            sys.stdout.write(line + "\n")
+            sys.stdout.flush()
+        elif logger.isEnabledFor(level):
+            logger.log(level, _format(template, fields), extra={"orbit_event": event, "orbit_fields": fields})
 
 
-def _shown(value: Any) -> Any:
-    return ", ".join(map(str, value)) if isinstance(value, list | tuple) else value
+def _format(template: str, fields: dict[str, Any]) -> str:
+    return template.format(**{name: ", ".join(one) if isinstance(one, list) else one for name, one in fields.items()})

@@ -8,7 +8,6 @@ from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.handlers import Handler
 from orbit_sdk.worker.logs import writer
 from orbit_sdk.worker.outcomes import (
-    Cancelled,
     Fail,
     HandlerExit,
     Report,
@@ -17,7 +16,7 @@ from orbit_sdk.worker.outcomes import (
     report_of_exception,
     report_of_result,
 )
-from orbit_sdk.worker.traces import attempt_span, reported
+from orbit_sdk.worker.traces import attempt_span, set_outcome
 
 
 def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
@@ -30,8 +29,8 @@ def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Repo
             context.require_no_wait()
             report = report_of_result(result)
         except BaseException as error:
-            report = _ended_badly(error, context, with_traceback=with_traceback)
-        reported(span, report.outcome)
+            report = _report_of_error(error, context, with_traceback=with_traceback)
+        set_outcome(span, report.outcome)
         return report
 
 
@@ -49,29 +48,27 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
             if not were_awaited:
                 raise Fail("NOT_AWAITED", "the handler returned without a step or a wait of its own: `await` them")
             report = report_of_result(result)
-        except asyncio.CancelledError as error:
-            ended: BaseException = Cancelled(context.cancel_reason or "") if context.cancelled else error
-            report = _ended_badly(ended, context, with_traceback=with_traceback)
         except BaseException as error:
-            report = _ended_badly(error, context, with_traceback=with_traceback)
-        reported(span, report.outcome)
+            stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
+            report = Report("CANCELED") if stopped else _report_of_error(error, context, with_traceback=with_traceback)
+        set_outcome(span, report.outcome)
         return report
 
 
-def _ended_badly(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
-    error = _what_counts(error)
+def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
+    error = _decisive(error)
     if not isinstance(error, HandlerExit | Unknown | Suspended):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     return report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
 
 
-def _what_counts(error: BaseException) -> BaseException:
-    """Of the exceptions of a TaskGroup: Unknown, if there is one; a wait, if it is nothing else than waits."""
+def _decisive(error: BaseException) -> BaseException:
+    """Which exception of a TaskGroup decides: an Unknown if there is one, a wait if all are waits, else the group."""
     leaves = _leaves(error)
-    found: BaseException | None = next((leaf for leaf in leaves if isinstance(leaf, Unknown)), None)
-    if found is None and all(isinstance(leaf, Suspended) for leaf in leaves):
-        found = leaves[0]
-    return found or error
+    for leaf in leaves:
+        if isinstance(leaf, Unknown):
+            return leaf
+    return leaves[0] if all(isinstance(leaf, Suspended) for leaf in leaves) else error
 
 
 def _leaves(error: BaseException) -> list[BaseException]:

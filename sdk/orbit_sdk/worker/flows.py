@@ -1,4 +1,4 @@
-"""The built-in handler `orbit.flow`: runs the tasks of a chain, a group or a chord as its children.
+"""Implements the built-in handler `orbit.flow`, which runs a chain, a group or a chord as its children.
 
 Its payload is `{"flow": part, "given": [...]}`. A part is a task (`{"handler", "handler_version", "queue", "args",
 "kwargs", …}`), or `{"chain": [part, …]}`, `{"group": [part, …]}`, `{"chord": [part, …], "then": part}`. `given` are
@@ -50,4 +50,6 @@ def _child(ctx: Context, part: Part, given: Sequence[Any]) -> SubmitTask:
     )
 
 
-FLOWS: Final = Handler(FLOW_HANDLER, FLOW_VERSION, run_flow, RunIn.THREAD, None, steps=True)
+def built_in_handler(name: str, version: str) -> Handler | None:
+    is_flow = (name, version) == (FLOW_HANDLER, FLOW_VERSION)
+    return Handler(name, version, run_flow, RunIn.THREAD, None, steps=True) if is_flow else None

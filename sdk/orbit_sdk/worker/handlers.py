@@ -1,4 +1,4 @@
-"""The registry of handlers: which function runs which task, and where (thread, event loop, process)."""
+"""Registers handlers: which function runs which task, and where (thread, event loop, process)."""
 
 from __future__ import annotations
 
@@ -7,15 +7,13 @@ import inspect
 import typing
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
 from orbit_sdk.names import checked_name
 from orbit_sdk.typed_json import Misfit, Reader, reader_of
 from orbit_sdk.worker.outcomes import Fail
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class RunIn(enum.Enum):
@@ -52,7 +50,7 @@ class Handler:
 
 
 class Handlers:
-    """What a worker can run, compared byte for byte."""
+    """The handlers of a worker, by name and version."""
 
     def __init__(self) -> None:
         self._handlers: dict[tuple[str, str], Handler] = {}
@@ -69,9 +67,7 @@ class Handlers:
     def add(
         self, function: Callable[..., Any], *, name: str, version: str, process: bool = False, steps: bool = False
     ) -> Handler:
-        """Raises ConfigError for a name that Orbit would refuse, a signature that does not fit, or a second
-        function.
-        """
+        """Raises ConfigError for an invalid name, a wrong signature, or a name and version that are taken."""
         checked_name(name, "a handler's name")
         checked_name(version, "a handler's version")
         if (name, version) in self._handlers:

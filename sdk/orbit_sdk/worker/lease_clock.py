@@ -1,4 +1,4 @@
-"""When leases end, by the worker's own clock: never later than they really do."""
+"""Estimates by the worker's own clock when leases end: never later than they really do."""
 
 from __future__ import annotations
 
@@ -38,15 +38,15 @@ class LeaseClock:
         return now + self._server_ahead
 
     def begin(self, attempt: Attempt, now: float) -> None:
-        """An attempt begins: what no lease of it exceeds, and when it wants its first renewal."""
+        """Set the latest possible end of the attempt's leases, and the time of its first renewal."""
         if (timeout_ms := attempt.task.get("attempt_timeout_ms")) is not None:
             attempt.ends_at_latest = now + timeout_ms / 1000 + FINISH_GRACE_SECONDS
         attempt.renew_at = now + self.lease_seconds / 3
 
     def end_if_asked_at(self, attempt: Attempt, sent_at: float) -> float:
-        """Of a lease that a message sent at `sent_at` got."""
+        """The end of a lease that was requested at `sent_at`."""
         return min(sent_at + self.lease_seconds, attempt.ends_at_latest)
 
-    def end_as_told(self, attempt: Attempt, lease_until: str) -> float:
-        """Of a lease that the server gave unasked, by its own clock."""
+    def end_if_offered(self, attempt: Attempt, lease_until: str) -> float:
+        """The end of a lease that came with the offer, converted from the server's clock."""
         return min(parse_instant(lease_until).timestamp() - self._server_ahead, attempt.ends_at_latest)

@@ -1,44 +1,70 @@
-"""What handlers write while they run, on its way to the task's page: `ctx.log`, and Python's logging if wanted."""
+"""Collects what handlers log for the page of their task: `ctx.log`, and Python's logging if wanted."""
 
 from __future__ import annotations
 
 import logging
+import sys
 import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, MutableMapping
 from contextvars import ContextVar
 from datetime import UTC, datetime
+from typing import Any
 
 from orbit_sdk.limits import LOG_BYTES_MAX
 
-OWN_LOGGER = "orbit_sdk.handler"
+_OWN_LOGGER = "orbit_sdk.handler"
 writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)  # of the running handler
 
 
 def printable(text: str) -> str:
-    """Without what Orbit does not take: U+0000 and lone surrogates."""
+    """Replace what Orbit rejects: U+0000 and lone surrogates."""
     return text.replace("\0", "\ufffd").encode("utf-8", "replace").decode("utf-8")
 
 
-def line(level: int, message: str, error: BaseException | None = None) -> str:
-    """A line (or several, with a traceback) that says when and how bad."""
+def _line(level: int, message: str, error: BaseException | None = None) -> str:
     text = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}"[:-3] + f"Z {logging.getLevelName(level)} {message}"
     if error is not None:
         text += "\n" + "".join(traceback.format_exception(error)).rstrip("\n")
     return printable(text) + "\n"
 
 
+class ContextLog(logging.LoggerAdapter[logging.Logger]):
+    """`ctx.log`."""
+
+    def __init__(self, write: Callable[[str], None], extra: Mapping[str, object]) -> None:
+        super().__init__(logging.getLogger(_OWN_LOGGER), extra)
+        self._write = write
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if level >= logging.INFO:
+            given = kwargs.get("exc_info")
+            error = given if isinstance(given, BaseException) else sys.exc_info()[1] if given else None
+            try:
+                message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
+            except (TypeError, ValueError, KeyError):  # logging itself complains about such arguments
+                message = f"{msg} {args}"
+            self._write(_line(level, message, error))
+        # The caller is one frame further up than usual.
+        super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
+
+    def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
+        extra = self.extra or {}
+        kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
+        return f"[task {extra.get('task_id')} attempt {extra.get('attempt_id')}] {msg}", kwargs
+
+
 class TaskLogHandler(logging.Handler):
-    """Add it to a logger, and what is logged there while a handler runs stands in the log of its task.
+    """Add it to a logger, and what is logged there while a handler runs appears in the log of its task.
 
     `logging.getLogger().addHandler(TaskLogHandler())` takes everything that the program logs.
     """
 
     def emit(self, record: logging.LogRecord) -> None:
         write = writer.get()
-        if write is not None and record.name != OWN_LOGGER:  # `ctx.log` has written it itself
+        if write is not None and record.name != _OWN_LOGGER:  # `ctx.log` has written it itself
             error = record.exc_info[1] if record.exc_info else None
-            write(line(record.levelno, f"{record.name}: {record.getMessage()}", error))
+            write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
 
 
 class Unsent:

@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from orbit_sdk.jsoncodec import encode_text
-from orbit_sdk.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
+from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
+from orbit_sdk.version import VERSION
 from orbit_sdk.worker.attempts import Attempt, StepReport
-from orbit_sdk.worker.profile import Profile
+from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.logs import Unsent
 
 # Of the frames that a connection may have in flight, some are kept for what must never wait: renewals and heartbeats.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
@@ -34,7 +36,46 @@ _Reported = TypeVar("_Reported", Attempt, StepReport)
 
 
 class ProtocolViolation(Exception):
-    """The server sent what the protocol does not know; the connection cannot go on."""
+    """The server broke the protocol; the connection must be closed."""
+
+
+@dataclass(frozen=True)
+class Profile:
+    """What a worker announces in `hello`."""
+
+    worker_name: str
+    concurrency: int
+    capacity: int
+    queue_ids: Sequence[str]
+    handlers: Sequence[tuple[str, str]]
+    resource_keys: bool = True
+    normal_reserved_slots: int = 0
+    steps: bool = False  # a handler records steps, so a server without steps is of no use
+
+    def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
+        """The first message on a connection."""
+        handlers = list(self.handlers)
+        # Every worker that knows steps runs the chains, groups and chords of its queues.
+        if not for_old_server and len(handlers) < HELLO_HANDLERS_MAX and (FLOW_HANDLER, FLOW_VERSION) not in handlers:
+            handlers.append((FLOW_HANDLER, FLOW_VERSION))
+        message = {
+            "type": "hello",
+            "protocol": 1,
+            "worker_name": self.worker_name,
+            "capacity": capacity,
+            "queues": list(self.queue_ids),
+            "handlers": [{"handler": name, "handler_version": version} for name, version in handlers],
+            "resource_keys": self.resource_keys,
+            "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
+            "sdk": f"orbit-sdk/{VERSION} python",
+        }
+        optional = {
+            "session_id": session_id,
+            "start_on_offer": self.capacity <= self.concurrency and not for_old_server,  # every offer finds a slot
+            "logs": not for_old_server,
+            "steps": self.steps or not for_old_server,
+        }
+        return encode_text(message | {name: value for name, value in optional.items() if value})
 
 
 @dataclass(slots=True)
@@ -60,7 +101,7 @@ class Messages:
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
     def answered(self, kind: str, seq: int) -> Sent:
-        """The message that an answer of this kind is for. It waits no longer."""
+        """Remove and return the message that this answer belongs to. Raises ProtocolViolation."""
         sent = self._in_flight.pop(seq, None)
         if sent is None:
             raise ProtocolViolation(f"an answer to {seq!r}, which was not asked")
@@ -75,11 +116,11 @@ class Messages:
     def message(
         self, kind: str, attempts: Sequence[Any] = (), items: Iterable[str] | None = None, *, at: float = 0.0
     ) -> str:
-        """`attempts` are those that the items of the answer are about, if anybody reads them."""
+        """`attempts` are what the items of the answer refer to; none if the answer is ignored."""
         return self._numbered(Sent(kind, attempts, at), "" if items is None else f',"items":[{",".join(items)}]')
 
     def full_message(self, kind: str, waiting: deque[_Reported], item_of: Callable[[_Reported], str]) -> str:
-        """As many reports as one frame takes."""
+        """Take as many reports from `waiting` as fit into one frame."""
         reported: list[_Reported] = []
         items: list[str] = []
         left = self.frame_bytes_max - _ENVELOPE_BYTES
@@ -93,12 +134,6 @@ class Messages:
             items.append(item)
         return self.message(kind, reported, items)
 
-    def release(self, waiting: deque[str]) -> str:
-        """As many reservations as one message takes."""
-        holdings = [waiting.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(waiting)))]
-        # Its answer changes nothing here, whatever it is.
-        return self.message("release", (), holdings)
-
     def resize(self, capacity: int) -> str:
         return self._numbered(Sent("resize", ()), f',"capacity":{capacity}')
 
@@ -108,54 +143,24 @@ class Messages:
         return f'{{"type":"{sent.kind}","seq":{self._seq}{members}}}'
 
 
-def hello(profile: Profile, capacity: int, session_id: str | None, *, is_plain: bool) -> str:
-    """The first message on a connection. A plain one leaves out what an older server does not know."""
-    message: dict[str, Any] = {
-        "type": "hello",
-        "protocol": 1,
-        "worker_name": profile.worker_name,
-        "capacity": capacity,
-        "queues": list(profile.queue_ids),
-        "handlers": [{"handler": name, "handler_version": version} for name, version in profile.handlers],
-        "resource_keys": profile.resource_keys,
-        "normal_reserved_slots": min(profile.normal_reserved_slots, capacity - 1),
-        "sdk": profile.sdk,
-    }
-    if session_id is not None:
-        message["session_id"] = session_id
-    if profile.starts_on_offer and not is_plain:
-        message["start_on_offer"] = True
-    if not is_plain:
-        message["logs"] = True
-        # Every worker that knows steps runs the chains, groups and chords of its queues.
-        message["handlers"] += profile.flows
-    if profile.steps or not is_plain:
-        message["steps"] = True
-    return encode_text(message)
-
-
 def finish_item(attempt: Attempt) -> str:
-    assert attempt.report is not None  # noqa: S101 (who waits for its `finish` has one)
+    assert attempt.report is not None  # noqa: S101 (set before it is queued)
     return attempt.report.item(attempt.attempt_id, attempt.fencing_token)
 
 
-def log_items(attempts: Iterable[Attempt]) -> list[str]:
-    """With the lines that were not sent yet, which the attempts then forget."""
-    items = []
-    for attempt in attempts:
-        unsent, attempt.log = attempt.log, None
-        if unsent is not None:
-            dropped = f',"dropped":{min(unsent.dropped, 1_000_000)}' if unsent.dropped else ""
-            items.append(f'{attempt.holding[:-1]},"text":{encode_text(unsent.text)}{dropped}}}')
-    return items
+def log_item(attempt: Attempt) -> str:
+    """Takes the attempt's unsent log lines."""
+    unsent, attempt.log = attempt.log or Unsent(), None
+    dropped = f',"dropped":{min(unsent.dropped, 1_000_000)}' if unsent.dropped else ""
+    return f'{attempt.holding[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
 
 
 def renewal_item(attempt: Attempt) -> str:
-    """With the newest progress, if it was not sent yet."""
+    """Takes the attempt's newest unsent progress, if any."""
     if attempt.progress is None:
         attempt.progress_renews = True
         return attempt.holding
     percent, message = attempt.progress
     attempt.progress = None
-    words = "" if message is None else f',"message":{encode_text(message)}'
-    return f'{attempt.holding[:-1]},"progress":{{"percent":{percent}{words}}}}}'
+    text = "" if message is None else f',"message":{encode_text(message)}'
+    return f'{attempt.holding[:-1]},"progress":{{"percent":{percent}{text}}}}}'

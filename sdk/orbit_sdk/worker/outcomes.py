@@ -1,4 +1,4 @@
-"""Outcomes of a handler, and how each is reported.
+"""Defines the exceptions that end a handler, and turns each outcome into a report.
 
 A handler returns (SUCCEEDED), or raises: `Retry` and any unforeseen exception (FAILED, may be tried again if the task's
 policy says so), `Fail` (FAILED for good), `Cancelled` after it was asked to stop (CANCELED), `Unknown` where nobody can
@@ -19,23 +19,19 @@ from orbit_sdk.jsoncodec import InvalidJson, encode_text, place_of_fault
 from orbit_sdk.names import checked_name
 from orbit_sdk.worker.logs import printable
 
-# `finish` is {"items": [{"result": …}]} and {"items": [{"error": {"details": …}}]}: levels that the document spends
-# already.
+# How deep a result and the details of an error are nested in a `finish` message.
 _RESULT_LEVEL = 4
 _DETAILS_LEVEL = 5
 _TRACEBACK_BYTES_MAX = 16 * 1024
-_OURS = __file__.rpartition("outcomes")[0]  # where the frames stand that say nothing to who reads a traceback
+_PACKAGE = __file__.rpartition("outcomes")[0]
 
 
 class HandlerExit(Exception):
-    """Base of what a handler raises to say how it ended."""
+    """Base class of the exceptions by which a handler chooses its outcome."""
 
 
 class Retry(HandlerExit):
-    """Try again later, if the task's retry policy allows.
-
-    `after` is in seconds (or a timedelta); None: the task's back-off.
-    """
+    """Try again later, if the task's retry policy allows: `after` seconds (or a timedelta), else by its back-off."""
 
     def __init__(self, message: str = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
         seconds = after.total_seconds() if isinstance(after, timedelta) else after
@@ -116,7 +112,7 @@ def checked_code(code: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What `finish` will say of an attempt. `result` and `details` are JSON text."""
+    """The outcome of an attempt, for `finish`. `result`, `details` and `wait` are JSON text."""
 
     outcome: str
     result: str | None = None
@@ -158,46 +154,40 @@ def report_of_result(result: Any) -> Report:
     except InvalidJson as error:
         place = place_of_fault(result)
         message = f"the result cannot be sent: {place + ': ' if place else ''}{error}"
-        return Report("FAILED", code="INVALID_RESULT", message=clean_message(message), retryable=False)
-    size = len(text) if text.isascii() else len(text.encode())
-    if size > limits.RESULT_BYTES_MAX:
+        return failure("INVALID_RESULT", message, retryable=False)
+    if (size := len(text) if text.isascii() else len(text.encode())) > limits.RESULT_BYTES_MAX:
         message = f"the result has {size} bytes; at most {limits.RESULT_BYTES_MAX} are allowed"
-        return Report("FAILED", code="RESULT_TOO_LARGE", message=message, retryable=False)
+        return failure("RESULT_TOO_LARGE", message, retryable=False)
     return Report("SUCCEEDED", result=text)
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """What to say of an attempt whose handler raised. `asked_to_stop`: Orbit had asked for it, so CANCELED is true."""
+    """The report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`."""
     if isinstance(error, Cancelled):
         if asked_to_stop:
             return Report("CANCELED")
         message = "the handler raised Cancelled although nobody had asked it to stop"
-        return Report("FAILED", code="NOT_CANCELED", message=message, retryable=False)
+        return failure("NOT_CANCELED", message, retryable=False)
     if isinstance(error, Suspended):
         return Report("WAITING", wait=encode_text(error.wait))
     if isinstance(error, Unknown):
-        told: dict[str, Any] = {} if error.step is None else {"step": error.step}
+        known: dict[str, Any] = {} if error.step is None else {"step": error.step}
         if with_traceback and error.__cause__ is not None:
-            told["traceback"] = cut_traceback(error.__cause__)
-        return Report("UNKNOWN", code=error.code, message=clean_message(error.message), details=_details(told or None))
+            known["traceback"] = cut_traceback(error.__cause__)
+        return Report("UNKNOWN", code=error.code, message=clean_message(error.message), details=_details(known or None))
     if isinstance(error, Retry):
         return Report("FAILED", code=error.code, message=clean_message(error.message), retry_after_ms=error.after_ms)
     if isinstance(error, Fail):
-        return Report(
-            "FAILED",
-            code=error.code,
-            message=clean_message(error.message),
-            details=_details(error.details),
-            retryable=error.retryable,
-        )
+        return failure(error.code, error.message, details=error.details, retryable=error.retryable)
+    code = type(error).__name__[: limits.ERROR_CODE_LENGTH_MAX]
     details = {"traceback": cut_traceback(error)} if with_traceback else None
-    return Report(
-        "FAILED",
-        code=type(error).__name__[: limits.ERROR_CODE_LENGTH_MAX],
-        message=clean_message(str(error)),
-        details=_details(details),
-        retryable=not isinstance(error, ChildFailed | WaitTimeout),  # recorded: the next attempt would see the same
-    )
+    # A failed child and a time-out are recorded as steps: the next attempt would see the same.
+    return failure(code, str(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
+
+
+def failure(code: str, message: str, *, retryable: bool, details: Any = None) -> Report:
+    """A FAILED report whose message and details are within Orbit's limits."""
+    return Report("FAILED", code=code, message=clean_message(message), details=_details(details), retryable=retryable)
 
 
 def _details(details: Any) -> str | None:
@@ -207,8 +197,7 @@ def _details(details: Any) -> str | None:
         text = encode_text(details, level=_DETAILS_LEVEL)
     except InvalidJson as error:
         return encode_text({"left_out": f"the details {error}"})
-    size = len(text) if text.isascii() else len(text.encode())
-    if size > limits.ERROR_DETAILS_BYTES_MAX:
+    if (size := len(text.encode())) > limits.ERROR_DETAILS_BYTES_MAX:
         return encode_text({"left_out": f"the details have {size} bytes"})
     return text
 
@@ -220,12 +209,10 @@ def clean_message(message: str) -> str:
 
 
 def cut_traceback(error: BaseException) -> str:
-    """The traceback, without the SDK's own frames at its start, at most 16 KiB: the end is what tells most."""
+    """The traceback, without the SDK's own frames at its start, cut to its last 16 KiB."""
     frames = error.__traceback__
-    while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_OURS):
+    while frames is not None and frames.tb_next is not None and frames.tb_frame.f_code.co_filename.startswith(_PACKAGE):
         frames = frames.tb_next
     text = printable("".join(traceback.format_exception(type(error), error, frames)))
-    data = text.encode()
-    return (
-        text if len(data) <= _TRACEBACK_BYTES_MAX else "[…]\n" + data[-_TRACEBACK_BYTES_MAX:].decode("utf-8", "ignore")
-    )
+    end = text.encode()[-_TRACEBACK_BYTES_MAX:].decode("utf-8", "ignore")
+    return text if end == text else f"[…]\n{end}"

@@ -1,13 +1,14 @@
 """Runs handlers in child processes, for work that crashes, leaks memory or holds the interpreter lock.
 
-A thread of the worker looks after each running child: it passes progress on, tells it to stop, and knows when it dies.
-What a dead child did before it died is not known, so nothing is reported: the attempt is left to its lease. A child
-that never came up did nothing, and that is a report. A child also counts the lease itself, in case its worker stands
-still: a handler whose lease has run out is told, and killed KILL_SECONDS later.
+A thread of the worker supervises each busy child: it relays progress and cancellation, and notices when it dies.
+Nobody knows what a dead child has done, so nothing is reported and the attempt is left to its lease. A child that
+never started has done nothing, which is reported as a failure. The child watches the lease too, in case its worker is
+frozen: a handler whose lease has expired is cancelled, and killed KILL_SECONDS later.
 """
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import os
 import queue
@@ -17,9 +18,9 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
-from multiprocessing.context import SpawnProcess
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
@@ -29,14 +30,13 @@ from orbit_sdk.worker.django_connections import fresh_connections
 from orbit_sdk.worker.execution import execute
 from orbit_sdk.worker.handlers import Handler
 from orbit_sdk.worker.lease_clock import elapsed
-from orbit_sdk.worker.outcomes import Report, clean_message
+from orbit_sdk.worker.outcomes import Report, failure
 from orbit_sdk.worker.publishing import ChildPublisher
 
-_LOOK_SECONDS = 0.05
-START_SECONDS_MAX = 60.0  # for a child to load the program that its handler stands in
-_READY = "ready"
-_LEFT_TO_THE_WORKER = (signal.SIGTERM, signal.SIGINT)  # they often reach the whole process group
-KILL_SECONDS = 5.0  # a child that lost its lease and does not stop: what it does has no authority any more
+_POLL_SECONDS = 0.05
+START_SECONDS_MAX = 60.0  # for a child to import the program
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # often sent to the whole process group; children ignore them
+KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 
 
 @dataclass(frozen=True)
@@ -50,10 +50,9 @@ class _Job:
 
 
 def is_spawned_child() -> bool:
-    """Whether this process is a child that imports the main program, as it does before it can run a handler of it.
+    """Whether this process is a child that is importing the main program, whose `worker.run()` is not meant for it.
 
-    What stands at the end of that program (`worker.run()`) is not meant for the child. `multiprocessing` asks the same
-    attribute before it starts a process.
+    `multiprocessing` checks the same attribute before it starts a process.
     """
     return bool(getattr(multiprocessing.current_process(), "_inheriting", False))
 
@@ -63,16 +62,16 @@ class _NotStarted(Exception):
 
 
 @contextmanager
-def _signals_held_back() -> Iterator[None]:
-    """A process started meanwhile does not get SIGTERM and SIGINT before it says what to do with them.
+def _stop_signals_blocked() -> Iterator[None]:
+    """A process started inside the block gets no SIGTERM or SIGINT until it has set its handlers.
 
-    A child ended while it loads the program would look like a program that cannot be loaded, and its task would fail.
+    A child killed while it imports the program would look like a broken program, and its task would fail.
     """
     if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
         yield
         return
     resource_tracker.ensure_running()  # whoever starts it has these signals unblocked afterwards
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _LEFT_TO_THE_WORKER)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     try:
         yield
     finally:
@@ -80,12 +79,12 @@ def _signals_held_back() -> Iterator[None]:
 
 
 class _Child:
-    def __init__(self, credentials: Credentials | None) -> None:
+    def __init__(self, credentials: Credentials) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipe, theirs = context.Pipe()
-        self.process: SpawnProcess = context.Process(target=_serve, args=(theirs, credentials), daemon=True)
+        self.process = context.Process(target=_serve, args=(theirs, credentials), daemon=True)
         try:
-            with _signals_held_back():
+            with _stop_signals_blocked():
                 self.process.start()
         except OSError as error:
             self.pipe.close()
@@ -94,17 +93,13 @@ class _Child:
             theirs.close()
 
     def wait_ready(self) -> None:
-        """Until the child has loaded its program. Raises _NotStarted."""
+        """Wait until the child has imported the program. Raises _NotStarted."""
         try:
             if not self.pipe.poll(START_SECONDS_MAX):
                 raise _NotStarted(f"it was not ready within {START_SECONDS_MAX:g} s")
             self.pipe.recv()
         except (EOFError, OSError) as error:
             raise _NotStarted("it ended while it loaded the program; its standard error says why") from error
-
-    def kill(self) -> None:
-        """End a child that runs. Whoever looks after it hears of it by its pipe."""
-        self.process.kill()
 
     def end(self) -> None:
         self.pipe.close()
@@ -115,9 +110,9 @@ class _Child:
 
 
 class ProcessHandlers:
-    """Children that are used again and again; at most as many as handlers run at once."""
+    """A pool of child processes, at most as many as handlers run at once."""
 
-    def __init__(self, credentials: Credentials | None) -> None:
+    def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._idle: list[_Child] = []
         self._busy: set[_Child] = set()
@@ -129,16 +124,13 @@ class ProcessHandlers:
         try:
             child = self._take()
         except _NotStarted as error:
-            message = clean_message(f"the process for {handler.label} did not start: {error}")
-            return Report("FAILED", code="PROCESS_NOT_STARTED", message=message)
+            message = f"the process for {handler.label} did not start: {error}"
+            return failure("PROCESS_NOT_STARTED", message, retryable=True)
         task, ends_at = dict(attempt.task), attempt.lease_ends_at
         job = _Job(handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback)
         try:
-            if context.cancelled:  # while the program was loaded
-                report = Report("CANCELED")
-            else:
-                child.pipe.send(job)
-                report = _look_after(child, context, attempt)
+            # It may have been cancelled while the child was starting.
+            report = Report("CANCELED") if context.cancelled else _supervise(child, job, context, attempt)
         except (EOFError, OSError):
             self._forget(child)
             return None
@@ -166,7 +158,7 @@ class ProcessHandlers:
                 raise _NotStarted("the worker leaves")
             child.wait_ready()
         except _NotStarted:
-            child.kill()
+            child.process.kill()
             self._forget(child)
             raise
         return child
@@ -186,121 +178,109 @@ class ProcessHandlers:
             idle, self._idle = self._idle, []
             busy = list(self._busy)
         for child in busy:
-            child.kill()
+            child.process.kill()
         for child in idle:
             child.end()
 
 
-def _look_after(child: _Child, context: Context, attempt: Attempt) -> Report:
-    """Raises EOFError or OSError when the child is gone."""
-    told: tuple[str | None, float] = (None, attempt.lease_ends_at)
-    kill_at: float | None = None
-    while True:
-        news = (context.cancel_reason, attempt.lease_ends_at)
-        if news != told:
-            told = news
-            child.pipe.send(news)
-            if context.cancel_reason == "LEASE_LOST" and kill_at is None:
-                kill_at = elapsed() + KILL_SECONDS
-        if kill_at is not None and elapsed() >= kill_at:
-            child.process.kill()
-            raise EOFError("it did not stop after its lease was lost")
-        if not child.pipe.poll(_LOOK_SECONDS):
-            continue
-        said = child.pipe.recv()
-        if isinstance(said, Report):
-            return said
-        if isinstance(said, str):
-            context._write_log(said)
-        else:
-            context.progress(*said)
+def _supervise(child: _Child, job: _Job, context: Context, attempt: Attempt) -> Report:
+    """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
+    child.pipe.send(job)
+    sent: tuple[str | None, float] = (None, job.lease_ends_at)
+    kill_at = math.inf
+    while elapsed() < kill_at:
+        status = (context.cancel_reason, attempt.lease_ends_at)
+        if status != sent:
+            child.pipe.send(sent := status)
+            if context.cancel_reason == "LEASE_LOST":
+                kill_at = min(kill_at, elapsed() + KILL_SECONDS)
+        if child.pipe.poll(_POLL_SECONDS):
+            match child.pipe.recv():
+                case Report() as report:
+                    return report
+                case str(text):
+                    context._write_log(text)
+                case progress:
+                    context.progress(*progress)
+    child.process.kill()
+    raise EOFError("it did not stop after its lease was lost")
 
 
-class _ChildContext(Context):
-    """The context inside the child: progress and log go up the pipe."""
-
-    def __init__(self, pipe: Connection, lock: threading.Lock, *, lease_ends_at: float, **members: Any) -> None:
-        super().__init__(**members)
-        self.lease_ends_at = lease_ends_at
-        self.has_ended = False
-        self._pipe = pipe
-        self._pipe_lock = lock
-
-    def _report_progress(self, percent: int, message: str | None) -> None:
-        with self._pipe_lock:
-            self._pipe.send((percent, message))
-
-    def _write_log(self, text: str) -> None:
-        with self._pipe_lock:
-            if not self.has_ended:
-                self._pipe.send(text)
-
-
-def _serve(pipe: Connection, credentials: Credentials | None) -> None:
-    """The child: run jobs until the pipe closes."""
-    for number in _LEFT_TO_THE_WORKER:
+def _serve(pipe: Connection, credentials: Credentials) -> None:
+    """The main function of a child."""
+    for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     if sys.platform != "win32":
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _LEFT_TO_THE_WORKER)
-    publisher = None if credentials is None else ChildPublisher(credentials)
-    lock = threading.Lock()
-    pipe.send(_READY)
-    jobs: queue.SimpleQueue[tuple[_Job, _ChildContext]] = queue.SimpleQueue()
-    threading.Thread(target=_listen, args=(pipe, lock, publisher, jobs), daemon=True).start()
-    while True:
-        job, context = jobs.get()
-        with fresh_connections():
-            report = execute(job.handler, context, with_traceback=job.with_traceback)
-        with lock:
-            context.has_ended = True
-            pipe.send(report)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+    _JobRunner(pipe, credentials).run()
 
 
-def _hear(pipe: Connection, lock: threading.Lock, context: _ChildContext | None) -> Any:
-    """What the worker says next. While it says nothing, the running handler is held to its lease here."""
-    seconds_more = 0.0
-    while context is not None and not context.has_ended:
-        if pipe.poll(max(0.0, context.lease_ends_at + seconds_more - elapsed())):
-            break
-        if seconds_more:
-            with lock:
-                if not context.has_ended:
-                    os._exit(1)
+class _JobRunner:
+    """The child's side: its main thread runs one job at a time, another thread listens to the worker."""
+
+    def __init__(self, pipe: Connection, credentials: Credentials) -> None:
+        self._pipe = pipe
+        self._publisher = ChildPublisher(credentials)
+        self._jobs: queue.SimpleQueue[tuple[_Job, Context]] = queue.SimpleQueue()
+        self._running: _Job | None = None
+        self._lock = threading.Lock()  # for sending, and for the end of the running job
+
+    def run(self) -> None:
+        self._pipe.send("ready")
+        threading.Thread(target=self._listen, daemon=True).start()
+        while True:
+            job, context = self._jobs.get()
+            with fresh_connections():
+                report = execute(job.handler, context, with_traceback=job.with_traceback)
+            with self._lock:
+                self._running = None
+                self._pipe.send(report)
+
+    def _send(self, job: _Job | None, message: object) -> None:
+        with self._lock:
+            if job is self._running:  # a thread that outlives its handler must not write to the next attempt
+                self._pipe.send(message)
+
+    def _listen(self) -> None:
+        context: Context | None = None
+        lease_ends_at = math.inf
+        while True:
+            try:
+                if context is not None and self._running is not None:
+                    self._watch_lease(context, lease_ends_at)
+                message = self._pipe.recv()
+            except (EOFError, OSError):
+                os._exit(0)  # the worker is gone or done with this child; whatever still runs has nobody to report to
+            except Exception as error:  # the handler's module cannot be imported here
+                reason = f"the handler cannot be loaded in its process: {error}"
+                self._send(None, failure("HANDLER_NOT_LOADED", reason, retryable=True))
+                continue
+            if isinstance(message, _Job):
+                context, lease_ends_at = self._start(message), message.lease_ends_at
+            elif context is not None:
+                cancel_reason, lease_ends_at = message
+                if cancel_reason is not None:
+                    context._cancel(cancel_reason)
+
+    def _start(self, job: _Job) -> Context:
+        context = Context(
+            attempt_id=job.attempt_id,
+            fencing_token=job.fencing_token,
+            task=OfferedTask(job.task),
+            publisher=self._publisher,
+            on_progress=partial(self._send, job),
+            on_log=partial(self._send, job),
+        )
+        self._running = job
+        self._jobs.put((job, context))
+        return context
+
+    def _watch_lease(self, context: Context, ends_at: float) -> None:
+        """Wait for the worker's next message. If the lease ends first, cancel the handler; later, end the process."""
+        if self._pipe.poll(max(0.0, ends_at - elapsed())):
+            return
         context._cancel("LEASE_LOST")
-        seconds_more = KILL_SECONDS
-    return pipe.recv()
-
-
-def _listen(
-    pipe: Connection,
-    lock: threading.Lock,
-    publisher: ChildPublisher | None,
-    jobs: queue.SimpleQueue[tuple[_Job, _ChildContext]],
-) -> None:
-    """Take jobs in, and tell the context of the newest one when it should stop, also before it has begun."""
-    context: _ChildContext | None = None
-    while True:
-        try:
-            said = _hear(pipe, lock, context)
-        except (EOFError, OSError):
-            os._exit(0)  # the worker is gone or done with this child; whatever still runs has nobody to report to
-        except Exception as error:  # the handler's module cannot be imported here
-            message = clean_message(f"the handler cannot be loaded in its process: {error}")
-            with lock:
-                pipe.send(Report("FAILED", code="HANDLER_NOT_LOADED", message=message))
-            continue
-        if isinstance(said, _Job):
-            context = _ChildContext(
-                pipe,
-                lock,
-                attempt_id=said.attempt_id,
-                fencing_token=said.fencing_token,
-                lease_ends_at=said.lease_ends_at,
-                task=OfferedTask(said.task),
-                publisher=publisher,
-            )
-            jobs.put((said, context))
-        elif context is not None:
-            reason, context.lease_ends_at = said
-            if reason is not None:
-                context._cancel(reason)
+        if not self._pipe.poll(max(0.0, ends_at + KILL_SECONDS - elapsed())):
+            with self._lock:
+                if self._running is not None:
+                    os._exit(1)

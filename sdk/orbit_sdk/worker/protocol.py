@@ -1,20 +1,14 @@
-"""The worker's side of `orbit.worker.v1` as a state machine without I/O: messages and times in, messages and actions
-out.
+"""Implements the worker's side of `orbit.worker.v1` as a state machine without I/O or a clock.
 
-It reads no clock and owns no socket. The link feeds it (`connected`, `receive`, `disconnected`), the runtime tells it
-what handlers do (`report`, `progress`), and after each round of inputs `frames` gives what is to be sent now. What it
-wants from the runtime it says through `Host`. How each message is written stands in `messages.py`.
+The runtime feeds it what happens on the connection (`connected`, `receive`, `disconnected`) and in the handlers
+(`report`, `progress`, `step`), then asks `frames` what to send. The protocol acts on the runtime through `Host`.
 
-Rules that shape it:
-
-- Only STARTED is a right to run, so an offer becomes work only through `start`; a repeated `start` or `finish` is safe,
-  so after a lost connection both are simply sent again. A worker that has a slot for whatever it is offered lets the
-  server start work with the offer, where that is safe to repeat.
-- A running attempt belongs to its lease, not to its connection: it is renewed and finished over whatever connection
-  there is.
-- Whoever answers LOST is believed: the attempt is cancelled and what it returns is thrown away.
-- A lease is counted here too, from when its `start` or `renew` was sent: a worker that nobody answers stops what it
-  runs before somebody else runs it. What the handler still reports is sent, and the server decides.
+- Only STARTED is a right to run. Repeating a `start` or a `finish` is safe, so both are sent again after a lost
+  connection. A worker with a slot for every offer lets the server start retryable work with the offer.
+- A running attempt belongs to its lease, not to its connection: it is renewed and finished over any connection.
+- After a LOST the attempt is cancelled and its result is discarded.
+- The worker times each lease itself, from when its `start` or `renew` was sent, so that it stops a handler before
+  another worker gets the task. What that handler still reports is sent, and the server decides.
 """
 
 from __future__ import annotations
@@ -22,25 +16,33 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.attempts import Attempt, Phase, StepReport
-from orbit_sdk.worker.host import Host
+from orbit_sdk.worker.context import Progress
 from orbit_sdk.worker.lease_clock import LeaseClock
 from orbit_sdk.worker.logs import Unsent
-from orbit_sdk.worker.messages import Messages, ProtocolViolation, Sent, finish_item, hello, log_items, renewal_item
+from orbit_sdk.worker.messages import Messages, Profile, ProtocolViolation, Sent, finish_item, log_item, renewal_item
 from orbit_sdk.worker.outcomes import Fail, Report
-from orbit_sdk.worker.profile import Profile
+
+T = TypeVar("T")
 
 HEARTBEAT_SECONDS = 10.0
 LOG_SECONDS = 1.0
 LOGS_PER_FRAME = 2  # escaped, the largest of them fit
 SILENCE_SECONDS_MAX = 20.0  # less than a lease, so that another connection can still renew what runs
 REPEAT_SECONDS_MIN, REPEAT_SECONDS_MAX = 0.2, 5.0  # before a message that the server could not take is sent again
-_CANCEL_IN_RENEWAL = "REQUESTED"
+
+
+class Host(Protocol):
+    """The runtime, as the protocol sees it. These methods must not call back into the protocol."""
+
+    def execute(self, attempt: Attempt) -> None: ...
+    def cancel(self, attempt: Attempt, reason: str) -> None: ...
+    def note(self, event: str, **fields: Any) -> None: ...
 
 
 class WorkerProtocol:
@@ -60,42 +62,30 @@ class WorkerProtocol:
         self.drained = False
         self.node_drains = False
         self.paused = False
+        self.running = 0  # handlers, also those that lost their lease: each occupies a slot
         self._messages = Messages()
         self._hello_at = 0.0
-        self._is_plain = False  # the server knows no newer members of `hello`
+        self._is_old_server = False  # it refused the newer members of `hello`
         self._heard_at = 0.0
         self._heartbeat_at = 0.0
-        self._capacity_told = profile.capacity
+        self._capacity_sent: int | None = None
         self._failures = 0
         self._held_back_until = 0.0
         self._attempts: dict[str, Attempt] = {}
         self._offered: list[tuple[int, int, Attempt]] = []  # a heap: most urgent first, then in the order of offers
         self._offers = 0
-        self._executing = 0  # handlers that run, lost ones included: each occupies a slot
         self._starting = 0
-        self._lost_executing = 0
-        self._to_run_again: deque[Attempt] = deque()  # `start` was sent and not answered
+        self._running_without_lease = 0
+        self._to_start_again: deque[Attempt] = deque()  # `start` was sent and not answered
         self._to_record: deque[StepReport] = deque()
         self._to_finish: deque[Attempt] = deque()
         self._to_release: deque[str] = deque()
         self._with_progress: list[Attempt] = []  # to be renewed at once
-        self._control: deque[str] = deque()
+        self._is_drain_due = False
         self._with_log: dict[str, Attempt] = {}
         self._sends_logs = False
         self._log_at = 0.0  # when lines are sent next
-        self._look_at = 0.0  # when to look for leases to renew
-
-    # -- What can be asked
-
-    @property
-    def running(self) -> int:
-        """Handlers that run now."""
-        return self._executing
-
-    @property
-    def held(self) -> int:
-        """Attempts that started and are not committed yet."""
-        return sum(attempt.phase is not Phase.OFFERED for attempt in self._attempts.values())
+        self._renewal_scan_at = 0.0
 
     @property
     def unreported(self) -> list[Attempt]:
@@ -105,7 +95,7 @@ class WorkerProtocol:
     @property
     def idle(self) -> bool:
         """Whether nothing is running and nothing waits to be reported."""
-        return self._executing == 0 and self.held == 0
+        return self.running == 0 and all(attempt.phase is Phase.OFFERED for attempt in self._attempts.values())
 
     def is_silent(self, now: float) -> bool:
         """Whether the server has been silent for so long that the connection is as good as dead."""
@@ -115,31 +105,28 @@ class WorkerProtocol:
 
     def connected(self, now: float) -> str:
         """A connection is open: the `hello` to send on it."""
-        self._messages.forget()
         self._heard_at = now
         self._heartbeat_at = now + HEARTBEAT_SECONDS
-        self._capacity_told = max(1, self._capacity_wanted())
+        self._capacity_sent = max(1, self._capacity_wanted())
         self._hello_at = now
-        return hello(self._profile, self._capacity_told, self.session_id, is_plain=self._is_plain)
+        return self._profile.hello(self._capacity_sent, self.session_id, for_old_server=self._is_old_server)
 
     def hello_refused(self) -> bool:
-        """The server closed the connection for a fault of protocol instead of a welcome. True if the next `hello`
-        leaves out what an older server does not know."""
-        was_plain, self._is_plain = self._is_plain, True
-        return not was_plain
+        """The server answered `hello` with a protocol error. True the first time: try again without newer members."""
+        was_old, self._is_old_server = self._is_old_server, True
+        return not was_old
 
     def disconnected(self) -> None:
         """The connection is gone. Reservations are not trusted any more; what started goes on under its lease."""
         self.welcomed = False
         self.node_drains = False
         self._messages.forget()
-        self._control.clear()
         self._to_release.clear()
 
     # -- From the server
 
     def receive(self, text: str, now: float) -> None:
-        """One frame. Raises ProtocolViolation for what is no message of this protocol."""
+        """Handle one frame. Raises ProtocolViolation."""
         self._heard_at = now
         try:
             message = decode(text, numbers=self._numbers)
@@ -149,30 +136,24 @@ class WorkerProtocol:
             elif "re" in message:
                 self._on_answer(kind, message, now)
             else:
-                self._on_news(kind, message, now)
+                self._on_notification(kind, message, now)
         except (InvalidJson, KeyError, TypeError, AttributeError) as error:
             raise ProtocolViolation(f"not a message of orbit.worker.v1: {error!r}") from error
 
     def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
         attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"])
-        if "started" in message:
-            self._on_started_offer(attempt, message["started"]["lease_until"], now)
-            return
-        if self.draining or self.node_drains:
-            return  # the server takes it back by itself
-        self._attempts[attempt.attempt_id] = attempt
-        self._offers += 1
-        urgency = attempt.task.get("priority", 0) if self.policy is Policy.STRICT else 0
-        heapq.heappush(self._offered, (-urgency, self._offers, attempt))
+        if "started" in message:  # it holds a lease already, so it runs even if the worker drains
+            self._attempts[attempt.attempt_id] = attempt
+            self.leases.begin(attempt, now)
+            attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
+            self._run(attempt, now)
+        elif not self.draining and not self.node_drains:  # else the server takes it back by itself
+            self._attempts[attempt.attempt_id] = attempt
+            self._offers += 1
+            urgency = attempt.task.get("priority", 0) if self.policy is Policy.STRICT else 0
+            heapq.heappush(self._offered, (-urgency, self._offers, attempt))
 
-    def _on_started_offer(self, attempt: Attempt, lease_until: str, now: float) -> None:
-        """It runs under a lease already, whatever this worker is about to do."""
-        self._attempts[attempt.attempt_id] = attempt
-        self.leases.begin(attempt, now)
-        attempt.lease_ends_at = self.leases.end_as_told(attempt, lease_until)
-        self._run(attempt, now)
-
-    def _on_news(self, kind: str, message: Mapping[str, Any], now: float) -> None:
+    def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
         if kind == "cancel":
             attempt = self._attempts.get(message["attempt_id"])
             if attempt is not None and attempt.phase is Phase.RUNNING:
@@ -189,14 +170,14 @@ class WorkerProtocol:
             self._on_welcome(message, now)
         elif kind == "drain":
             self.node_drains = True
-            self._let_go_of_offers(release=True)
-            self._host.note("node_drains", node=self.node_id, running=self._executing)
+            self._to_release.extend(attempt.holding for attempt in self._drop_offers())
+            self._host.note("node_drains", node=self.node_id, running=self.running)
         elif kind == "drained":
             self.drained = True
         elif kind == "error":
             self._host.note("error", code=message["code"], message=message["message"])
         else:
-            self._host.note("unknown_message", kind=kind)  # of a newer server; it is told, not asked
+            self._host.note("unknown_message", kind=kind)  # from a newer server, which expects no answer
 
     def _on_welcome(self, message: Mapping[str, Any], now: float) -> None:
         self.leases.read(message, self._hello_at)
@@ -213,14 +194,12 @@ class WorkerProtocol:
             "connected", node=self.node_id, session=self.session_id, resumed=message["resumed"], held=len(held)
         )
         self._reconcile(held, now)
-        self._look_at = now
-        if self.draining:
-            self._control.append("drain")
-        self._tell_capacity()
+        self._renewal_scan_at = now
+        self._is_drain_due = self.draining
 
     def _reconcile(self, held: Mapping[str, Mapping[str, Any]], now: float) -> None:
-        """Bring what the worker knows and what the session holds together after a connection was lost."""
-        self._to_run_again.clear()
+        """Compare the worker's attempts with those that the session holds, and queue what must be sent again."""
+        self._to_start_again.clear()
         self._to_record.clear()
         self._to_finish.clear()
         for attempt in list(self._attempts.values()):
@@ -228,7 +207,7 @@ class WorkerProtocol:
                 if attempt.attempt_id not in held or self.draining:
                     del self._attempts[attempt.attempt_id]
             elif attempt.phase is Phase.STARTING:
-                self._to_run_again.append(attempt)
+                self._to_start_again.append(attempt)
             else:
                 attempt.renew_at = now
                 self._to_record.extend(attempt.step_reports)
@@ -238,8 +217,7 @@ class WorkerProtocol:
             if attempt_id in self._attempts:
                 continue
             if item["state"] == "RESERVED":
-                holding = Attempt(attempt_id, item["fencing_token"], {}).holding
-                self._to_release.append(holding)
+                self._to_release.append(Attempt(attempt_id, item["fencing_token"], {}).holding)
             else:
                 # Started by somebody who forgot it. Only its lease can tell whether it still runs.
                 self._host.note("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
@@ -250,29 +228,28 @@ class WorkerProtocol:
         sent = self._messages.answered(kind, message["re"])
         if kind == "error":
             self._on_failed(sent, message, now)
-        else:
-            self._failures = 0
-            if kind == "heartbeat_ack":
-                self.leases.read(message, sent.at)
-            if kind == "draining":
-                self.drain_acknowledged = True
-            if kind in _READERS:
-                items = message["items"]
-                if len(items) != len(sent.attempts):
-                    raise ProtocolViolation(f"{len(items)} items answer {len(sent.attempts)}")
-                read = _READERS[kind]
-                for attempt, item in zip(sent.attempts, items, strict=True):
-                    if item["attempt_id"] != attempt.attempt_id:
-                        raise ProtocolViolation(f"{item['attempt_id']} is answered instead of {attempt.attempt_id}")
-                    read(self, attempt, item, sent.at, now)
+            return
+        self._failures = 0
+        if kind in _READERS:
+            items, read = message["items"], _READERS[kind]
+            if len(items) != len(sent.attempts):
+                raise ProtocolViolation(f"{len(items)} items answer {len(sent.attempts)}")
+            for attempt, item in zip(sent.attempts, items, strict=True):
+                if item["attempt_id"] != attempt.attempt_id:
+                    raise ProtocolViolation(f"{item['attempt_id']} is answered instead of {attempt.attempt_id}")
+                read(self, attempt, item, sent.at, now)
+        elif kind == "heartbeat_ack":
+            self.leases.read(message, sent.at)
+        elif kind == "draining":
+            self.drain_acknowledged = True
 
     def _on_failed(self, sent: Sent, message: Mapping[str, Any], now: float) -> None:
-        """The server could not take the message and the connection stays: say it again, a little later."""
+        """The server could not take the message but keeps the connection: repeat it after a back-off."""
         self._host.note("error", code=message["code"], message=message["message"], about=sent.kind)
         self._failures += 1
         self._held_back_until = now + min(REPEAT_SECONDS_MAX, REPEAT_SECONDS_MIN * 2.0 ** (self._failures - 1))
         if sent.kind == "start":
-            self._to_run_again.extend(sent.attempts)
+            self._to_start_again.extend(sent.attempts)
         elif sent.kind == "step":
             self._to_record.extend(report for report in sent.attempts if report in report.attempt.step_reports)
         elif sent.kind == "finish":
@@ -280,10 +257,10 @@ class WorkerProtocol:
         elif sent.kind == "renew":
             for attempt in sent.attempts:
                 attempt.renew_at = self._held_back_until
-        elif sent.kind in ("drain", "resize"):
-            if sent.kind == "resize":
-                self._capacity_told = -1  # unknown
-            self._control.append(sent.kind)
+        elif sent.kind == "drain":
+            self._is_drain_due = True
+        elif sent.kind == "resize":
+            self._capacity_sent = None
 
     def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         self._starting -= 1
@@ -296,13 +273,12 @@ class WorkerProtocol:
 
     def _run(self, attempt: Attempt, now: float) -> None:
         if now >= attempt.lease_ends_at:
-            # This process stood still (or was suspended) meanwhile: somebody else may be running the task by now.
-            del self._attempts[attempt.attempt_id]
-            self._note("left_to_its_lease", attempt)
+            # This process was frozen or suspended meanwhile: another worker may be running the task by now.
+            self._forget(attempt, "left_to_its_lease")
             return
         attempt.phase = Phase.RUNNING
         attempt.began_at = now
-        self._executing += 1
+        self.running += 1
         self._host.execute(attempt)
         if attempt.stop_at_start is not None:
             self._host.cancel(attempt, attempt.stop_at_start)
@@ -313,31 +289,30 @@ class WorkerProtocol:
             if item.get("message"):
                 self._host.note("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
             if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
-                self._host.cancel(attempt, _CANCEL_IN_RENEWAL)
+                self._host.cancel(attempt, "REQUESTED")
         elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self._attempts:
             self._lose(attempt)
         # A LOST for an attempt that is being reported says nothing: the answer to its `finish` decides.
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        reports = report.attempt.step_reports
-        if report not in reports:
+        attempt = report.attempt
+        if report not in attempt.step_reports:
             return  # given up
-        reports.remove(report)
         if item["status"] in ("RECORDED", "ALREADY"):
+            attempt.step_reports.remove(report)
             report.answer.set_result(None)
         elif item["status"] == "INVALID":
+            attempt.step_reports.remove(report)
             report.answer.set_exception(Fail(item["code"], item["message"]))
         else:
-            reports.append(report)
-            if report.attempt.attempt_id in self._attempts and not report.attempt.lost:
-                self._lose(report.attempt)
-            report.attempt.give_up_steps()
+            if attempt.attempt_id in self._attempts:
+                self._lose(attempt)
+            attempt.give_up_steps()
 
     def expire(self, now: float) -> None:
-        """Stop handlers whose lease has run out by this worker's count. To be called now and then, connected or not.
+        """Cancel handlers whose lease has expired by the worker's clock. Call it regularly, connected or not.
 
-        They are renewed all the same while they run on: if the server still holds the lease, nobody else gets the
-        task.
+        They are still renewed while they run: if the server still holds the lease, no other worker gets the task.
         """
         for attempt in self._attempts.values():
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
@@ -346,11 +321,10 @@ class WorkerProtocol:
 
     def _lose(self, attempt: Attempt) -> None:
         attempt.lost = True
-        self._lost_executing += 1
+        self._running_without_lease += 1
         self._attempts.pop(attempt.attempt_id, None)
         if not attempt.expired:
             self._stop_without_lease(attempt)
-        self._tell_capacity()
 
     def _stop_without_lease(self, attempt: Attempt) -> None:
         self._note("lease_lost", attempt)
@@ -361,15 +335,13 @@ class WorkerProtocol:
         status = item["status"]
         if status in ("COMMITTED", "ALREADY"):
             self._attempts.pop(attempt.attempt_id, None)
-            self._tell_end(attempt, str(item["state"]), now)
+            self._note_end(attempt, str(item["state"]), now)
         elif status == "LOST":
-            self._attempts.pop(attempt.attempt_id, None)
-            self._note("result_discarded", attempt)
-        elif attempt.report_refused or (attempt.expired and attempt.report == _CANCELED):
-            # Twice refused: nothing that this worker can say is taken, so the lease decides. So it does for a handler
-            # that stopped for a lease which the server still held: nobody had cancelled it, and it did not fail.
-            self._attempts.pop(attempt.attempt_id, None)
-            self._note("left_to_its_lease", attempt)
+            self._forget(attempt, "result_discarded")
+        elif attempt.report_refused or (attempt.expired and attempt.report == Report("CANCELED")):
+            # After a second refusal nothing is left to report. A handler that stopped for a lease which the server
+            # still held was not cancelled by anybody, and has not failed either.
+            self._forget(attempt, "left_to_its_lease")
         else:
             self._host.note("report_refused", attempt_id=attempt.attempt_id, code=item["code"], message=item["message"])
             attempt.report_refused = True
@@ -377,8 +349,8 @@ class WorkerProtocol:
             attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
             self._to_finish.append(attempt)
 
-    def _tell_end(self, attempt: Attempt, state: str, now: float) -> None:
-        """What became of the task by this attempt: SCHEDULED or READY is another one, after a failure."""
+    def _note_end(self, attempt: Attempt, state: str, now: float) -> None:
+        """`state` is the task's: after a failure, SCHEDULED or READY means a retry."""
         fields = {
             "handler": attempt.task["handler"],
             "task_id": attempt.task["task_id"],
@@ -390,35 +362,32 @@ class WorkerProtocol:
         else:
             self._host.note("task_failed", **fields, code=attempt.report.code, message=attempt.report.message)
 
+    def _forget(self, attempt: Attempt, event: str) -> None:
+        self._attempts.pop(attempt.attempt_id, None)
+        self._note(event, attempt)
+
     def _note(self, event: str, attempt: Attempt) -> None:
         self._host.note(event, attempt_id=attempt.attempt_id, task_id=attempt.task.get("task_id"))
 
     # -- From the handlers
 
-    def report(self, attempt: Attempt, report: Report) -> None:
-        """The handler ended."""
-        self._executing -= 1
+    def report(self, attempt: Attempt, report: Report | None) -> None:
+        """The handler ended. None: its process died, so nothing is reported or renewed, and the lease decides."""
+        self.running -= 1
         if attempt.lost:
-            self._lost_executing -= 1
+            self._running_without_lease -= 1
+        if report is None:
+            self._forget(attempt, "left_to_its_lease")
+        elif attempt.lost:
             self._note("result_discarded", attempt)
-            self._tell_capacity()
-            return
-        attempt.phase = Phase.REPORTING
-        attempt.report = report
-        self._to_finish.append(attempt)
+        else:
+            attempt.phase = Phase.REPORTING
+            attempt.report = report
+            self._to_finish.append(attempt)
 
-    def abandon(self, attempt: Attempt) -> None:
-        """Nobody knows what became of the handler (its process died): no report, no renewal, the lease decides."""
-        self._executing -= 1
-        if attempt.lost:
-            self._lost_executing -= 1
-            self._tell_capacity()
-        self._attempts.pop(attempt.attempt_id, None)
-        self._note("left_to_its_lease", attempt)
-
-    def progress(self, attempt: Attempt, percent: int, message: str | None) -> None:
-        """The newest progress goes with the next renewal; at once if the last renewal had none to tell."""
-        attempt.progress = (percent, message)
+    def progress(self, attempt: Attempt, progress: Progress) -> None:
+        """The newest progress is sent with the next renewal; at once if the last renewal carried none."""
+        attempt.progress = progress
         if attempt.progress_renews:
             attempt.progress_renews = False
             self._with_progress.append(attempt)
@@ -427,13 +396,13 @@ class WorkerProtocol:
         """The handler waits until this is committed."""
         attempt = report.attempt
         attempt.step_reports.append(report)
-        if attempt.lost or attempt.expired or attempt.attempt_id not in self._attempts:
+        if attempt.expired or attempt.attempt_id not in self._attempts:
             attempt.give_up_steps()
         else:
             self._to_record.append(report)
 
     def write_log(self, attempt: Attempt, text: str) -> None:
-        """Lines of a handler. They are sent once a second, and before its report."""
+        """Log lines of a handler are sent once a second, and before its report."""
         if not attempt.lost:
             attempt.log = attempt.log or Unsent()
             attempt.log.add(text)
@@ -442,40 +411,31 @@ class WorkerProtocol:
     # -- From the owner
 
     def drain(self) -> None:
-        """No more offers; let go of reservations; `drained` becomes true once the last attempt ended."""
-        if not self.draining:
-            self.draining = True
-            self._let_go_of_offers(release=False)
-            if self.welcomed:
-                self._control.append("drain")
+        """Take no more offers and drop the reservations; `drained` becomes true once the last attempt ended."""
+        self.draining = self._is_drain_due = True
+        self._drop_offers()
 
     def pause(self, paused: bool) -> None:
         """Take no new work (capacity 0), or take it again."""
         self.paused = paused
         if paused:
-            self._let_go_of_offers(release=False)
-        self._tell_capacity()
+            self._drop_offers()
 
-    def _let_go_of_offers(self, *, release: bool) -> None:
-        for _, _, attempt in self._offered:
-            if attempt.phase is Phase.OFFERED and self._attempts.pop(attempt.attempt_id, None) is not None and release:
-                self._to_release.append(attempt.holding)
+    def _drop_offers(self) -> list[Attempt]:
+        dropped = [attempt for _, _, attempt in self._offered if self._attempts.get(attempt.attempt_id) is attempt]
+        for attempt in dropped:
+            del self._attempts[attempt.attempt_id]
         self._offered.clear()
+        return dropped
 
     def _capacity_wanted(self) -> int:
         """A handler that runs on without its lease occupies a slot that the server believes to be free."""
-        return 0 if self.paused else max(0, self._profile.capacity - self._lost_executing)
-
-    def _tell_capacity(self) -> None:
-        if self.welcomed and "resize" not in self._control and self._capacity_wanted() != self._capacity_told:
-            self._control.append("resize")
+        return 0 if self.paused else max(0, self._profile.capacity - self._running_without_lease)
 
     # -- What to send now
 
     def frames(self, now: float) -> list[str]:
-        """The messages that are due, gathered: up to 64 items in each, no more of them in flight than the server
-        takes.
-        """
+        """The messages that are due, with up to 64 items each, and no more in flight than the server takes."""
         if not self.welcomed:
             return []
         frames: list[str] = []
@@ -491,14 +451,18 @@ class WorkerProtocol:
         while self._to_finish and self._messages.has_room:
             frames.append(self._messages.full_message("finish", self._to_finish, finish_item))
         while self._to_release and self._messages.has_room:
-            frames.append(self._messages.release(self._to_release))
+            frames.append(self._messages.message("release", (), _take(self._to_release)))
         self._starts(frames, now)
-        while self._control and self._messages.has_room:
-            self._control_message(self._control.popleft(), frames)
+        if self._is_drain_due and self._messages.has_room:
+            self._is_drain_due = False
+            frames.append(self._messages.message("drain"))
+        if (capacity := self._capacity_wanted()) != self._capacity_sent and self._messages.has_room:
+            self._capacity_sent = capacity
+            frames.append(self._messages.resize(capacity))
         return frames
 
     def _logs(self, frames: list[str], now: float) -> None:
-        """What was written, of attempts that are about to be reported at once, of the others once a second."""
+        """The log lines of attempts that are about to be reported, and once a second those of the others."""
         if now >= self._log_at:
             self._log_at = now + LOG_SECONDS
             due = list(self._with_log.values())
@@ -507,23 +471,16 @@ class WorkerProtocol:
         else:
             return
         for start in range(0, len(due), LOGS_PER_FRAME):
-            some = due[start : start + LOGS_PER_FRAME]
-            for attempt in some:
-                del self._with_log[attempt.attempt_id]
-            items = log_items(some)
+            items = [log_item(self._with_log.pop(one.attempt_id)) for one in due[start : start + LOGS_PER_FRAME]]
             if self._sends_logs:
-                # Its answer changes nothing here, whatever it is: lines are not worth sending twice.
+                # Its answer is ignored: lines are not worth sending twice.
                 frames.append(self._messages.message("log", (), items))
 
     def _starts(self, frames: list[str], now: float) -> None:
-        """Start what can run at once, and nothing more: the most urgent first in a STRICT namespace, else in offered
-        order.
-        """
-        room = self._profile.concurrency - self._executing - self._starting
-        attempts: list[Attempt] = []
-        while self._messages.has_room:
-            while len(attempts) < MESSAGE_ITEMS_MAX and self._to_run_again:
-                attempts.append(self._to_run_again.popleft())
+        """Start as many offers as there are free slots: by priority in a STRICT namespace, else as they came."""
+        room = self._profile.concurrency - self.running - self._starting
+        while (self._to_start_again or (room > 0 and self._offered)) and self._messages.has_room:
+            attempts = _take(self._to_start_again)
             while len(attempts) < MESSAGE_ITEMS_MAX and room > 0 and self._offered:
                 attempt = heapq.heappop(self._offered)[2]
                 # Revoked ones are still in the heap; they are not in the table any more.
@@ -534,49 +491,29 @@ class WorkerProtocol:
                     self._starting += 1
                     room -= 1
                     attempts.append(attempt)
-            if not attempts:
-                return
-            frames.append(self._messages.message("start", attempts, [attempt.holding for attempt in attempts]))
-            attempts = []
+            if attempts:
+                frames.append(self._messages.message("start", attempts, [attempt.holding for attempt in attempts]))
 
     def _renewals(self, frames: list[str], now: float) -> None:
-        due = self._with_progress
-        self._with_progress = []
-        if now >= self._look_at:
-            # Once in a while is enough, and a flood of short attempts does not pay for it with every message.
-            self._look_at = now + self.leases.lease_seconds / 15
-            due += [
-                attempt
-                for attempt in self._attempts.values()
-                if attempt.renew_at <= now and attempt.phase in (Phase.RUNNING, Phase.REPORTING)
-            ]
-        seen: set[str] = set()
-        attempts: list[Attempt] = []
-        items: list[str] = []
-        for attempt in due:
-            if attempt.attempt_id in seen or attempt.lost or attempt.attempt_id not in self._attempts:
-                continue
-            seen.add(attempt.attempt_id)
-            attempt.renew_at = now + self.leases.lease_seconds / 3
-            attempts.append(attempt)
-            items.append(renewal_item(attempt))
-            if len(attempts) == MESSAGE_ITEMS_MAX:
-                frames.append(self._messages.message("renew", attempts, items, at=now))
-                attempts, items = [], []
-        if attempts:
-            frames.append(self._messages.message("renew", attempts, items, at=now))
-
-    def _control_message(self, kind: str, frames: list[str]) -> None:
-        if kind == "drain":
-            frames.append(self._messages.message("drain"))
+        due, self._with_progress = self._with_progress, []
+        if now >= self._renewal_scan_at:
+            # Not on every call: a flood of short attempts would pay for the scan with every message.
+            self._renewal_scan_at = now + self.leases.lease_seconds / 15
+            due += [attempt for attempt in self.unreported if attempt.renew_at <= now]
+        if not due:
             return
-        wanted = self._capacity_wanted()
-        if wanted != self._capacity_told:
-            self._capacity_told = wanted
-            frames.append(self._messages.resize(wanted))
+        waiting = deque(attempt for attempt in dict.fromkeys(due) if attempt.attempt_id in self._attempts)
+        while attempts := _take(waiting):
+            for attempt in attempts:
+                attempt.renew_at = now + self.leases.lease_seconds / 3
+            frames.append(self._messages.message("renew", attempts, map(renewal_item, attempts), at=now))
 
 
-_CANCELED = Report("CANCELED")
+def _take(waiting: deque[T]) -> list[T]:
+    """Remove as many items as one message takes."""
+    return [waiting.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(waiting)))]
+
+
 _READERS: dict[str, Callable[[WorkerProtocol, Any, Mapping[str, Any], float, float], None]] = {
     "started": WorkerProtocol._on_started,
     "renewed": WorkerProtocol._on_renewed,

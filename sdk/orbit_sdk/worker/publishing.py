@@ -38,7 +38,7 @@ class ChildOutcome:
 
 
 class ChildPublisher:
-    """Submits with a client that is made with the first child, unless one is given."""
+    """The worker's HTTP client for child tasks, created on first use unless one is given."""
 
     def __init__(self, credentials: Credentials, *, client: OrbitClient | None = None) -> None:
         self._credentials = credentials
@@ -56,14 +56,14 @@ class ChildPublisher:
         return _until_known(lambda: self.client.submit_task(key, task))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
-        """Submits any number of tasks, and repeats what is not known. Their ids, in order. Raises what refuses one."""
+        """Submit any number of tasks and return their ids, in order. Raises the error of one that is refused."""
         batches = (items[first : first + BATCH_ITEMS_MAX] for first in range(0, len(items), BATCH_ITEMS_MAX))
         return [task_id for batch in batches for task_id in _until_known(partial(self._publish_batch, batch))]
 
     def _publish_batch(self, items: Sequence[BatchItem]) -> list[str]:
         try:
             results = self.client.submit_tasks(items).items
-        except InvalidRequest:  # too large together; what is wrong with one of them is said here
+        except InvalidRequest:  # too large for one batch, or one of them is invalid and raises below
             return [self.publish(one.key, one.task).task_id for one in items]
         for result in results:
             if result.error is not None:
@@ -71,28 +71,33 @@ class ChildPublisher:
         return [result.receipt.task_id for result in results if result.receipt is not None]
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        """How those tasks, children of one parent, ended, or what replays them; None if one has not ended."""
+        """The outcomes of these children of one parent, or of their replays; None if one has not ended."""
         return _until_known(partial(self._read_outcomes, task_ids))
 
     def _read_outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
-        known: dict[str, TaskSummary] = {}
-
-        def read(task_id: str) -> TaskSummary:
-            if task_id not in known:
-                known[task_id] = self.client.get_task(task_id)
-                if len(known) == 1:
-                    known.update(_siblings(self.client, known[task_id], task_ids))
-            return known[task_id]
-
+        known = self._siblings(task_ids)
         found = []
         for task_id in task_ids:
-            task = read(task_id)
+            task = known.get(task_id) or self.client.get_task(task_id)
             while task.replayed_as is not None:
-                task = read(task.replayed_as)
+                task = known.get(task.replayed_as) or self.client.get_task(task.replayed_as)
             if not task.ended:
                 return None
             error = None if task.error is None else {"code": task.error.code, "message": task.error.message}
             found.append(ChildOutcome(task.task_id, str(task.state), task.raw.get("result"), error))
+        return found
+
+    def _siblings(self, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
+        """Read the first task, then page through the children of its parent until the others have been seen."""
+        first = self.client.get_task(task_ids[0])
+        found: dict[str, TaskSummary] = {first.task_id: first}
+        missing = set(task_ids[1:])
+        if missing and first.parent_task_id is not None:
+            for task in self.client.list_tasks(parent_task_id=first.parent_task_id, results=True, page_size=_PAGE):
+                found[task.task_id] = task
+                missing.discard(task.task_id)
+                if not missing:
+                    break
         return found
 
     def use(self, credentials: Credentials) -> None:
@@ -116,16 +121,3 @@ def _until_known(request: Callable[[], T]) -> T:
             # Counted from the first failure: a request that timed out has taken all of that time by itself.
             repetition = repetition or Repetition(REPEAT_SECONDS)
             time.sleep(repetition.delay_after(error))
-
-
-def _siblings(client: OrbitClient, child: TaskSummary, task_ids: Sequence[str]) -> dict[str, TaskSummary]:
-    """The children of its parent, from the newest on, until all that are asked for are among them."""
-    found = {child.task_id: child}
-    left = set(task_ids) - found.keys()
-    if left and child.parent_task_id is not None:
-        for task in client.list_tasks(parent_task_id=child.parent_task_id, results=True, page_size=_PAGE):
-            found[task.task_id] = task
-            left.discard(task.task_id)
-            if not left:
-                break
-    return found

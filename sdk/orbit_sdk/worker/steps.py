@@ -1,7 +1,7 @@
-"""Steps of a running task: named parts whose outcome Orbit keeps, so that no later attempt does them again.
+"""Records the steps of a running task, so that no later attempt repeats them.
 
-`Context.step` is written once, as a generator that yields what it waits for: a report to Orbit (a future), or a call of
-the program's own. `done` does it in a thread, `adone` in a coroutine.
+Each operation is written once, as a generator that yields what it waits for: a report to Orbit (a future) or a function
+call. `perform` waits for either in a thread, `aperform` in a coroutine.
 """
 
 from __future__ import annotations
@@ -31,14 +31,13 @@ if TYPE_CHECKING:
 
 _RESULT_LEVEL = 4  # `step` is {"items": [{"result": …}]}
 _LIMIT = "STEP_LIMIT"
+SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
+LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
+REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
+NO_DEFAULT: Any = object()
 
 # Reports (name, event, result as JSON text). The future ends once that is committed, or raises what ends the attempt.
-Tell = Callable[[str, str, str | None], "Future[None]"]
-
-
-SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
-LONGEST_WAIT = timedelta(days=30)  # of one wait; a longer sleep is several of them
-OTHERS_CHILDREN = timedelta(seconds=30)  # between two looks at children that no wait is about
+ReportStep = Callable[[str, str, str | None], Future[None]]
 
 
 def _packed(task_ids: Sequence[str]) -> str:
@@ -58,7 +57,7 @@ def _changed(name: str) -> Fail:
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of the program's own function, or one of ours that `blocks`."""
+    """A function call. In a coroutine, one that `blocks` is moved to a thread."""
 
     function: Callable[..., Any]
     args: Sequence[Any] = ()
@@ -66,28 +65,28 @@ class Call:
     blocks: bool = False
 
 
-Work = Generator["Future[Any] | Call", Any, Any]
+Work = Generator[Future[Any] | Call, Any, Any]
 
-_inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # whose function runs here
+_inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
 
 
 class Steps:
-    """The steps of one attempt. `recorded` are those that earlier attempts left, as `started` tells them."""
+    """The steps of one attempt. `recorded` are those of earlier attempts, as the message `started` lists them."""
 
     def __init__(
         self,
         task: OfferedTask,
         recorded: Sequence[Mapping[str, Any]],
-        tell: Tell,
+        report: ReportStep,
         *,
         in_coroutine: bool,
         now: Callable[[], datetime],
         numbers: Numbers = Numbers.EXACT,
     ) -> None:
         self.done: dict[str, Any] = {step["name"]: step.get("result") for step in recorded if step["state"] == "DONE"}
-        self._tell = tell
+        self._report = report
         self._task_id = task.task_id
-        # A task that is back because its time came need not ask which clock is right: this was that time.
+        # The server woke the task no earlier than this, whatever the local clock says.
         self._woken_at = task.available_at
         self._now = now
         self.in_coroutine = in_coroutine
@@ -95,11 +94,11 @@ class Steps:
         self._numbers = numbers
         self.wait: dict[str, Any] = {}  # what the attempt ends for, once it has come to a wait
         self._named: set[str] = set()
-        self._once_over: Future[None] | None = None  # of the last step that must not run twice
+        self._once_over: Future[None] | None = None  # ends with the latest once step
         self._lock = threading.Lock()
 
     def use(self, name: str) -> None:
-        """Each name stands for one step of the attempt. Raises DuplicateStep, and ConfigError for what is no name."""
+        """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
         if checked_name(name, "a step's name").startswith(SIGNAL_PREFIX):
             raise ConfigError(f"a step's name must not begin with {SIGNAL_PREFIX!r}")
         if name in self._named:
@@ -107,7 +106,7 @@ class Steps:
         self._named.add(name)
 
     def _use_outside(self, name: str) -> None:
-        """For what cannot be done while a step that must not run twice is open."""
+        """`use`, for operations that are not allowed inside a once step."""
         self.use(name)
         if _inside_once.get() is self:
             raise ConfigError(f"{name!r} must not stand inside of a step with once=True: put it before or behind that")
@@ -136,7 +135,7 @@ class Steps:
             raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
 
     def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
-        """One after the other, wherever they are called: a person can be asked about one."""
+        """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
         self._use_outside(name)
         if name in self.done:
             return self.done[name]
@@ -147,15 +146,15 @@ class Steps:
             if before is not None:
                 yield before
             try:
-                yield self._tell(name, "BEGUN", None)
+                yield self._report(name, "BEGUN", None)
             except asyncio.CancelledError:
-                yield self._tell(name, "UNDONE", None)  # asked to stop before the work began
+                yield self._report(name, "UNDONE", None)  # asked to stop before the work began
                 raise
             outside = _inside_once.set(self)
             try:
                 result = yield call
             except refused:
-                yield self._tell(name, "UNDONE", None)
+                yield self._report(name, "UNDONE", None)
                 raise
             except Unknown:
                 raise
@@ -182,7 +181,7 @@ class Steps:
             raise self._suspended(until=until)
         yield Call(self._pause, (max(0.0, left),))
 
-    def wait_for(self, name: str, seconds: float | None) -> Work:
+    def wait_for(self, name: str, seconds: float | None, default: Any) -> Work:
         """The payload of the signal. See `Context.wait_for`."""
         checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
         self._use_outside(name)
@@ -195,7 +194,9 @@ class Steps:
             if until is None or self._woken_at < until:  # only an attempt that began later knows all that came in time
                 raise self._suspended(until=until, signals=[name])
             yield from self.record(over, None)  # a signal that comes from now on is too late for every later attempt
-        raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
+        if default is NO_DEFAULT:
+            raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
+        return default
 
     def gather(
         self,
@@ -212,9 +213,7 @@ class Steps:
             submitted = yield Call(submit, blocks=True)
             yield from self.record(name, {"parent": self._task_id, "children": _packed(submitted)})
             raise self._suspended(children=True)  # whether they have ended already is known to Orbit
-        recorded = self.done[name]
-        if not isinstance(recorded, dict) or recorded.keys() != {"parent", "children"}:
-            raise _changed(name)
+        recorded = self._recorded(name, "parent", "children")
         if len(task_ids := _unpacked(recorded["children"])) != count:
             raise _changed(name)
         is_replay = recorded["parent"] != self._task_id
@@ -225,7 +224,7 @@ class Steps:
         # A replay looks anew at children that did not succeed: they may have been replayed since, too.
         found = yield Call(outcomes, (task_ids,), blocks=True)
         if found is None:
-            raise self._suspended(until=self._now() + OTHERS_CHILDREN) if is_replay else self._suspended(children=True)
+            raise self._suspended(until=self._now() + REPLAY_POLL) if is_replay else self._suspended(children=True)
         if over not in self.done:
             try:
                 yield from self.record(over, [asdict(outcome) for outcome in found])
@@ -237,7 +236,7 @@ class Steps:
     def _suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
     ) -> Suspended:
-        """What branches of a coroutine wait for at the same time is one wait, which ends with the first of it."""
+        """Merge the waits of a coroutine's branches into one, which ends with the first of them."""
         if until is not None:
             known = parse_instant(self.wait["until"]) if "until" in self.wait else until
             self.wait["until"] = format_instant(min(until, known, self._now() + LONGEST_WAIT))
@@ -248,43 +247,43 @@ class Steps:
         return Suspended(self.wait)
 
     def _until(self, name: str, seconds: float) -> Generator[Future[Any] | Call, Any, datetime]:
-        """When the wait of that name ends at the latest: what the first attempt said that came here."""
+        """The deadline of a wait, as the first attempt that reached it has recorded it."""
         if name not in self.done:
             yield from self.record(name, {"until": format_instant(self._now() + timedelta(seconds=seconds))})
+        return parse_instant(self._recorded(name, "until")["until"])
+
+    def _recorded(self, name: str, *members: str) -> dict[str, Any]:
+        """The record of a wait. Raises Fail if the name belonged to another kind of step before."""
         recorded = self.done[name]
-        if not isinstance(recorded, dict) or recorded.keys() != {"until"}:
+        if not isinstance(recorded, dict) or recorded.keys() != set(members):
             raise _changed(name)
-        return parse_instant(recorded["until"])
+        return recorded
 
     def record(self, name: str, result: Any) -> Work:
-        """Keeps a result and gives it back as every later attempt will see it. Raises InvalidJson, and Fail for what
-        cannot be kept."""
+        """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
         text = encode_text(result, level=_RESULT_LEVEL)
         if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
             raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
-        yield self._tell(name, "DONE", text)
+        yield self._report(name, "DONE", text)
         self.done[name] = decode(text, numbers=self._numbers)
         return self.done[name]
 
 
-def done(wish: Future[Any] | Call) -> Any:
-    """What a step waits for, in a thread."""
-    return wish.result() if isinstance(wish, Future) else wish.function(*wish.args, **wish.kwargs)
+def perform(action: Future[Any] | Call) -> Any:
+    return action.result() if isinstance(action, Future) else action.function(*action.args, **action.kwargs)
 
 
-async def adone(wish: Future[Any] | Call) -> Any:
-    """The same in a coroutine. What the program's function returns is awaited if it can be."""
-    if isinstance(wish, Future):
-        return await _answered(wish)
-    if wish.blocks:
-        return await asyncio.to_thread(wish.function, *wish.args)
-    answer = wish.function(*wish.args, **wish.kwargs)
-    return await answer if inspect.isawaitable(answer) else answer
+async def aperform(action: Future[Any] | Call) -> Any:
+    if isinstance(action, Future):
+        return await _answered(action)
+    if action.blocks:
+        return await asyncio.to_thread(action.function, *action.args)
+    result = action.function(*action.args, **action.kwargs)
+    return await result if inspect.isawaitable(result) else result
 
 
 async def _answered(future: Future[Any]) -> Any:
-    """A report that was sent is waited for even if the handler is cancelled meanwhile: what is recorded must be
-    known."""
+    """Wait for the answer to a report even if the handler is cancelled meanwhile: it must know what was recorded."""
     answer = asyncio.wrap_future(future)
     cancelled: asyncio.CancelledError | None = None
     while not answer.done():

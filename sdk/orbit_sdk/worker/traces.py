@@ -1,6 +1,6 @@
 """Records a span for each attempt in the trace of its submit, where OpenTelemetry is set up.
 
-Looks only where the program has imported OpenTelemetry already: nothing is imported for those who do not use it.
+OpenTelemetry is used only if the program has imported it already.
 """
 
 from __future__ import annotations
@@ -25,27 +25,21 @@ def attempt_span(context: Context) -> Iterator[Any]:
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
     task = context.task
-    parent = Parent()
-    if task.traceparent is not None:
-        parent = TraceContextTextMapPropagator().extract({"traceparent": task.traceparent}, context=parent)
+    carrier = {} if task.traceparent is None else {"traceparent": task.traceparent}
+    parent = TraceContextTextMapPropagator().extract(carrier, context=Parent())
+    attributes: dict[str, str | int] = {
+        "orbit.task_id": task.task_id,
+        "orbit.attempt_id": context.attempt_id,
+        "orbit.attempt": task.attempt,
+        "orbit.handler": task.handler,
+        "orbit.handler_version": task.handler_version,
+    }
     tracer = trace.get_tracer("orbit_sdk", VERSION)
-    with tracer.start_as_current_span(
-        "orbit attempt",
-        context=parent,
-        kind=trace.SpanKind.CONSUMER,
-        attributes={
-            "orbit.task_id": task.task_id,
-            "orbit.attempt_id": context.attempt_id,
-            "orbit.attempt": task.attempt,
-            "orbit.handler": task.handler,
-            "orbit.handler_version": task.handler_version,
-        },
-    ) as span:
+    with tracer.start_as_current_span("orbit attempt", parent, trace.SpanKind.CONSUMER, attributes) as span:
         yield span
 
 
-def reported(span: Any, outcome: str) -> None:
-    """How the attempt ended."""
+def set_outcome(span: Any, outcome: str) -> None:
     if span is not None:
         span.set_attribute("orbit.outcome", outcome)
         if outcome == "FAILED":

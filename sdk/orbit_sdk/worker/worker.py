@@ -1,4 +1,4 @@
-"""`Worker`: the class that programs create, register handlers on and run. `runtime.py` does its work."""
+"""Defines `Worker`, which programs create, register handlers on and run. `runtime.py` does its work."""
 
 from __future__ import annotations
 
@@ -6,10 +6,9 @@ import asyncio
 import os
 import pickle
 import socket
-import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Any, Self, TypeVar
 
 from orbit_sdk.credentials import Credentials
@@ -18,11 +17,10 @@ from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_
 from orbit_sdk.names import checked_name
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
-from orbit_sdk.version import VERSION
-from orbit_sdk.worker.events import Announcer
+from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handlers import Handlers, RunIn
+from orbit_sdk.worker.messages import Profile
 from orbit_sdk.worker.processes import is_spawned_child
-from orbit_sdk.worker.profile import Profile
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -80,7 +78,6 @@ class Worker:
         self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
         self.handlers = Handlers()
         self._runtime: Runtime | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
         self._abandoned = 0
@@ -134,26 +131,24 @@ class Worker:
 
         In a child process that loads this program for a handler with `process=True` it does nothing.
         """
-        announcer = Announcer(print_line=None if quiet else _print_line, as_json=json)
-        return asyncio.run(self._work(announcer, signals=signals))
+        return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
 
     async def run_async(self, *, json: bool = False, quiet: bool = True) -> int:
         """`run` inside an event loop that is running already; no signals are taken over."""
-        announcer = Announcer(print_line=None if quiet else _print_line, as_json=json)
-        return await self._work(announcer, signals=False)
+        return await self._work(EventLog(quiet, json), signals=False)
 
-    async def _work(self, announcer: Announcer, *, signals: bool, ready: Callable[[], None] | None = None) -> int:
+    async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
         if is_spawned_child():
             return 0
         if self._runtime is not None:
             raise ConfigError(f"{self!r} is running already")
-        runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, announcer)
-        self._loop, self._runtime = asyncio.get_running_loop(), runtime
+        self._runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, log)
+        ready()
         try:
             with stop_signals(self.stop) if signals else nullcontext():
-                return await runtime.run(ready=ready)
+                return await self._runtime.run()
         finally:
-            self._runtime = self._loop = None
+            self._runtime = None
 
     def start(self) -> Self:
         """Work in a background thread; `close` (or leaving the `with`) drains and waits. Raises ConfigError."""
@@ -164,13 +159,13 @@ class Worker:
                 "this program is being loaded by a child process for a handler with process=True: "
                 'put what starts the worker below `if __name__ == "__main__":`'
             )
-        self._profile()  # what is wrong with it is said here
+        self._profile()  # raises in the caller's thread
         ready = threading.Event()
         self._failure, self._abandoned = None, 0
 
         def work() -> None:
             try:
-                self._abandoned = asyncio.run(self._work(Announcer(), signals=False, ready=ready.set))
+                self._abandoned = asyncio.run(self._work(EventLog(), signals=False, ready=ready.set))
             except BaseException as error:
                 self._failure = error
             finally:
@@ -183,7 +178,7 @@ class Worker:
 
     def stop(self) -> None:
         """Begin to drain; called again, leave at once. From any thread, and from signal handlers."""
-        self._tell(lambda runtime: runtime.stop())
+        self._call_soon(Runtime.stop)
 
     def close(self) -> int:
         """Drain, and wait for the background thread. The number of attempts left to their leases.
@@ -208,20 +203,20 @@ class Worker:
 
     def pause(self) -> None:
         """Take no new tasks; what runs goes on."""
-        self._tell(lambda runtime: runtime.pause(True))
+        self._call_soon(Runtime.pause, True)
 
     def resume(self) -> None:
-        self._tell(lambda runtime: runtime.pause(False))
+        self._call_soon(Runtime.pause, False)
 
     @property
     def connected(self) -> bool:
-        """Whether the worker is welcome on a node at this moment."""
-        return self._runtime is not None and self._runtime.connected
+        """Whether the worker is connected to a node at this moment."""
+        return self._runtime is not None and self._runtime.protocol.welcomed
 
     @property
     def running(self) -> int:
         """How many handlers run at this moment."""
-        return 0 if self._runtime is None else self._runtime.running
+        return 0 if self._runtime is None else self._runtime.protocol.running
 
     def __enter__(self) -> Self:
         return self.start()
@@ -229,13 +224,10 @@ class Worker:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _tell(self, act: Callable[[Runtime], None]) -> None:
-        loop, runtime = self._loop, self._runtime
-        if loop is not None and runtime is not None:
-            try:
-                loop.call_soon_threadsafe(act, runtime)
-            except RuntimeError:  # the loop has just ended by itself
-                return
+    def _call_soon(self, method: Callable[..., None], *args: Any) -> None:
+        if (runtime := self._runtime) is not None:
+            with suppress(RuntimeError):  # the loop has just ended by itself
+                runtime.loop.call_soon_threadsafe(method, runtime, *args)
 
     def _profile(self) -> Profile:
         if not len(self.handlers):
@@ -255,7 +247,6 @@ class Worker:
             resource_keys=self.resource_keys,
             normal_reserved_slots=self.normal_reserved_slots,
             steps=any(handler.steps for handler in self.handlers),
-            sdk=f"orbit-sdk/{VERSION} python",
         )
 
 
@@ -280,8 +271,3 @@ def _checked_queues(credentials: Credentials, queues: Sequence[str]) -> list[str
     if len(set(queue_ids)) != len(queue_ids):
         raise ConfigError("queues names a queue twice")
     return queue_ids
-
-
-def _print_line(line: str) -> None:
-    sys.stdout.write(line + "\n")
-    sys.stdout.flush()

@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from orbit_sdk.worker.attempts import Attempt
-from orbit_sdk.worker.messages import ProtocolViolation
+from orbit_sdk.worker.messages import Profile, ProtocolViolation
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.profile import Profile
 from orbit_sdk.worker.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
 from tasks_app.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
@@ -45,7 +44,7 @@ class Talk:
     def __init__(self, *, concurrency: int = 4, capacity: int | None = None, policy: Policy = Policy.AGED) -> None:
         self.host = Recorder()
         self.policy = policy
-        self.profile = Profile("w", concurrency, capacity or concurrency, [QUEUE], [("h", "v1")], sdk="test")
+        self.profile = Profile("w", concurrency, capacity or concurrency, [QUEUE], [("h", "v1")])
         self.core = WorkerProtocol(self.profile, self.host)
         self.now = 1000.0
         self.welcome()
@@ -294,7 +293,7 @@ def test_a_lost_renewal_of_an_attempt_whose_process_died_costs_no_slot() -> None
     (attempt,) = talk.start_all()
     talk.now += 11
     message = renew(talk)
-    talk.core.abandon(attempt)
+    talk.core.report(attempt, None)
     talk.hear(wire.renewed(re=message.seq, items=[wire.Lost(attempt.attempt_id)]))
 
     assert talk.say() == []
@@ -421,7 +420,7 @@ def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals() -> None:
     (attempt,) = talk.start_all()
     told = []
     for step in range(301):  # thirty seconds, which is one lease
-        talk.core.progress(attempt, step // 4, None)
+        talk.core.progress(attempt, (step // 4, None))
         for renew in [message for message in talk.say() if isinstance(message, wire.Renew)]:
             told.append(renew.items[0].percent)
             talk.hear(wire.answer("renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US)]))
@@ -436,7 +435,7 @@ def test_a_progress_that_was_not_taken_does_not_lose_the_lease() -> None:
     talk = Talk()
     talk.offer(1)
     (attempt,) = talk.start_all()
-    talk.core.progress(attempt, 1, None)
+    talk.core.progress(attempt, (1, None))
     (renew,) = talk.say()
     talk.hear(
         wire.answer(

@@ -1,5 +1,4 @@
-"""Test helpers for programs that use Orbit: run a handler in process, or use an in-memory Orbit that can lose
-answers."""
+"""Helps to test programs that use Orbit: runs a handler in process, or plays an Orbit in memory."""
 
 from orbit_sdk.testing.handlers import HandlerRun, run_handler
 from orbit_sdk.testing.memory import InMemoryOrbit, orbit_in_memory

@@ -1,4 +1,4 @@
-"""Running a handler in process, as a worker would."""
+"""Runs a handler in the calling thread, as a worker would."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from orbit_sdk.instants import format_instant
 from orbit_sdk.jsoncodec import Numbers, decode, encode
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
-from orbit_sdk.wire import without_none
-from orbit_sdk.worker.context import Context, OfferedTask
+from orbit_sdk.worker.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.execution import execute, execute_coroutine
 from orbit_sdk.worker.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.outcomes import Report
@@ -61,51 +60,72 @@ class _Recorder(ChildPublisher):
         return [self.publish(item.key, item.task).task_id for item in items]
 
     def outcomes(self, task_ids: Sequence[str]) -> None:
-        """They were not run."""
+        """None has ended: they are never run."""
 
 
 class Died(BaseException):
-    """The worker of an in-memory attempt is gone. (An event loop lets no SystemExit of a branch be caught.)"""
+    """The worker of an in-memory attempt is gone. Not a SystemExit, which an event loop lets nobody catch."""
 
 
-class RecordingContext(Context):
-    """A context that keeps what it was told."""
+class LocalAttempt:
+    """One attempt without a worker. It keeps what its handler reports.
+
+    `steps` are the results of earlier attempts. If the worker `dies`, it does so at (step, "after") that step is
+    recorded, or at (step, "report") just before.
+    """
 
     def __init__(
         self,
-        recorded: Mapping[str, Any],
+        handler: Handler,
+        offer: Mapping[str, Any],
         *,
-        in_coroutine: bool,
-        now: Callable[[], datetime],
-        dies: tuple[str, str] | None,
-        **members: Any,
+        publisher: ChildPublisher,
+        numbers: Numbers,
+        steps: Mapping[str, Any],
+        dies: tuple[str, str] | None = None,
+        now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """`recorded` are the results that earlier attempts left, by step. The worker `dies` (step, "after") it is
-        recorded, or (step, "report") before."""
-        self.reported: list[tuple[int, str | None]] = []
-        super().__init__(**members, on_progress=self.reported.append)
-        self.recorded = dict(recorded)
-        self.open_step: str | None = None
-        self.dies = dies
+        self._handler = handler
+        self._dies = dies
         self.has_died = False
-        told = [{"name": name, "state": "DONE", "result": result} for name, result in recorded.items()]
-        self._steps = Steps(self.task, told, self._tell, in_coroutine=in_coroutine, now=now)
+        self.progress: list[Progress] = []
+        self.steps = dict(steps)
+        self.open_step: str | None = None
+        task = OfferedTask(decode(encode(offer), numbers=numbers))
+        self.context = Context(
+            attempt_id=secrets.token_hex(16),
+            fencing_token=str(task.attempt),
+            task=task,
+            publisher=publisher,
+            on_progress=self.progress.append,
+        )
+        done = [{"name": name, "state": "DONE", "result": result} for name, result in steps.items()]
+        self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
-    def _tell(self, name: str, event: str, result: str | None) -> Future[None]:
-        if self.has_died or (self.dies == (name, "report") and event == "DONE"):
-            raise self._death()
+    def run(self) -> Report:
+        if self._handler.run_in is RunIn.COROUTINE:
+            return asyncio.run(self._run_coroutine())
+        return execute(self._handler, self.context, with_traceback=True)
+
+    async def _run_coroutine(self) -> Report:
+        if self.context.cancelled and (task := asyncio.current_task()) is not None:
+            task.cancel()
+        return await execute_coroutine(self._handler, self.context, with_traceback=True)
+
+    def _record(self, name: str, event: str, result: str | None) -> Future[None]:
+        self._die_if(event == "DONE" and self._dies == (name, "report"))
         self.open_step = name if event == "BEGUN" else None if name == self.open_step else self.open_step
         if event == "DONE":
-            self.recorded[name] = decode(result or "null")
-            if self.dies == (name, "after"):
-                raise self._death()
+            self.steps[name] = decode(result or "null")
+            self._die_if(self._dies == (name, "after"))
         committed: Future[None] = Future()
         committed.set_result(None)
         return committed
 
-    def _death(self) -> BaseException:
-        self.has_died = True
-        return Died()
+    def _die_if(self, is_due: bool) -> None:
+        self.has_died |= is_due
+        if self.has_died:
+            raise Died
 
 
 def run_handler(
@@ -128,31 +148,25 @@ def run_handler(
     the results that earlier attempts recorded, by step.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
-    members = without_none(
-        {
-            "task_id": task_id or _TASK_ID,
-            "queue_id": _QUEUE_ID,
-            "handler": handler.name,
-            "handler_version": handler.version,
-            "payload_version": "v1",
-            "priority": priority,
-            "attempt": attempt,
-            "available_at": format_instant(datetime.now(UTC)),
-            "resource_key": resource_key,
-            "deadline_at": None if deadline_at is None else format_instant(deadline_at),
-        }
-    )
-    recorder = _Recorder()
-    context, report = run_offer(
-        handler,
-        {**members, "payload": payload},
-        fencing_token=str(attempt),
-        publisher=recorder,
-        cancel_reason=cancel_reason,
-        decimals=decimals,
-        steps=steps or {},
-    )
+    offer = {
+        "task_id": task_id or _TASK_ID,
+        "queue_id": _QUEUE_ID,
+        "handler": handler.name,
+        "handler_version": handler.version,
+        "payload_version": "v1",
+        "payload": payload,
+        "priority": priority,
+        "attempt": attempt,
+        "available_at": format_instant(datetime.now(UTC)),
+        "resource_key": resource_key,
+        "deadline_at": None if deadline_at is None else format_instant(deadline_at),
+    }
     numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
+    recorder = _Recorder()
+    local = LocalAttempt(handler, offer, publisher=recorder, numbers=numbers, steps=steps or {})
+    if cancel_reason is not None:
+        local.context._cancel(cancel_reason)
+    report = local.run()
     details = None if report.details is None else decode(report.details, numbers=numbers)
     return HandlerRun(
         outcome=report.outcome,
@@ -160,47 +174,8 @@ def run_handler(
         error=None if report.code is None else TaskError(report.code, report.message, details),
         retryable=report.outcome == "FAILED" and report.retryable,
         retry_after=None if report.retry_after_ms is None else report.retry_after_ms / 1000,
-        progress=tuple(context.reported),
+        progress=tuple(local.progress),
         published=tuple(recorder.published),
-        steps=context.recorded,
+        steps=local.steps,
         wait=None if report.wait is None else decode(report.wait),
     )
-
-
-def run_offer(
-    handler: Handler,
-    members: dict[str, Any],
-    *,
-    fencing_token: str,
-    publisher: ChildPublisher,
-    cancel_reason: str | None = None,
-    decimals: bool = False,
-    steps: Mapping[str, Any] | None = None,
-    dies: tuple[str, str] | None = None,
-    now: Callable[[], datetime] = lambda: datetime.now(UTC),
-) -> tuple[RecordingContext, Report]:
-    """Run the handler of an offer in this thread (a coroutine in an event loop of its own)."""
-    numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
-    context = RecordingContext(
-        steps or {},
-        in_coroutine=handler.run_in is RunIn.COROUTINE,
-        now=now,
-        dies=dies,
-        attempt_id=secrets.token_hex(16),
-        fencing_token=fencing_token,
-        task=OfferedTask(decode(encode(members), numbers=numbers)),
-        publisher=publisher,
-    )
-    if cancel_reason is not None:
-        context._cancel(cancel_reason)
-    if handler.run_in is RunIn.COROUTINE:
-        return context, asyncio.run(_cancelled_or_not(handler, context))
-    return context, execute(handler, context, with_traceback=True)
-
-
-async def _cancelled_or_not(handler: Handler, context: Context) -> Report:
-    if context.cancelled:
-        task = asyncio.current_task()
-        assert task is not None  # noqa: S101 (asyncio.run makes one)
-        task.cancel()
-    return await execute_coroutine(handler, context, with_traceback=True)

@@ -1,4 +1,4 @@
-"""An in-memory Orbit: the real client and its checks over a transport that ends in a dictionary.
+"""Plays an Orbit in memory: the real client, over a transport that answers from a `Store`.
 
 It keeps what a client's code depends on: idempotency, conflicts, quotas, batch statuses, and answers that are lost or
 unknown on demand. It has no plans and no operations, and its workers are `run_pending`.
@@ -22,19 +22,24 @@ from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.jsoncodec import Numbers, decode, encode
+from orbit_sdk.models.queues import Queue
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.states import BatchStatus, Policy, TaskState
-from orbit_sdk.testing.handlers import run_offer
-from orbit_sdk.testing.store import Acceptance, QueueRow, Store, TaskRow, as_json
+from orbit_sdk.testing.handlers import LocalAttempt
+from orbit_sdk.testing.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.testing.submissions import Refused
 from orbit_sdk.wire import Request, Response
 from orbit_sdk.worker.context import OfferedTask
 from orbit_sdk.worker.flows import built_in_handler
 from orbit_sdk.worker.handlers import Handler, Handlers
-from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.publishing import ChildPublisher
 from orbit_sdk.worker.worker import Worker
 
+Json = dict[str, Any]
+
+_BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
+_ID = re.compile("(?<=/)[0-9a-f]{32}")
 _AGED_STEP = timedelta(seconds=30)
 _OFFERED = {*OfferedTask.__annotations__, "available_at"}
 
@@ -82,9 +87,7 @@ class InMemoryOrbit(OrbitClient):
     # -- What goes wrong on demand
 
     def lose_next_answer(self, *, took_effect: bool = True) -> None:
-        """The next request ends in ConnectionLost; whether it was carried out is your choice, and not the caller's
-        to know.
-        """
+        """The next request ends in ConnectionLost. Its caller cannot tell whether it `took_effect`."""
         self.faults.lost_answers.append(took_effect)
 
     def unknown_next_commit(self, *, took_effect: bool = True) -> None:
@@ -103,7 +106,7 @@ class InMemoryOrbit(OrbitClient):
         with self.store.lock:
             task = self.store.task(task_id)
             task.attempts = max(1, task.attempts)
-            self.store.move(task, TaskState.UNKNOWN, "UNKNOWN")
+            self.store.move(task, TaskState.UNKNOWN)
 
     def die_after(self, step: str) -> None:
         """The next worker that records this step as done dies right after it."""
@@ -136,103 +139,48 @@ class InMemoryOrbit(OrbitClient):
         while limit is None or ran < limit:
             with self.store.lock:
                 self.store.let_time_pass()
-                task = self._next_ready(known)
-                if task is None:
+                ready = [
+                    (task, handler)
+                    for task in self.store.tasks.values()
+                    if task.state is TaskState.READY
+                    and not self.store.queues[task.queue_id].paused
+                    and (handler := _handler_of(task, known))
+                ]
+                if not ready:
                     break
+                task, handler = min(ready, key=lambda pair: self._claim_order(pair[0]))
                 task.attempts += 1
                 self.store.move(task, TaskState.RUNNING, "STARTED")
-            self._run_one(task, known)
+            self._run(task, handler)
             ran += 1
         return ran
 
-    def _next_ready(self, handlers: Handlers) -> TaskRow | None:
-        ready = [
-            task
-            for task in self.store.tasks.values()
-            if task.state is TaskState.READY
-            and not self.store.queues[task.queue_id].paused
-            and _handler_of(task, handlers) is not None
-        ]
-        return min(ready, key=self._place, default=None)
-
-    def _place(self, task: TaskRow) -> tuple[Any, datetime, int]:
+    def _claim_order(self, task: TaskRow) -> tuple[Any, datetime]:
         aged = self.store.policy is Policy.AGED
-        urgency = task.available_at - task.priority * _AGED_STEP if aged else -task.priority
-        return urgency, task.available_at, task.number
+        return task.available_at - task.priority * _AGED_STEP if aged else -task.priority, task.available_at
 
-    def _run_one(self, task: TaskRow, handlers: Handlers) -> None:
-        handler = _handler_of(task, handlers)
-        assert handler is not None  # noqa: S101 (`_next_ready` looked)
-        offer = {name: value for name, value in as_json(task).items() if name in _OFFERED}
+    def _run(self, task: TaskRow, handler: Handler) -> None:
+        offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
         offer |= {"payload": task.document["payload"], "attempt": task.attempts}
         death = next((death for death in self.faults.deaths if death[0] not in task.steps), None)
-        context, report = run_offer(
-            handler,
-            offer,
-            fencing_token=str(task.attempts),
-            publisher=ChildPublisher(self.credentials, client=self),
-            decimals=self._numbers is Numbers.DECIMAL,
-            steps=task.steps,
-            dies=death,
-            now=self.store.now,
+        publisher = ChildPublisher(self.credentials, client=self)
+        attempt = LocalAttempt(
+            handler, offer, publisher=publisher, numbers=self._numbers, steps=task.steps, dies=death, now=self.store.now
         )
+        report = attempt.run()
         with self.store.lock:
-            task.steps |= context.recorded  # signals may have come meanwhile
-            task.open_step = context.open_step
-            if context.has_died and death is not None:
+            task.steps |= attempt.steps  # signals may have come meanwhile
+            task.open_step = attempt.open_step
+            if attempt.has_died and death is not None:
                 self.faults.deaths.remove(death)
-                _lose(self.store, task)
+                self.store.lose_worker(task)
             else:
-                _finish(self.store, task, report)
+                self.store.finish(task, report)
 
 
 def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
-    document = task.document
-    name, version = document["handler"], document["handler_version"]
+    name, version = task.document["handler"], task.document["handler_version"]
     return built_in_handler(name, version) or handlers.get(name, version)
-
-
-def _lose(store: Store, task: TaskRow) -> None:
-    """The worker died: what was recorded stays, and an open step is a question for a person."""
-    if task.open_step is not None:
-        task.error = {"code": "STEP_UNKNOWN", "message": "a step had begun", "details": {"step": task.open_step}}
-    if task.open_step is not None or task.retry["mode"] != "SAFE":
-        store.move(task, TaskState.UNKNOWN, "UNKNOWN")
-    elif task.attempts < task.max_attempts:
-        store.move(task, TaskState.READY, "RETRY_SCHEDULED")
-    else:
-        task.error = {"code": "WORKER_LOST", "message": "the worker was lost and no attempt is left"}
-        store.move(task, TaskState.FAILED, "FAILED")
-
-
-def _finish(store: Store, task: TaskRow, report: Report) -> None:
-    """The end of an attempt, by the table of docs/task-lifecycle.md."""
-    if report.outcome == "SUCCEEDED":
-        task.result = None if report.result is None else decode(report.result, numbers=Numbers.LITERAL)
-        store.move(task, TaskState.SUCCEEDED, "SUCCEEDED")
-        return
-    if report.outcome == "WAITING":
-        task.max_attempts += 1
-        store.suspend(task, decode(report.wait or "{}"))
-        return
-    if report.outcome == "CANCELED":
-        store.move(task, TaskState.CANCELED, "CANCELED")
-        return
-    task.error = {"code": report.code, "message": report.message}
-    if report.details is not None:
-        task.error["details"] = decode(report.details, numbers=Numbers.LITERAL)
-    if report.outcome == "UNKNOWN" or task.open_step is not None:
-        store.move(task, TaskState.UNKNOWN, "UNKNOWN")
-        return
-    retry = task.retry
-    may_repeat = retry["mode"] == "SAFE" and report.retryable and task.attempts < task.max_attempts
-    if not may_repeat or task.cancel_requested:
-        store.move(task, TaskState.FAILED, "FAILED")
-        return
-    backoff = retry["initial_backoff_ms"] * retry["multiplier"] ** (task.attempts - 1)
-    delay_ms = min(backoff, retry["max_backoff_ms"]) if report.retry_after_ms is None else report.retry_after_ms
-    task.available_at = store.now() + timedelta(milliseconds=delay_ms)
-    store.move(task, TaskState.SCHEDULED if delay_ms else TaskState.READY, "RETRY_SCHEDULED")
 
 
 @contextmanager
@@ -251,7 +199,7 @@ def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryO
 
 
 class _MemoryTransport:
-    """Requests of the contract, answered from the store."""
+    """Answers the requests of the HTTP API from the store."""
 
     def __init__(self, store: Store, faults: _Faults) -> None:
         self._store = store
@@ -259,194 +207,173 @@ class _MemoryTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         with self._store.lock:
-            lost = self._faults.lost_answers.pop(0) if self._faults.lost_answers else None
-            if lost is False:
+            took_effect = self._faults.lost_answers.pop(0) if self._faults.lost_answers else None
+            if took_effect is not None:
+                if took_effect:
+                    self._serve(request)
                 raise ConnectionLost(f"no answer to {request.method} {request.path}: lost on demand")
-            response = self._serve(request)
-            if lost is True:
-                raise ConnectionLost(f"no answer to {request.method} {request.path}: lost on demand")
+            status, members = self._serve(request)
+            body = encode({"request_id": secrets.token_hex(16), **members})
             if self._faults.garbled_answers:
                 self._faults.garbled_answers -= 1
-                return Response(response.status, response.headers, response.body[: len(response.body) // 2])
-            return response
+                body = body[: len(body) // 2]
+            return Response(status, {"content-type": "application/json"}, body)
 
     def close(self) -> None:
         """There is nothing to close."""
 
-    def _serve(self, request: Request) -> Response:
-        document = decode(request.body, numbers=Numbers.LITERAL) if request.body else {}
+    def _serve(self, request: Request) -> tuple[int, Json]:
+        """The status and the members of the envelope."""
+        route = f"{request.method} {_ID.sub('{id}', request.path)}"
+        row_id = "".join(_ID.findall(request.path))
         try:
-            status, data = _rendered(self._route(request, document))
-            return _response(status, {"data": data})
+            if route == "POST /v1/queues":
+                return 201, {"data": _queue(self._store.add_queue(**decode(request.body or b"")))}
+            serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
+            if (data := serve(route, row_id, request)) is None:
+                raise InvalidRequest("", f"InMemoryOrbit does not know {request.method} {request.path}")
         except Refused as refusal:
-            return _response(refusal.status, {"error": refusal.as_json()})
+            return refusal.status, {"error": refusal.error}
+        is_new = "receipt" in data and not data["receipt"]["deduplicated"]
+        return 201 if is_new else 200, {"data": data}
 
-    def _route(self, request: Request, document: dict[str, Any]) -> Any:
-        for method, pattern, serve in _ROUTES:
-            found = re.fullmatch(pattern, request.path)
-            if found is not None and request.method == method:
-                return serve(self, request, document, *found.groups())
-        raise InvalidRequest("", f"InMemoryOrbit does not know {request.method} {request.path}")
+    def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
+        store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
+        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
+        match route:
+            case "POST /v1/tasks":
+                return self._accepted(self._submit(key, document))
+            case "POST /v1/tasks:batch":
+                return self._submit_batch(document["items"])
+            case "GET /v1/tasks":
+                return _page(self._find_tasks(request), query)
+            case "GET /v1/tasks/{id}":
+                return _task(store.task(task_id))
+            case "GET /v1/tasks/{id}/steps":
+                return _steps(store.task(task_id))
+            case "GET /v1/tasks/{id}/events":
+                task = store.task(task_id)
+                return _page([event for event in store.events if event["task_id"] == task.task_id], query)
+            case "POST /v1/tasks/{id}:cancel":
+                task = store.cancel(task_id, document["revision"])
+                if document.get("children"):
+                    store.cancel_children(task)
+                return _task(task)
+            case "POST /v1/tasks/{id}:reconcile":
+                return _task(store.reconcile(task_id, document))
+            case "POST /v1/tasks/{id}:signal":
+                return _task(store.signal(key, task_id, **document))
+            case "POST /v1/tasks/{id}:dismiss":
+                return _task(store.dismiss(task_id, document))
+            case "POST /v1/tasks/{id}:replay":
+                return self._accepted(store.replay(key, task_id, document))
+            case "GET /v1/events":
+                after = query.get("after", "")
+                events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]
+                return {"items": events, "next_cursor": events[-1]["cursor"] if events else after or "0"}
+        return None
 
-    def _accept(self, key: str, document: dict[str, Any]) -> Acceptance:
-        """Raises Refused with UNAVAILABLE where the commit's outcome is not to be learned."""
-        known = ("task.submit", key) in self._store.records
-        if not known and self._faults.unknown_commits:
+    def _serve_queues(self, route: str, queue_id: str, request: Request) -> Json | None:
+        store, document = self._store, decode(request.body or b"{}")
+        match route:
+            case "GET /v1/queues":
+                return _page([as_json(queue, Queue) for queue in store.queues.values()], dict(request.query))
+            case "GET /v1/queues/{id}":
+                return _queue(store.queue(queue_id))
+            case "GET /v1/queues/{id}/stats":
+                return {"stats": self._stats(store.queue(queue_id))}
+            case "PATCH /v1/queues/{id}":
+                queue = store.queue(queue_id)
+                if document["revision"] != (current := str(queue.revision)):
+                    raise Refused("REVISION_CONFLICT", "the queue changed", field="revision", current=current)
+                queue.__dict__.update(document, revision=queue.revision + 1)
+                return _queue(queue)
+            case "POST /v1/queues/{id}:pause" | "POST /v1/queues/{id}:resume":
+                queue = store.queue(queue_id)
+                queue.paused, queue.pause_reason = route.endswith(":pause"), document.get("reason")
+                return _queue(queue)
+        return None
+
+    def _submit(self, key: str, document: Json) -> Json:
+        """Returns the receipt. Raises Refused, with UNAVAILABLE for a commit whose outcome is to be unknown."""
+        if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
             if self._faults.unknown_commits.pop(0):
                 self._store.accept("task.submit", key, document)
-            raise Refused("UNAVAILABLE", 503, "the outcome could not be learned")
+            raise Refused("UNAVAILABLE", "the outcome could not be learned")
         return self._store.accept("task.submit", key, document)
 
-    # -- Routes
+    def _accepted(self, receipt: Json) -> Json:
+        return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt}
 
-    def submit(self, request: Request, document: dict[str, Any]) -> Acceptance:
-        return self._accept(request.headers["Idempotency-Key"], document)
-
-    def submit_batch(self, request: Request, document: dict[str, Any]) -> dict[str, Any]:
-        results: list[dict[str, Any]] = []
+    def _submit_batch(self, items: list[Json]) -> Json:
+        results: list[Json] = []
         stopped = False
-        for index, item in enumerate(document["items"]):
-            named = {"index": index, "idempotency_key": item["idempotency_key"]}
-            if stopped:
-                error = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
-                results.append({**named, "status": "NOT_ATTEMPTED", "error": error})
-                continue
-            try:
-                accepted = self._accept(item["idempotency_key"], item["task"])
-                results.append({**named, "status": "ACCEPTED", "receipt": accepted.receipt})
-            except Refused as refusal:
-                stopped = refusal.code == "UNAVAILABLE"
-                status = "UNKNOWN" if stopped else "REJECTED"
-                results.append({**named, "status": status, "error": refusal.as_json()})
+        for index, item in enumerate(items):
+            key = item["idempotency_key"]
+            result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
+            if not stopped:
+                try:
+                    result = {"status": "ACCEPTED", "receipt": self._submit(key, item["task"])}
+                except Refused as refusal:
+                    stopped = refusal.status == 503
+                    result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
+            results.append({"index": index, "idempotency_key": key, **result})
         counts = Counter(result["status"] for result in results)
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
-    def list_tasks(self, request: Request, document: dict[str, Any]) -> dict[str, Any]:
-        wanted = dict(request.query)
+    def _find_tasks(self, request: Request) -> list[Json]:
+        query = dict(request.query)
         states = [value for name, value in request.query if name == "state"]
-        same = ("queue_id", "handler", "priority", "resource_key", "parent_task_id")
+        equal = ("queue_id", "handler", "priority", "resource_key", "parent_task_id")
         self._store.let_time_pass()
-        rows = [(task, as_json(task)) for task in reversed(self._store.tasks.values())]
-        tasks = [
-            seen
-            for task, seen in rows
-            if all(wanted.get(name) in (None, str(seen.get(name))) for name in same)
+        rows = [(task, as_json(task, Task)) for task in reversed(self._store.tasks.values())]
+        return [
+            shown
+            for task, shown in rows
+            if all(query.get(name) in (None, str(shown.get(name))) for name in equal)
             and (not states or task.state in states)
-            and wanted.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
-            and wanted.get("created_from", "") <= seen["created_at"] < wanted.get("created_to", "9")
+            and query.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
+            and query.get("created_from", "") <= shown["created_at"] < query.get("created_to", "9")
         ]
-        return _page(tasks, wanted)
 
-    def cancel(self, request: Request, document: dict[str, Any], task_id: str) -> TaskRow:
-        task = self._store.cancel(task_id, document["revision"])
-        if document.get("children"):
-            self._store.cancel_children(task)
-        return task
-
-    def signal(self, request: Request, document: dict[str, Any], task_id: str) -> TaskRow:
-        return self._store.signal(request.headers["Idempotency-Key"], task_id, **document)
-
-    def replay(self, request: Request, document: dict[str, Any], task_id: str) -> Acceptance:
-        return self._store.replay(request.headers["Idempotency-Key"], task_id, document)
-
-    def steps(self, request: Request, document: dict[str, Any], task_id: str) -> dict[str, Any]:
-        task = self._store.task(task_id)
-        named = [{"name": name, "state": "DONE", "result": result} for name, result in task.steps.items()]
-        if task.open_step is not None:
-            named.append({"name": task.open_step, "state": "OPEN"})
-        return {"items": [{**step, "attempt": task.attempts} for step in named]}
-
-    def task_events(self, request: Request, document: dict[str, Any], task_id: str) -> dict[str, Any]:
-        self._store.task(task_id)
-        return _page([event for event in self._store.events if event["task_id"] == task_id], dict(request.query))
-
-    def feed(self, request: Request, document: dict[str, Any]) -> dict[str, Any]:
-        wanted = dict(request.query)
-        after, limit = wanted.get("after", ""), int(wanted.get("limit", 50))
-        events = [event for event in self._store.events if event["cursor"] > after][:limit]
-        return {"items": events, "next_cursor": events[-1]["cursor"] if events else after or "0"}
-
-    def create_queue(self, request: Request, document: dict[str, Any]) -> tuple[int, Any]:
-        return 201, {"queue": as_json(self._store.add_queue(**decode(request.body or b"")))}
-
-    def list_queues(self, request: Request, document: dict[str, Any]) -> dict[str, Any]:
-        return _page([as_json(queue) for queue in self._store.queues.values()], dict(request.query))
-
-    def patch_queue(self, request: Request, document: dict[str, Any], queue_id: str) -> QueueRow:
-        queue, changes = self._store.queue(queue_id), decode(request.body or b"")
-        if changes.pop("revision") != str(queue.revision):
-            raise Refused("REVISION_CONFLICT", 409, "the queue changed", field="revision", current=str(queue.revision))
-        queue.__dict__.update(changes, revision=queue.revision + 1)
-        return queue
-
-    def pause_queue(self, request: Request, document: dict[str, Any], queue_id: str) -> QueueRow:
-        queue = self._store.queue(queue_id)
-        queue.paused, queue.pause_reason = request.path.endswith(":pause"), document.get("reason")
-        return queue
-
-    def stats(self, request: Request, document: dict[str, Any], queue_id: str) -> dict[str, Any]:
-        self._store.queue(queue_id)
+    def _stats(self, queue: QueueRow) -> Json:
         self._store.let_time_pass()
-        tasks = [task for task in self._store.tasks.values() if task.queue_id == queue_id]
+        tasks = [task for task in self._store.tasks.values() if task.queue_id == queue.queue_id]
         counts = Counter(task.state for task in tasks)
         now = self._store.now()
-        tiers: dict[str, list[timedelta]] = {}
+        waits_ms: dict[str, list[int]] = {}
         for task in tasks:
             if task.state in (TaskState.READY, TaskState.SCHEDULED):
-                tiers.setdefault(str(task.priority), []).append(max(timedelta(0), now - task.available_at))
-        stats = {
+                wait_ms = max(0, (now - task.available_at) // timedelta(milliseconds=1))
+                waits_ms.setdefault(str(task.priority), []).append(wait_ms)
+        return {
             "counts": {state: counts[state] for state in TaskState},
-            "backlog_by_priority": {priority: len(waits) for priority, waits in tiers.items()},
-            "oldest_waiting_ms_by_priority": {
-                priority: max(waits) // timedelta(milliseconds=1) for priority, waits in tiers.items()
-            },
+            "backlog_by_priority": {priority: len(waits) for priority, waits in waits_ms.items()},
+            "oldest_waiting_ms_by_priority": {priority: max(waits) for priority, waits in waits_ms.items()},
             "running": counts[TaskState.RUNNING],
             "reserved": 0,
         }
-        return {"stats": stats}
 
 
-def _rendered(answer: Any) -> tuple[int, Any]:
-    """Status and data."""
-    if isinstance(answer, TaskRow | QueueRow):
-        return 200, {"task" if isinstance(answer, TaskRow) else "queue": as_json(answer)}
-    if isinstance(answer, Acceptance):
-        return (201 if answer.is_new else 200), {"task": as_json(answer.task), "receipt": answer.receipt}
-    return answer if isinstance(answer, tuple) else (200, answer)
+def _task(task: TaskRow) -> Json:
+    return {"task": as_json(task, Task)}
 
 
-def _page(items: Sequence[Any], wanted: Mapping[str, str]) -> dict[str, Any]:
-    start, limit = int(wanted.get("cursor", 0)), int(wanted.get("limit", 50))
-    end = start + limit
-    return {"items": list(items[start:end]), "next_cursor": str(end) if end < len(items) else None}
+def _queue(queue: QueueRow) -> Json:
+    return {"queue": as_json(queue, Queue)}
 
 
-def _response(status: int, body: Mapping[str, Any]) -> Response:
-    envelope = encode({"request_id": secrets.token_hex(16), **body})
-    return Response(status, {"content-type": "application/json"}, envelope)
+def _steps(task: TaskRow) -> Json:
+    steps = [{"name": name, "state": "DONE", "result": result} for name, result in task.steps.items()]
+    if task.open_step is not None:
+        steps.append({"name": task.open_step, "state": "OPEN"})
+    return {"items": [{**step, "attempt": task.attempts} for step in steps]}
 
 
-_ID = "([0-9a-f]{32})"
-_ROUTES: list[tuple[str, str, Any]] = [
-    ("POST", "/v1/tasks", _MemoryTransport.submit),
-    ("POST", "/v1/tasks:batch", _MemoryTransport.submit_batch),
-    ("GET", "/v1/tasks", _MemoryTransport.list_tasks),
-    ("GET", f"/v1/tasks/{_ID}", lambda self, request, document, task_id: self._store.task(task_id)),
-    ("GET", f"/v1/tasks/{_ID}/events", _MemoryTransport.task_events),
-    ("GET", f"/v1/tasks/{_ID}/steps", _MemoryTransport.steps),
-    ("POST", f"/v1/tasks/{_ID}:cancel", _MemoryTransport.cancel),
-    ("POST", f"/v1/tasks/{_ID}:reconcile", lambda self, _, document, task_id: self._store.reconcile(task_id, document)),
-    ("POST", f"/v1/tasks/{_ID}:signal", _MemoryTransport.signal),
-    ("POST", f"/v1/tasks/{_ID}:dismiss", lambda self, _, document, task_id: self._store.dismiss(task_id, document)),
-    ("POST", f"/v1/tasks/{_ID}:replay", _MemoryTransport.replay),
-    ("GET", "/v1/events", _MemoryTransport.feed),
-    ("POST", "/v1/queues", _MemoryTransport.create_queue),
-    ("GET", "/v1/queues", _MemoryTransport.list_queues),
-    ("GET", f"/v1/queues/{_ID}", lambda self, request, document, queue_id: self._store.queue(queue_id)),
-    ("PATCH", f"/v1/queues/{_ID}", _MemoryTransport.patch_queue),
-    ("POST", f"/v1/queues/{_ID}:(?:pause|resume)", _MemoryTransport.pause_queue),
-    ("GET", f"/v1/queues/{_ID}/stats", _MemoryTransport.stats),
-]
+def _page(items: list[Json], query: Mapping[str, str]) -> Json:
+    start = int(query.get("cursor", 0))
+    end = start + int(query.get("limit", 50))
+    return {"items": items[start:end], "next_cursor": str(end) if end < len(items) else None}
 
 
 class _AsyncMemoryTransport:

@@ -1,9 +1,7 @@
-"""Validates and digests submissions for the in-memory Orbit."""
+"""Validates the submissions of the in-memory Orbit, and fills in their defaults."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from datetime import datetime, timedelta
 from typing import Any
 
 from orbit_sdk import limits
@@ -30,71 +28,51 @@ _RETRY_RANGES = {
     "multiplier": (1, 10),
 }
 
+_STATUSES = {"INVALID_ARGUMENT": 400, "NOT_FOUND": 404, "PAYLOAD_TOO_LARGE": 413, "QUEUE_FULL": 429, "UNAVAILABLE": 503}
+
 
 class Refused(Exception):
-    """An answer of the in-memory Orbit that is a refusal."""
+    """An error response of the in-memory Orbit."""
 
-    def __init__(self, code: str, status: int, message: str, **detail: Any) -> None:
+    def __init__(self, code: str, message: str, **detail: Any) -> None:
         super().__init__(message)
-        self.code = code
-        self.status = status
-        self.message = message
-        self.detail = detail
-
-    def as_json(self) -> dict[str, Any]:
-        body: dict[str, Any] = {"code": self.code, "message": self.message}
+        self.status = _STATUSES.get(code, 409)
+        self.error: dict[str, Any] = {"code": code, "message": message}
         if self.status == 429:
-            body["retry_after_ms"] = 1000
-        if self.detail:
-            body["details"] = [self.detail]
-        return body
+            self.error["retry_after_ms"] = 1000
+        if detail:
+            self.error["details"] = [detail]
 
 
 def invalid(field: str, reason: str) -> Refused:
-    return Refused("INVALID_ARGUMENT", 400, f"{field}: {reason}", field=field, reason=reason)
+    return Refused("INVALID_ARGUMENT", f"{field}: {reason}", field=field, reason=reason)
 
 
-@dataclass(frozen=True)
-class Submission:
-    """A submit with its defaults written out. `available_at` None: now plus `delay`."""
-
-    document: dict[str, Any]
-    priority: int | None
-    available_at: datetime | None
-    delay: timedelta
-    expires_in: timedelta | None
-    retry: dict[str, Any]
-    digest: bytes
-
-
-def read_submission(document: dict[str, Any], policy: Policy) -> Submission:
-    """`document` as decoded with literal numbers. Raises Refused for what Orbit would refuse."""
+def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
+    """The normal form of a request that was decoded with literal numbers. Raises Refused where Orbit would."""
     for name in ("handler", "handler_version", "payload_version", "resource_key"):
         try:
             checked_name(document.get(name, "-"), name)
         except ConfigError as error:
             raise invalid(name, str(error)) from None
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
-        raise Refused("PAYLOAD_TOO_LARGE", 413, "payload: must be at most 256 KiB", field="payload")
+        raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
     numbers = _integers(document, {**_RANGES, "priority": _PRIORITIES[policy]})
-    priority, delay_ms, expires_in_ms = numbers["priority"], numbers["delay_ms"] or 0, numbers["expires_in_ms"]
+    delay_ms, expires_in_ms = numbers["delay_ms"] or 0, numbers["expires_in_ms"]
     if expires_in_ms is not None and expires_in_ms <= delay_ms:
         raise invalid("expires_in_ms", "must lie after the earliest start")
+    # In an AGED namespace no priority means 0; in a STRICT one it stands for a default that may change.
+    if policy is Policy.AGED and "parent_task_id" not in document:
+        numbers["priority"] = numbers["priority"] or 0
     available_at = parse_instant(document["available_at"]) if "available_at" in document else None
     retry = _retry(document.get("retry", {"mode": "NEVER"}))
-    # In an AGED namespace 0 and nothing are the same; in a STRICT one nothing stands for a default that may change.
-    written = priority if policy is Policy.STRICT or "parent_task_id" in document else priority or 0
-    normal = {**document, **numbers, "priority": written, "delay_ms": delay_ms, "retry": retry}
-    normal |= {"available_at": str(available_at), "parent_fencing_token": None}
-    return Submission(
-        document,
-        priority,
-        available_at,
-        timedelta(milliseconds=delay_ms),
-        None if expires_in_ms is None else timedelta(milliseconds=expires_in_ms),
-        retry,
-        digest=encode(_sorted(normal)),
-    )
+    return {**document, **numbers, "delay_ms": delay_ms, "available_at": available_at, "retry": retry}
+
+
+def digest_of(submission: dict[str, Any]) -> bytes:
+    """Equal for submissions with the same content, also if they come from different attempts of a parent."""
+    available_at = str(submission["available_at"])
+    return encode(_sorted({**submission, "available_at": available_at, "parent_fencing_token": None}))
 
 
 def _sorted(value: Any) -> Any:
@@ -104,7 +82,7 @@ def _sorted(value: Any) -> Any:
 
 
 def _integers(document: dict[str, Any], ranges: dict[str, tuple[int, int]]) -> dict[str, int | None]:
-    """Those that are given; None for the others."""
+    """The members named in `ranges`, checked; None for those that are missing."""
     found: dict[str, int | None] = dict.fromkeys(ranges)
     for name in ranges.keys() & document.keys():
         (low, high), value = ranges[name], document[name]

@@ -15,16 +15,20 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import transaction
+from django.utils import timezone
+
+from orbit_sdk import ConnectionLost, OrbitClient, SubmitTask
+
 SCENE_SECONDS = 25
 ORDERS = 3
 
 
 def set_up_django(folder: str) -> None:
     """What stands in the settings of a real project."""
-    import django
-    from django.conf import settings
-    from django.core.management import call_command
-
     settings.configure(
         INSTALLED_APPS=["orbit_sdk.contrib.django"],
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(Path(folder) / "business.sqlite3")}},
@@ -42,10 +46,7 @@ def main() -> None:
 
 
 def play() -> None:
-    from django.db import transaction
-    from django.utils import timezone
-
-    from orbit_sdk import OrbitClient, SubmitTask
+    # Modules with models can be imported only once Django is set up.
     from orbit_sdk.contrib.django import outbox
     from orbit_sdk.contrib.django.models import OutboxEntry
     from orbit_sdk.contrib.django.relay import Relay
@@ -94,8 +95,6 @@ class LosesOneAnswer:
         self._orbit = orbit
 
     def submit_tasks(self, items: Any) -> Any:
-        from orbit_sdk import ConnectionLost
-
         self._orbit.submit_tasks(items)
         raise ConnectionLost("the answer was lost")
 

@@ -18,23 +18,19 @@ from django.test import Client
 from django.utils import timezone
 
 from orbit_sdk import (
-    BatchItemError,
-    BatchItemResult,
     BatchStatus,
     InvalidRequest,
     OrbitClient,
-    Receipt,
     RetryPolicy,
     SubmitTask,
     Unauthenticated,
 )
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import OutboxConflict
-from orbit_sdk.contrib.django.relay import Relay, RoundResult, state_after
-from orbit_sdk.contrib.django.requests import decode_request, encode_request
+from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
+from orbit_sdk.contrib.django.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.fake_api import FakeApi
+from tests.sdk.fake_api import FakeApi, receipt_object
 
 pytestmark = pytest.mark.django_db
 
@@ -164,11 +160,6 @@ def test_large_entries_share_a_request_only_as_far_as_it_goes(orbit: InMemoryOrb
     assert [relay.run_once().sent, relay.run_once().sent] == [2, 1]
 
 
-def item(status: BatchStatus, code: str = "") -> BatchItemResult:
-    receipt = Receipt("2" * 32, "1" * 32, "1", datetime.now(UTC), False) if status is BatchStatus.ACCEPTED else None
-    return BatchItemResult(0, status, receipt, BatchItemError(code, "m") if code else None)
-
-
 @pytest.mark.parametrize(
     ("status", "code", "state"),
     [
@@ -187,8 +178,16 @@ def item(status: BatchStatus, code: str = "") -> BatchItemResult:
         (BatchStatus.NOT_ATTEMPTED, "BATCH_STOPPED", OutboxState.PENDING),
     ],
 )
-def test_every_answer_of_the_batch_contract(status: BatchStatus, code: str, state: OutboxState) -> None:
-    assert state_after(item(status, code)) is state
+def test_every_answer_of_the_batch_contract(
+    api: FakeApi, client: OrbitClient, status: str, code: str, state: str
+) -> None:
+    write("k")
+    answer = {"error": {"code": code, "message": "m"}} if code else {"receipt": receipt_object()}
+    api.success({"items": [{"index": 0, "status": status, **answer}]})
+
+    Relay(client).run_once()
+
+    assert states() == {"k": state}
 
 
 def test_a_full_queue_is_asked_again_later_with_the_same_key(orbit: InMemoryOrbit) -> None:

@@ -47,8 +47,8 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # no argume
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
         again = sum(outbox.retry(entry) for entry in entries)
         if again:
-            said = ngettext("One refused entry is sent again.", "%(count)s refused entries are sent again.", again)
-            self.message_user(request, said % {"count": again}, messages.SUCCESS)
+            text = ngettext("One refused entry is sent again.", "%(count)s refused entries are sent again.", again)
+            self.message_user(request, text % {"count": again}, messages.SUCCESS)
         else:
             self.message_user(request, gettext("None of these was refused."), messages.WARNING)
 

@@ -1,4 +1,4 @@
-"""A `TASKS` backend on Orbit.
+"""Implements a `TASKS` backend on Orbit.
 
     TASKS = {
         "default": {
@@ -35,28 +35,13 @@ from django.utils.module_loading import import_string
 
 from orbit_sdk import in_memory
 from orbit_sdk.client import OrbitClient
-from orbit_sdk.contrib.django.compat import (
-    BaseTaskBackend,
-    InvalidTaskError,
-    Task,
-    TaskError,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    task_enqueued,
-)
+from orbit_sdk.contrib.django import compat, tasks
+from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, TaskResultStatus
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
-from orbit_sdk.contrib.django.tasks import (
-    OrbitTask,
-    OrbitTaskCanceled,
-    OrbitTaskExpired,
-    OrbitTaskFailed,
-    OrbitTaskResult,
-)
 from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
 from orbit_sdk.jsoncodec import decode
 from orbit_sdk.limits import AGED_PRIORITY_MAX, HORIZON_MS_MAX, RETRY_ATTEMPTS_MAX
-from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.models.tasks import Task as OrbitTaskRow
+from orbit_sdk.models.tasks import RetryPolicy, SubmitTask, Task
 from orbit_sdk.names import is_id
 from orbit_sdk.states import EventType, Policy, TaskState
 from orbit_sdk.wire import check_key
@@ -73,12 +58,13 @@ _STATUS = {
     TaskState.CANCELED: TaskResultStatus.FAILED,
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
+_EXCEPTIONS = {TaskState.CANCELED: tasks.OrbitTaskCanceled, TaskState.EXPIRED: tasks.OrbitTaskExpired}
 
 
-class OrbitBackend(BaseTaskBackend):
-    """See the module."""
+class OrbitBackend(compat.BaseTaskBackend):
+    """Enqueues into the project's outbox, and reads results from the outbox and from Orbit."""
 
-    task_class = OrbitTask
+    task_class = tasks.OrbitTask
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -100,7 +86,7 @@ class OrbitBackend(BaseTaskBackend):
 
     @property
     def policy(self) -> Policy:
-        """No request: `enqueue` asks for it."""
+        """Makes no request, because `enqueue` needs it."""
         if "POLICY" in self.options:
             return Policy(self.options["POLICY"])
         try:
@@ -120,7 +106,7 @@ class OrbitBackend(BaseTaskBackend):
     def check_connection(self) -> Iterable[checks.CheckMessage]:
         """A warning: a web process that only enqueues does without."""
         try:
-            self.client  # noqa: B018 (made with the first look)
+            self.client  # noqa: B018 (created on first use)
         except ConfigError as error:
             yield checks.Warning(f"TASKS[{self.alias!r}]: {error}", id="orbit_sdk.W001")
 
@@ -129,10 +115,9 @@ class OrbitBackend(BaseTaskBackend):
 
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
-        if task.run_after is not None:
-            ahead = task.run_after - timezone.now() if timezone.is_aware(task.run_after) else timedelta(0)
-            if ahead > timedelta(milliseconds=HORIZON_MS_MAX):
-                raise InvalidTaskError("run_after must be at most 31 days ahead.")
+        horizon = timedelta(milliseconds=HORIZON_MS_MAX)
+        if task.run_after and timezone.is_aware(task.run_after) and task.run_after - timezone.now() > horizon:
+            raise InvalidTaskError("run_after must be at most 31 days ahead.")
         if task.retry is not None and not (type(task.retry) is int and 1 <= task.retry <= RETRY_ATTEMPTS_MAX):
             raise InvalidTaskError(f"retry must be a number of attempts from 1 to {RETRY_ATTEMPTS_MAX}.")
         if task.key is not None:
@@ -155,25 +140,23 @@ class OrbitBackend(BaseTaskBackend):
         key = task.key or outbox.new_key()
         reference = outbox.reference_of(key)
         result = self._result(task, reference, args=list(args), kwargs=dict(kwargs))
+        run_after = task.run_after
+        if run_after is not None and timezone.is_naive(run_after):  # without USE_TZ: in the project's own zone
+            run_after = timezone.make_aware(run_after)
         request = SubmitTask(
             queue=task.queue_name,
             handler=task.module_path,
             handler_version=VERSION,
             payload={"id": reference, "args": result.args, "kwargs": result.kwargs, "priority": task.priority},
             priority=orbit_priority(task.priority, self.policy),
-            available_at=self._aware(task.run_after),
+            available_at=run_after,
             retry=None if task.retry is None else RetryPolicy.safe(task.retry),
             resource_key=task.resource_key,
         )
         entry = outbox.add(key, request, is_new=task.key is None)
-        _set(result, "enqueued_at", entry.created_at)
-        result.metadata.update(orbit_state=str(entry.state))
-        task_enqueued.send(type(self), task_result=result)
+        result._set(enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
+        compat.task_enqueued.send(type(self), task_result=result)
         return result
-
-    def _aware(self, moment: Any) -> Any:
-        """Without USE_TZ a project's datetimes are in its own zone."""
-        return moment if moment is None or timezone.is_aware(moment) else timezone.make_aware(moment)
 
     # -- Results
 
@@ -187,8 +170,7 @@ class OrbitBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {request['handler']}")
         task = found.using(priority=payload["priority"], queue_name=request["queue"], backend=self.alias)
         result = self._result(task, result_id, args=payload["args"], kwargs=payload["kwargs"])
-        _set(result, "enqueued_at", entry.created_at)
-        result.metadata.update(orbit_state=str(entry.state))
+        result._set(enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
         if entry.task_id:
             self._read_from_orbit(result, entry.task_id)
         elif entry.error_code:
@@ -211,19 +193,13 @@ class OrbitBackend(BaseTaskBackend):
         result.metadata.update(
             orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
         )
-        _set(result, "status", _STATUS[row.state])
-        _set(result, "finished_at", row.finished_at)
-        result.worker_ids.extend(f"attempt-{number}" for number in range(1, row.attempts + 1))
+        result._set(status=_STATUS[row.state], finished_at=row.finished_at, worker_ids=worker_ids(row.attempts))
         if row.attempts:
-            starts = [
-                event.created_at
-                for event in self.client.task_events(row.task_id, page_size=200)
-                if event.type is EventType.STARTED
-            ]
-            _set(result, "started_at", min(starts, default=None))
-            _set(result, "last_attempted_at", max(starts, default=None))
+            events = self.client.task_events(row.task_id, page_size=200)
+            starts = [event.created_at for event in events if event.type is EventType.STARTED]
+            result._set(started_at=min(starts, default=None), last_attempted_at=max(starts, default=None))
         if row.state is TaskState.SUCCEEDED:
-            _set(result, "_return_value", row.result)
+            result._set(_return_value=row.result)
         elif _STATUS[row.state] is TaskResultStatus.FAILED:
             result.errors.append(_error(row))
 
@@ -235,8 +211,8 @@ class OrbitBackend(BaseTaskBackend):
         task_id, left = outbox.wait_until_sent(result_id, timeout=timeout)
         self.client.wait_task(task_id, timeout=left)
 
-    def _result(self, task: Any, reference: str, *, args: list[Any], kwargs: dict[str, Any]) -> OrbitTaskResult:
-        return OrbitTaskResult(
+    def _result(self, task: Any, reference: str, *, args: list[Any], kwargs: dict[str, Any]) -> tasks.OrbitTaskResult:
+        return tasks.OrbitTaskResult(
             task=task,
             id=reference,
             status=TaskResultStatus.READY,
@@ -263,7 +239,7 @@ def known_task(path: str) -> Any:
         found = import_string(path)
     except ImportError:
         return None
-    return found if isinstance(found, Task) else None
+    return found if isinstance(found, compat.Task) else None
 
 
 def orbit_priority(priority: int, policy: Policy) -> int:
@@ -272,24 +248,20 @@ def orbit_priority(priority: int, policy: Policy) -> int:
     return level if policy is Policy.STRICT else max(0, level)
 
 
-def _set(result: Any, name: str, value: Any) -> None:
-    """Results are frozen for everybody but their backend; this is how the reference backends fill them."""
-    object.__setattr__(result, name, value)
+def worker_ids(attempts: int) -> list[str]:
+    """Django counts the attempts of a result by these."""
+    return [f"attempt-{number}" for number in range(1, attempts + 1)]
 
 
-def _error(row: OrbitTaskRow) -> Any:
-    details = row.error.details if row.error is not None and isinstance(row.error.details, dict) else {}
-    words = f"{row.error.code}: {row.error.message}" if row.error is not None else str(row.state)
-    if row.state is TaskState.CANCELED:
-        return TaskError(exception_class_path=_path(OrbitTaskCanceled), traceback=words)
-    if row.state is TaskState.EXPIRED:
-        return TaskError(exception_class_path=_path(OrbitTaskExpired), traceback=words)
-    path = details.get("exception_class")
-    return TaskError(
-        exception_class_path=path if isinstance(path, str) else _path(OrbitTaskFailed),
-        traceback=str(details.get("traceback", words)),
-    )
-
-
-def _path(kind: type[Exception]) -> str:
+def class_path(kind: type[Exception]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _error(row: Task) -> Any:
+    text = f"{row.error.code}: {row.error.message}" if row.error is not None else str(row.state)
+    details = row.error.details if row.error is not None and row.state is TaskState.FAILED else None
+    known = details if isinstance(details, dict) else {}
+    path = known.get("exception_class")
+    if not isinstance(path, str):
+        path = class_path(_EXCEPTIONS.get(row.state, tasks.OrbitTaskFailed))
+    return compat.TaskError(exception_class_path=path, traceback=str(known.get("traceback", text)))

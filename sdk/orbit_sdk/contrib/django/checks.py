@@ -1,4 +1,4 @@
-"""System checks: `manage.py check` finds what is wrong before the first customer does."""
+"""Registers the system checks by which `manage.py check` finds a wrong set-up."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(deploy=True)
 def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """That something says where Orbit is: no question in development, and none in a project's tests."""
+    """That there are credentials. Only for deployments: development and a project's tests do without."""
     for backend in _backends():
         yield from backend.check_connection()
 

@@ -24,9 +24,9 @@ def development_credentials() -> Path:
 
 
 def is_configured(options: Mapping[str, Any]) -> bool:
-    """Whether somebody said where Orbit is, so that `manage.py orbit` needs no node of its own."""
-    said = (options.get("CREDENTIALS_FILE"), os.environ.get(FILE_VARIABLE), os.environ.get(TOKEN_VARIABLE))
-    return any(said) or bool(options.get("URL"))
+    """Whether the options or the environment name an Orbit, so that `manage.py orbit` needs no node of its own."""
+    in_environment = os.environ.get(FILE_VARIABLE) or os.environ.get(TOKEN_VARIABLE)
+    return bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:

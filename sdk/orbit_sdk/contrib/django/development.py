@@ -1,4 +1,4 @@
-"""Orbit's own node for a developer: made in the project's folder `.orbit`, started and stopped with `manage.py orbit`.
+"""Creates a development node in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
 
 Its database is SQLite, or what ORBIT_DATABASE_URL names. Removing the folder is a fresh start.
 """
@@ -17,6 +17,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
+from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -54,22 +55,34 @@ class DevelopmentNode:
         return self
 
     def _make_and_start(self) -> None:
-        self._command = self._server()
+        server = self._server()
         self.password = self._secret("password")
-        port = self._port()
+        credentials = development_credentials()
+        # The port of the last run if it is free, so that running web processes find the node again.
+        port = _free_port(urlsplit(json.loads(credentials.read_text())["url"]).port if credentials.exists() else 0)
         self.url = f"http://127.0.0.1:{port}"
-        self._environ = {
+        environ = {
             "ORBIT_DATABASE_URL": f"sqlite:///{self.folder / 'orbit.sqlite3'}",
             **{name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"},
             "ORBIT_DEBUG": "1",
             "ORBIT_SECRET_KEY": self._secret("secret-key"),
             "ORBIT_HTTP_ADDR": f"127.0.0.1:{port}",
         }
-        self._run("migrate", "--verbosity", "0")
-        if not development_credentials().exists():
-            self._bootstrap()
-        self._remember_url()
-        self._start()
+        self._run([*server, "migrate", "--verbosity", "0"], environ, "Orbit's migrate")
+        if not credentials.exists():
+            bootstrap = [
+                *("orbit_bootstrap", "--application", self._project, "--namespace", self._project),
+                *("--environment", "development", "--worker-access", "--output", str(credentials)),
+                *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
+            ]
+            self._run([*server, *bootstrap], environ, "Orbit's orbit_bootstrap")
+        credentials.write_text(json.dumps({**json.loads(credentials.read_text()), "url": self.url}, indent=2))
+        node = self._spawn([*server, "orbit_serve"], environ)
+        deadline = time.monotonic() + START_SECONDS_MAX
+        while not _is_ready(self.url):
+            if node.poll() is not None or time.monotonic() > deadline:
+                raise ConfigError(f"Orbit's node did not start; {self._log} says why")
+            time.sleep(0.2)
 
     def __exit__(self, *error: object) -> None:
         if self._process is None:
@@ -81,22 +94,12 @@ class DevelopmentNode:
             self._process.kill()
             self._process.wait()
 
-    def _bootstrap(self) -> None:
-        self._run(
-            *("orbit_bootstrap", "--application", self._project, "--namespace", self._project),
-            *("--environment", "development", "--worker-access", "--output", str(development_credentials())),
-            *("--superuser", USER, "--superuser-password-file", str(self.folder / "password")),
-        )
-
-    def _run(self, *arguments: str) -> None:
-        self._do([*self._command, *arguments], self._environ, f"Orbit's {arguments[0]}")
-
-    def _do(self, command: list[str], environ: Mapping[str, str], name: str) -> None:
+    def _run(self, command: list[str], environ: Mapping[str, str], name: str) -> None:
         if self._spawn(command, environ).wait() != 0:
             raise ConfigError(f"{name} failed; {self._log} says why")
 
     def _spawn(self, command: list[str], environ: Mapping[str, str]) -> subprocess.Popen[bytes]:
-        """Start a process that writes to the log. A signal meanwhile counts once `__exit__` knows what to end."""
+        """Start a process that writes to the log. A signal is deferred until `__exit__` knows the process."""
         signals: list[None] = []
         with self._log.open("ab") as log, stop_signals(lambda: signals.append(None)):
             self._process = subprocess.Popen(  # noqa: S603 (our own commands)
@@ -105,14 +108,6 @@ class DevelopmentNode:
         if signals:
             signal.raise_signal(signal.SIGTERM)
         return self._process
-
-    def _start(self) -> None:
-        node = self._spawn([*self._command, "orbit_serve"], self._environ)
-        deadline = time.monotonic() + START_SECONDS_MAX
-        while not _is_ready(self.url):
-            if node.poll() is not None or time.monotonic() > deadline:
-                raise ConfigError(f"Orbit's node did not start; {self._log} says why")
-            time.sleep(0.2)
 
     def _server(self) -> list[str]:
         """How Orbit's server is called: as installed here, or in the checkout that this SDK was installed from.
@@ -130,9 +125,9 @@ class DevelopmentNode:
         programs = self.folder / f"server-{VERSION}{extra}" / "bin"
         if not (programs / "orbit-server").exists():
             package = f"orbit-server{extra}=={VERSION}" if checkout is None else f"{checkout}{extra}"
-            self._do([sys.executable, "-m", "venv", str(programs.parent)], os.environ, "making an environment")
+            self._run([sys.executable, "-m", "venv", str(programs.parent)], os.environ, "making an environment")
             pip = [str(programs / "python"), "-m", "pip", "install", "--no-input", package]
-            self._do(pip, os.environ, "installing Orbit's server")
+            self._run(pip, os.environ, "installing Orbit's server")
         return [str(programs / "orbit-server")]
 
     def _secret(self, name: str) -> str:
@@ -142,27 +137,16 @@ class DevelopmentNode:
             path.write_text(secrets.token_urlsafe(32))
         return path.read_text()
 
-    def _port(self) -> int:
-        """The one of the last time, so that web processes find the node again; another if that is taken."""
-        known = development_credentials()
-        wanted = urlsplit(json.loads(known.read_text())["url"]).port if known.exists() else 0
-        for port in (wanted, 0):
-            with socket.socket() as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                try:
-                    probe.bind(("127.0.0.1", port))
-                except OSError:
-                    continue
-                return int(probe.getsockname()[1])
-        raise ConfigError("no loopback port is free")
 
-    def _remember_url(self) -> None:
-        path = development_credentials()
-        path.write_text(json.dumps({**json.loads(path.read_text()), "url": self.url}, indent=2))
+def _free_port(preferred: int | None) -> int:
+    for port in (preferred, 0):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port or 0)) as probe:
+            return int(probe.getsockname()[1])
+    raise ConfigError("no loopback port is free")
 
 
 def _checkout() -> Path | None:
-    """pip notes where a package came from (PEP 610)."""
+    """The checkout that the SDK was installed from, as pip has noted it (PEP 610)."""
     try:
         noted = importlib.metadata.distribution("orbit-sdk").read_text("direct_url.json")
     except importlib.metadata.PackageNotFoundError:
@@ -176,17 +160,13 @@ def _checkout() -> Path | None:
 
 def _is_ready(url: str) -> bool:
     connection = http.client.HTTPConnection(urlsplit(url).netloc, timeout=2)
-    try:
+    with suppress(OSError, http.client.HTTPException), closing(connection):
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
-    except (OSError, http.client.HTTPException):
-        return False
-    finally:
-        connection.close()
+    return False
 
 
 def end_in_order() -> None:
-    """SIGTERM during the start, and a closed terminal at any time, end the node and the worker too: they are in
-    sessions of their own."""
+    """Make SIGTERM and a closed terminal unwind this process: node and worker have sessions of their own."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))

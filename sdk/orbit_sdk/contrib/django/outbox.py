@@ -19,17 +19,19 @@ from django.db import router, transaction
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.requests import encode_request
-from orbit_sdk.errors import OrbitError, WaitTimeout, api_error
+from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
+from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text
+from orbit_sdk.limits import PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.typed_json import read
 from orbit_sdk.wire import check_key
 
 REFERENCE_DIGITS = 32
-POLL_SECONDS = 0.1  # between two looks at an entry that has not been sent yet
+POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 
 
 class OutboxConflict(OrbitError):
-    """The key stands in the outbox with other content."""
+    """The outbox has this key with other content."""
 
 
 def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEntry:
@@ -74,7 +76,7 @@ def add(key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = 
 
 
 def reference_of(key: str) -> str:
-    """What the project knows a submission by before Orbit has given it an id: the same for the same key."""
+    """The project's id of a submission, derived from its key: it exists before Orbit has given the task an id."""
     return _digest(key)[:REFERENCE_DIGITS]
 
 
@@ -108,16 +110,29 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 def retry(entry: OutboxEntry) -> bool:
     """Send a REFUSED entry again, with its key and content as they are; whether it was still refused.
 
-    For refusals whose cause was mended elsewhere (a queue made, a right given).
+    For refusals whose cause was fixed elsewhere (a queue created, a right granted).
     """
     now = timezone.now()
     # The entry's own database: another one may have an entry with the same number.
-    changed = (
-        OutboxEntry.objects.using(entry._state.db)
-        .filter(pk=entry.pk, state=OutboxState.REFUSED)
-        .update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
-    )
-    return changed == 1
+    refused = OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk, state=OutboxState.REFUSED)
+    return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now) == 1
+
+
+def encode_request(task: SubmitTask) -> str:
+    """The text that is stored. Raises InvalidRequest for what cannot be sent."""
+    try:
+        if len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
+            raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
+        return encode_text(task.members())
+    except InvalidJson as error:
+        raise InvalidRequest("task", str(error)) from None
+
+
+def decode_request(text: str) -> SubmitTask:
+    """The reverse of `encode_request`. Numbers in the payload keep every digit."""
+    payload = decode(text, numbers=Numbers.LITERAL)["payload"]
+    task: SubmitTask = read(SubmitTask, {**decode(text), "payload": payload}, "task")
+    return task
 
 
 def _digest(key: str) -> str:

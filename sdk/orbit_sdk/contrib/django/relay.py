@@ -21,40 +21,28 @@ from django.utils import timezone
 from orbit_sdk.backoff import jittered
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.requests import decode_request
+from orbit_sdk.contrib.django.outbox import decode_request
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
-from orbit_sdk.models.batches import BatchItem, BatchItemResult
-from orbit_sdk.states import BatchStatus
+from orbit_sdk.models.batches import BatchItem
 
 _log = logging.getLogger("orbit_sdk.outbox")
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 60.0
-LOOK_SECONDS = 0.2  # between two looks at an empty outbox
+LOOK_SECONDS = 0.2  # how often an empty outbox is polled
 FAILURE_SECONDS = 2.0  # after the project's database or Orbit refused the relay itself
 PRUNE_SECONDS = 60.0
 KEPT = timedelta(days=30)  # results can be read as long; Orbit keeps its tasks as long unless told otherwise
 _ENTRY_BYTES = 512  # around an entry's request in the batch: key, member names, the queue's id
-# The outcome is known and will not change by itself: a person has to look.
-_FOR_GOOD = frozenset(
-    {
-        "INVALID_ARGUMENT",
-        "PAYLOAD_TOO_LARGE",
-        "NOT_FOUND",
-        "PERMISSION_DENIED",
-        "IDEMPOTENCY_CONFLICT",
-        "FAILED_PRECONDITION",
-    }
-)
-
-
-def state_after(item: BatchItemResult) -> OutboxState:
-    """The batch contract: ACCEPTED ends, REJECTED ends or waits by its code, UNKNOWN and NOT_ATTEMPTED stay."""
-    if item.status is BatchStatus.ACCEPTED:
-        return OutboxState.SENT
-    if item.status is BatchStatus.REJECTED and item.error is not None and item.error.code in _FOR_GOOD:
-        return OutboxState.REFUSED
-    return OutboxState.PENDING
+# Refusals that a repeat would not change. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
+_FINAL_CODES = {
+    "INVALID_ARGUMENT",
+    "PAYLOAD_TOO_LARGE",
+    "NOT_FOUND",
+    "PERMISSION_DENIED",
+    "IDEMPOTENCY_CONFLICT",
+    "FAILED_PRECONDITION",
+}
 
 
 @dataclass
@@ -74,7 +62,7 @@ class Relay:
         if not 1 <= batch <= BATCH_ITEMS_MAX:
             raise InvalidRequest("batch", f"must be 1 to {BATCH_ITEMS_MAX}")
         self._client = client
-        self._using = using
+        self._entries = OutboxEntry.objects.using(using)
         self._batch = batch
 
     def run(self, stopping: threading.Event) -> None:
@@ -88,7 +76,7 @@ class Relay:
                     prune_at = time.monotonic() + PRUNE_SECONDS
                     self.prune_sent(timezone.now() - KEPT)
             except (OrbitError, DatabaseError) as error:
-                # The entries wait with their keys, and go once that is mended.
+                # The entries wait with their keys, and go once that is fixed.
                 _log.error("the outbox cannot be sent: %s", error)
                 close_old_connections()
                 pause = FAILURE_SECONDS
@@ -102,9 +90,7 @@ class Relay:
         return done
 
     def _due(self) -> list[OutboxEntry]:
-        due = OutboxEntry.objects.using(self._using).filter(
-            state=OutboxState.PENDING, next_attempt_at__lte=timezone.now()
-        )
+        due = self._entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
         chosen: list[OutboxEntry] = []
         room = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
         for entry in due.order_by("next_attempt_at", "id")[: self._batch]:
@@ -121,66 +107,48 @@ class Relay:
             result = self._client.submit_tasks(items)
         except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
             if len(entries) == 1:
-                code = error.code if isinstance(error, ApiError) else "INVALID_ARGUMENT"
-                self._refuse(entries[0], code, str(error))
-                done.refused += 1
-                return
-            # One entry with a fault in its form refuses the whole batch: find it, and let the others through.
-            for entry in entries:
-                self._send([entry], done)
+                self._refuse(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), str(error), done)
+            else:
+                # One malformed entry fails the whole batch: find it, and let the others through.
+                for entry in entries:
+                    self._send([entry], done)
         except OrbitError as error:
-            self._postpone(entries, error)
+            for entry in entries:
+                self._postpone(entry, error, done)
             if isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None:
                 raise
-            done.later += len(entries)
         else:
             for entry, item in zip(entries, result.items, strict=True):
-                self._settle(entry, item, done)
+                if item.receipt is not None:
+                    task_id = item.receipt.task_id
+                    self._update(entry, state=OutboxState.SENT, task_id=task_id, error_code="", error_message="")
+                    done.sent += 1
+                elif item.error is not None and item.error.code in _FINAL_CODES:
+                    self._refuse(entry, item.error.code, item.error.message, done)
+                else:
+                    self._postpone(entry, item.error, done)
 
-    def _settle(self, entry: OutboxEntry, item: BatchItemResult, done: RoundResult) -> None:
-        state = state_after(item)
-        if state is OutboxState.SENT and item.receipt is not None:
-            self._update(entry, state=OutboxState.SENT, task_id=item.receipt.task_id, error_code="", error_message="")
-            done.sent += 1
-        elif state is OutboxState.REFUSED and item.error is not None:
-            self._refuse(entry, item.error.code, item.error.message)
-            done.refused += 1
-        else:
-            self._postpone([entry], item.error)
-            done.later += 1
-
-    def _refuse(self, entry: OutboxEntry, code: str, message: str) -> None:
+    def _refuse(self, entry: OutboxEntry, code: str, message: str, done: RoundResult) -> None:
         _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.pk, entry.key, code, message)
         self._update(entry, state=OutboxState.REFUSED, error_code=code[:64], error_message=message)
+        done.refused += 1
 
-    def _postpone(self, entries: Sequence[OutboxEntry], error: OrbitError | None) -> None:
-        for entry in entries:
-            delay = jittered(entry.attempts + 1, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
-            code, message = type(error).__name__ if error is not None else "", str(error or "")
-            if isinstance(error, ApiError | BatchItemError):
-                code = error.code
-                delay = max(delay, error.retry_after or 0.0)
-            self._update(
-                entry,
-                attempts=entry.attempts + 1,
-                next_attempt_at=timezone.now() + timedelta(seconds=delay),
-                error_code=code[:64],
-                error_message=message,
-            )
+    def _postpone(self, entry: OutboxEntry, error: OrbitError | None, done: RoundResult) -> None:
+        attempts, code = entry.attempts + 1, type(error).__name__
+        delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
+        if isinstance(error, ApiError | BatchItemError):
+            code, delay = error.code, max(delay, error.retry_after or 0.0)
+        due_at = timezone.now() + timedelta(seconds=delay)
+        self._update(entry, attempts=attempts, next_attempt_at=due_at, error_code=code[:64], error_message=str(error))
+        done.later += 1
 
     def _update(self, entry: OutboxEntry, **changes: object) -> None:
         """Guarded by the state: what another relay has ended meanwhile stays ended."""
-        OutboxEntry.objects.using(self._using).filter(pk=entry.pk, state=OutboxState.PENDING).update(
-            **changes, updated_at=timezone.now()
-        )
+        self._entries.filter(pk=entry.pk, state=OutboxState.PENDING).update(**changes, updated_at=timezone.now())
 
     def prune_sent(self, before: datetime, *, limit: int = 500) -> int:
-        """Delete up to `limit` entries that were sent before a moment; how many went."""
-        sent = OutboxEntry.objects.using(self._using).filter(
-            state=OutboxState.SENT,
-            next_attempt_at__lt=before,  # never after the last change; the index knows it
-            updated_at__lt=before,
-        )
+        """Delete up to `limit` entries that were sent before a moment, and return how many."""
+        # `next_attempt_at` is never later than `updated_at`, and it is in the index.
+        sent = self._entries.filter(state=OutboxState.SENT, next_attempt_at__lt=before, updated_at__lt=before)
         ids = list(sent.order_by("next_attempt_at", "id").values_list("id", flat=True)[:limit])
-        deleted, _ = OutboxEntry.objects.using(self._using).filter(id__in=ids).delete()
-        return deleted
+        return self._entries.filter(id__in=ids).delete()[0]

@@ -46,7 +46,7 @@ class SettledTasks:
                 pause = FAILURE_SECONDS
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
-        """Deal with one page of events; how many there were."""
+        """Handle one page of events, and return how many there were."""
         position = FeedPosition.objects.using(router.db_for_write(FeedPosition)).first() or FeedPosition()
         page = self._client.events(after=position.cursor or None, wait_ms=wait_ms)
         if page.items:
@@ -62,7 +62,7 @@ class SettledTasks:
         return len(page.items)
 
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
-        """The task that wants to hear of this event, with its arguments."""
+        """The `on_settled` task to enqueue for this event, with its arguments."""
         # An operator may also have decided that it runs again.
         is_settled = event.type is EventType.RECONCILED and event.state in ENDS
         if not is_settled and event.type is not EventType.UNKNOWN:

@@ -1,4 +1,4 @@
-"""The tasks of a Django project as handlers of a worker: those of `TASKS`, and those of an `App`."""
+"""Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
 
 from __future__ import annotations
 
@@ -11,15 +11,9 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.app import App
-from orbit_sdk.contrib.django.backend import VERSION, OrbitBackend, is_payload
-from orbit_sdk.contrib.django.compat import (
-    TaskContext,
-    TaskError,
-    TaskResultStatus,
-    task_backends,
-    task_finished,
-    task_started,
-)
+from orbit_sdk.contrib.django import compat
+from orbit_sdk.contrib.django.backend import VERSION, OrbitBackend, class_path, is_payload, worker_ids
+from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.handlers import Handlers
@@ -49,7 +43,7 @@ class ProjectTasks:
 
     @property
     def follow_settled(self) -> bool:
-        """Whether any task wants to hear what an operator settled."""
+        """Whether any task has `on_settled`."""
         return any(task.on_settled is not None for task in self.tasks.values())
 
     def register(self, handlers: Handlers) -> None:
@@ -63,7 +57,7 @@ class ProjectTasks:
 
 
 def orbit_backend(alias: str) -> OrbitBackend:
-    """Raises ConfigError if it is none of ours."""
+    """Raises ConfigError if it is another kind of backend."""
     backend = task_backends[alias]
     if not isinstance(backend, OrbitBackend):
         raise ConfigError(f"TASKS[{alias!r}] is not an OrbitBackend")
@@ -77,41 +71,26 @@ def _handler(task: Any, alias: str) -> Callable[[Context, Any], Any]:
         if not is_payload(payload):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"id": …, "args": […], "kwargs": {…}, "priority": …}')
         backend: OrbitBackend = task_backends[alias]
-        result = _running(task, backend, ctx, payload)
-        task_started.send(sender=type(backend), task_result=result)
+        args, kwargs, now = payload["args"], payload["kwargs"], timezone.now()
+        result = backend._result(task.using(priority=payload["priority"]), payload["id"], args=args, kwargs=kwargs)
+        result.metadata.update(orbit_state="RUNNING", priority=ctx.priority, task_id=ctx.task.task_id)
+        result._set(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
+        result.worker_ids.extend(worker_ids(ctx.attempt))
+        compat.task_started.send(type(backend), task_result=result)
         try:
-            context = [TaskContext(task_result=result)] if task.takes_context else []
-            value = task.call(*context, *payload["args"], **payload["kwargs"])
+            context = [compat.TaskContext(task_result=result)] if task.takes_context else []
+            value = task.call(*context, *args, **kwargs)
         except HandlerExit:
             raise
         except Exception as error:
-            path = f"{type(error).__module__}.{type(error).__qualname__}"
-            trace = cut_traceback(error)
-            result.errors.append(TaskError(exception_class_path=path, traceback=trace))
-            _end(result, TaskResultStatus.FAILED)
-            task_finished.send(type(backend), task_result=result)
+            path, trace = class_path(type(error)), cut_traceback(error)
+            result.errors.append(compat.TaskError(exception_class_path=path, traceback=trace))
+            result._set(status=TaskResultStatus.FAILED, finished_at=timezone.now())
+            compat.task_finished.send(type(backend), task_result=result)
             details = {"exception_class": path, "traceback": trace}
             raise Fail(type(error).__name__, str(error), details=details, retryable=True) from error
-        object.__setattr__(result, "_return_value", value)
-        _end(result, TaskResultStatus.SUCCESSFUL)
-        task_finished.send(type(backend), task_result=result)
+        result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
+        compat.task_finished.send(type(backend), task_result=result)
         return value
 
     return run
-
-
-def _running(task: Any, backend: OrbitBackend, ctx: Context, payload: dict[str, Any]) -> Any:
-    result = backend._result(
-        task.using(priority=payload["priority"]), payload["id"], args=payload["args"], kwargs=payload["kwargs"]
-    )
-    result.metadata.update(orbit_state="RUNNING", priority=ctx.priority, task_id=ctx.task.task_id)
-    object.__setattr__(result, "status", TaskResultStatus.RUNNING)
-    object.__setattr__(result, "started_at", timezone.now())
-    object.__setattr__(result, "last_attempted_at", result.started_at)
-    result.worker_ids.extend(f"attempt-{number}" for number in range(1, ctx.attempt + 1))
-    return result
-
-
-def _end(result: Any, status: Any) -> None:
-    object.__setattr__(result, "status", status)
-    object.__setattr__(result, "finished_at", timezone.now())

@@ -1,4 +1,4 @@
-"""Tasks and results of `django.tasks` with what only Orbit knows: keys, retries, outcomes that a person settled."""
+"""Extends the tasks and results of `django.tasks` with keys, retries and outcomes that an operator settled."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class OrbitTaskExpired(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrbitTask(Task):
-    """A task with what only Orbit knows.
+    """A task with Orbit's options.
 
     `retry` is the number of attempts of work that is safe to repeat; without it a task starts once, and a person
     settles what became of it if its worker was lost or it raised `Unknown`. `on_settled` is the task (or its module
@@ -77,8 +77,12 @@ class OrbitTaskResult(TaskResult):
         return self
 
     def _take_over(self, fresh: Any) -> None:
-        for member in fields(fresh):
-            object.__setattr__(self, member.name, getattr(fresh, member.name))
+        self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
+
+    def _set(self, **members: Any) -> None:
+        """Results are frozen for everybody but their backend; this is how Django's own backends fill them."""
+        for name, value in members.items():
+            object.__setattr__(self, name, value)
 
 
 def let_other_backends_take_our_options() -> None:

@@ -18,13 +18,7 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.client import OrbitClient
-from orbit_sdk.contrib.django.connection import (
-    FOLDER,
-    development_credentials,
-    development_folder,
-    find_credentials,
-    is_configured,
-)
+from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.development import USER, DevelopmentNode, end_in_order
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
@@ -41,7 +35,8 @@ CONNECT_SECONDS = 2.0
 class Command(BaseCommand):
     help = (
         "Send what the project enqueued to Orbit and work on it, until SIGTERM or Ctrl-C; then drain. With DEBUG, and "
-        f"if nothing says where Orbit is, start a node of its own in {FOLDER}/ too, and restart when the code changes."
+        f"if nothing says where Orbit is, start a node of its own in {connection.FOLDER}/ too, and restart when the "
+        "code changes."
     )
 
     relays = True  # whether the outbox is sent here too
@@ -54,64 +49,62 @@ class Command(BaseCommand):
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        try:
-            own_node = settings.DEBUG and not is_configured(orbit_backend(options["backend"]).options)
+        with command_errors():
+            own_node = settings.DEBUG and not connection.is_configured(orbit_backend(options["backend"]).options)
             if own_node and self.relays:
                 self._develop()
             else:
                 self._work(options)
-        except ConfigError as error:
-            raise CommandError(str(error), returncode=2) from None
-        except OrbitError as error:
-            raise CommandError(str(error)) from None
 
     def _develop(self) -> None:
-        """A node, and this very command in a child that is told where it is."""
-        folder = development_folder().parent
+        """Start a node, and run this command again in a child process that has the node's credentials."""
+        folder, credentials = connection.development_folder(), connection.development_credentials()
         end_in_order()
-        if not development_credentials().exists():
-            self.stdout.write(f"orbit: making a node for development in {development_folder()}, in a minute or two")
-        with DevelopmentNode(folder.name) as node:
+        if not credentials.exists():
+            self.stdout.write(f"orbit: making a node for development in {folder}, in a minute or two")
+        with DevelopmentNode(folder.parent.name) as node:
             self.stdout.write(f"orbit: node {node.url}; its admin: user {USER}, password {node.password}")
             self.stdout.flush()
             command = [sys.executable, *get_child_arguments()[1:]]
-            Reloader(command, folder, {FILE_VARIABLE: str(development_credentials())}).run()
+            Reloader(command, folder.parent, {FILE_VARIABLE: str(credentials)}).run()
 
     def _work(self, options: dict[str, Any]) -> None:
         tasks = ProjectTasks(options["backend"])
-        with OrbitClient.from_credentials(find_credentials(tasks.backend.options)) as client:
+        with OrbitClient.from_credentials(connection.find_credentials(tasks.backend.options)) as client:
             make_missing_queues(client)
             loops = [Relay(client).run] if self.relays else []
             if tasks.follow_settled:
                 loops.append(SettledTasks(client).run)
             with in_background(*loops):
-                worker = self._worker(client, tasks, options)
+                worker = self._worker(client, tasks.queues, options)
+                tasks.register(worker.handlers)
                 left = worker.run(json=options["json"])
         if left:
             raise CommandError(f"{left} attempts were left to their leases")
 
-    def _worker(self, client: OrbitClient, tasks: ProjectTasks, options: dict[str, Any]) -> Worker:
-        """Waits for an Orbit that cannot be reached: the queues must be known first."""
-        told = False
+    def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> Worker:
+        """Waits until Orbit can be reached: a worker needs the ids of its queues."""
+        chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
+        has_warned = False
         while True:
             try:
-                worker = Worker.from_credentials(
-                    client.credentials,
-                    queues=tasks.queues,
-                    concurrency=options["concurrency"],
-                    prefetch=options["prefetch"],
-                    drain_timeout=options["drain_timeout"],
-                )
-                break
+                return Worker.from_credentials(client.credentials, queues=queues, **chosen)
             except OrbitError as error:
                 if not error.outcome_unknown:
                     raise
-                if not told:
+                if not has_warned:
                     self.stderr.write(f"orbit: {error}; trying again")
-                told = True
+                has_warned = True
                 time.sleep(CONNECT_SECONDS)
-        tasks.register(worker.handlers)
-        return worker
+
+
+@contextmanager
+def command_errors() -> Iterator[None]:
+    """Turn the SDK's errors into exit statuses: 2 for a wrong set-up, 1 for any other."""
+    try:
+        yield
+    except OrbitError as error:
+        raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from None
 
 
 @contextmanager

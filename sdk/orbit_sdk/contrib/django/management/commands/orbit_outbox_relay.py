@@ -6,14 +6,13 @@ import time
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand
 
 from orbit_sdk import in_memory
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django.connection import find_credentials
-from orbit_sdk.contrib.django.management.commands.orbit import in_background
+from orbit_sdk.contrib.django.management.commands.orbit import command_errors, in_background
 from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.stop_signals import LOOK_SECONDS, stop_signals
 
@@ -26,19 +25,13 @@ class Command(BaseCommand):
         parser.add_argument("--once", action="store_true", help="send what is due and leave")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        try:
-            client = in_memory.orbit or OrbitClient.from_credentials(find_credentials({}))
+        with command_errors(), in_memory.orbit or OrbitClient.from_credentials(find_credentials({})) as client:
             make_missing_queues(client)
-            with client:
-                relay = Relay(client, using=options["database"])
-                if options["once"]:
-                    self._send_what_is_due(relay)
-                else:
-                    self._send_until_stopped(relay)
-        except ConfigError as error:
-            raise CommandError(str(error), returncode=2) from None
-        except OrbitError as error:
-            raise CommandError(str(error)) from None
+            relay = Relay(client, using=options["database"])
+            if options["once"]:
+                self._send_what_is_due(relay)
+            else:
+                self._send_until_stopped(relay)
 
     def _send_what_is_due(self, relay: Relay) -> None:
         while (done := relay.run_once()).seen > done.later:

@@ -10,8 +10,8 @@ from typing import Any
 from django.conf import settings
 
 from lifecycle_app.domain import storage_nodes
-from lifecycle_app.node_gateway import gateway
 from lifecycle_app.node_gateway.connection import NodeConnection
+from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
 from tasks_app import limits
 from tasks_app.domain.tenants.credentials import Principal
@@ -27,7 +27,7 @@ class WebSocketTransport:
     def __init__(self, scope: dict[str, Any], send: Any) -> None:
         client = scope.get("client")
         self.peer = f"{client[0]}:{client[1]}" if client else "?"
-        self.is_closed = False  # from whichever side: then there is nobody to tell
+        self.is_closed = False  # from whichever side: then no close frame is sent
         self._send = send
 
     async def send(self, data: bytes) -> None:
@@ -47,7 +47,6 @@ class _Refused(Exception):
     def __init__(self, reason: CloseReason, detail: str = "") -> None:
         super().__init__(detail)
         self.reason = reason
-        self.detail = detail
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
@@ -55,16 +54,16 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
     await receive()
     transport = WebSocketTransport(scope, send)
     try:
-        here = gateway.current()
-        if here is None or not here.order.may_connect:
+        gateway = NodeGateway.current
+        if gateway is None:
             raise _Refused(CloseReason.TRY_LATER)
-        principal = await _principal(here, scope)
-        connection = NodeConnection(here, transport, principal=principal, whole_messages=True)
-        if not here.admit(connection):
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # who is refused at once would be back at once
-            raise _Refused(CloseReason.TRY_LATER, "there are too many connections")
+        principal = await _principal(gateway, scope)
+        connection = NodeConnection(gateway, transport, principal=principal, whole_messages=True)
+        if not gateway.admit(connection):
+            await asyncio.sleep(limits.REFUSAL_SECONDS)  # a client that is refused at once is back at once
+            raise _Refused(CloseReason.TRY_LATER, TOO_MANY)
     except _Refused as refused:
-        await transport.close(refused.reason, refused.detail)
+        await transport.close(refused.reason, str(refused))
         return
 
     async def serve() -> None:
@@ -72,7 +71,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
             await send({"type": "websocket.accept"})
             await connection.run()
         finally:
-            here.ended(connection)
+            gateway.ended(connection)
 
     serving = asyncio.create_task(serve())
     while (message := await receive())["type"] == "websocket.receive":
@@ -81,12 +80,12 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         else:
             await connection.feed(message["bytes"])
     transport.is_closed = True
-    await connection.feed_end()
+    await connection.feed(None)
     with contextlib.suppress(asyncio.CancelledError):
         await serving
 
 
-async def _principal(here: gateway.NodeGateway, scope: dict[str, Any]) -> Principal:
+async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     """Raises _Refused: 401 without a valid credential, 403 without `nodes:connect` or from a browser."""
 
     def header(wanted: bytes) -> list[str]:
@@ -102,7 +101,7 @@ async def _principal(here: gateway.NodeGateway, scope: dict[str, Any]) -> Princi
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
         # Not the bare token: a stranger could send an application's id, and use that application's share.
-        return await here.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
+        return await gateway.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None
     except PermissionDenied:

@@ -29,22 +29,15 @@ class Kind(StrEnum):
 
 
 # Of what can come again and again, only the latest are kept; the call itself is never pushed out.
-_KEPT: Mapping[str, int] = {
-    Kind.LOOKUP.value: EVIDENCE_LOOKUPS_MAX,
-    Kind.REPORT.value: EVIDENCE_REPORTS_MAX,
-    Kind.NODE_ERROR.value: EVIDENCE_REPORTS_MAX,
-}
+_KEPT = {Kind.LOOKUP: EVIDENCE_LOOKUPS_MAX, Kind.REPORT: EVIDENCE_REPORTS_MAX, Kind.NODE_ERROR: EVIDENCE_REPORTS_MAX}
 
 
 def with_entry(evidence: str | None, kind: Kind, at_us: int, facts: Facts) -> str:
     """The evidence with one more entry, as JSON text."""
-    entries = entries_of(evidence)
-    entries.append({"kind": kind.value, "at": format_rfc3339(at_us), **facts})
-    limit = _KEPT.get(kind.value)
-    if limit is not None:
-        same = [index for index, entry in enumerate(entries) if entry["kind"] == kind.value]
-        for index in reversed(same[:-limit]):
-            del entries[index]
+    entries = [*entries_of(evidence), {"kind": kind, "at": format_rfc3339(at_us), **facts}]
+    same = [entry for entry in entries if entry["kind"] == kind]
+    for oldest in same[: -_KEPT.get(kind, len(same))]:
+        entries.remove(oldest)
     return json.dumps(entries, ensure_ascii=False, separators=(",", ":"))
 
 

@@ -3,6 +3,8 @@
 What an operator may tune (`ORBIT_UPSTREAM_TIMEOUT_MS`, `ORBIT_RETAIN_REPORTS`) is a setting.
 """
 
+from collections.abc import Iterator, Sequence
+
 from tasks_app.limits import KIB
 
 # -- Identities
@@ -25,8 +27,8 @@ IDENTITY_SECONDS = 5
 HELLO_SECONDS = 5
 REPORT_ID_LENGTH_MAX = 128
 REVISION_MAX = 2**63 - 1
-REPORT_TASKS_MAX = 50_000  # entries of one report: as many as say something and fit into a frame
-NODE_ERROR_LENGTH_MAX = 1000  # of a node's words about a failure, as far as they are kept
+REPORT_TASKS_MAX = 50_000  # entries of one report: more than fit into a frame with a status each
+NODE_ERROR_LENGTH_MAX = 1000  # of a node's error text; the rest is cut off
 
 # -- Upstream
 UPSTREAM_ANSWER_BYTES_MAX = 256 * KIB  # read no further: what is longer is unreadable
@@ -34,6 +36,9 @@ UPSTREAM_EXCERPT_LENGTH_MAX = 2000  # of an answer that is no JSON, kept as evid
 UPSTREAM_CALLS_MAX = 4  # at once and per process, and never more than half of the API's threads
 SUBMIT_DELAY_SECONDS_MAX = 10  # between the commit of SUBMITTING and the call; later, the call is not made at all
 QUANTITY_MAX = 2**53 - 1
+
+# -- Database
+ROWS_PER_STATEMENT = 500
 
 # -- Evidence
 EVIDENCE_REPORTS_MAX = 20
@@ -63,3 +68,8 @@ assert DELIVERY_SCAN_SECONDS * 2 < 2, "a command leaves within 2 s"
 assert HEARTBEAT_SECONDS * 3 <= OWNER_SILENCE_SECONDS_MAX, "two beats may be late before a node counts as gone"
 assert OWNER_SILENCE_SECONDS_MAX + RECOVERY_SWEEP_SECONDS < 35, "an orphan is UNKNOWN within 35 s of its owner's death"
 assert SUBMIT_DELAY_SECONDS_MAX < OWNER_SILENCE_SECONDS_MAX, "no call begins after others may have recovered its intent"
+
+
+def batches(keys: Sequence[int | str]) -> Iterator[Sequence[int | str]]:
+    """The keys in parts that fit into one statement."""
+    return (keys[at : at + ROWS_PER_STATEMENT] for at in range(0, len(keys), ROWS_PER_STATEMENT))

@@ -1,37 +1,66 @@
 """Runs the lifecycle's periodic work: heartbeat, recovery and notifications.
 
-Heartbeat and recovery belong to every process that may own an intent; notifications to those that tend the database.
+Heartbeat and recovery belong to every process that may own an intent; notifications to those of the roles `nodes` and
+`maintenance`.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Collection
 
 from django.conf import settings
-from django.db import Error
 
 from lifecycle_app import telemetry, wakeups
 from lifecycle_app.domain import notifications, ownership, recovery
 from lifecycle_app.domain.ownership import Owner
+from lifecycle_app.domain.transitions import DATABASE_ERRORS
 from lifecycle_app.limits import HEARTBEAT_SECONDS, RECOVERY_SWEEP_SECONDS
 from lifecycle_app.startup import StartOrder
+from tasks_app import faults
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.models import NodeState
 from tasks_app.periodic import Loop
-from tasks_app.transactions import CommitOutcomeUnknown, error_code, is_lost
+from tasks_app.transactions import error_code, is_lost
 
 NODES, MAINTENANCE = "nodes", "maintenance"
 NOTIFY_SECONDS = 1.0
-_FAILED = (Error, CommitOutcomeUnknown)  # whatever the database said: a start goes on, and nothing is dispatched
+
+_lock = threading.Lock()
+_owner: Owner | None = None
+
+
+def set_owner(owner: Owner) -> None:
+    """This process is that node from now on; the caller keeps its heartbeat."""
+    global _owner
+    _owner = owner
+
+
+def current_owner() -> Owner:
+    """Who makes calls in this process. Under a server that composed no node, a heartbeat begins with the first call."""
+    global _owner
+    with _lock:
+        if _owner is None:
+            owner = ownership.new_process_owner()
+            ownership.beat(owner, roles="api", take_name=True)
+            _owner = owner
+            Loop("heartbeat", HEARTBEAT_SECONDS, lambda: _beat_and_sweep(owner)).start()
+        return _owner
+
+
+def _beat_and_sweep(owner: Owner) -> None:
+    if not ownership.beat(owner, roles="api"):
+        telemetry.fenced(owner.node_id)
+    recovery.sweep(owner)
 
 
 class LifecycleMaintenance:
-    """`recover_first()` once, then `start()`; `order` hears how recovery went."""
+    """`recover_first()` once, then `start()`; the outcome of recovery goes to `order`."""
 
     def __init__(self, owner: Owner, order: StartOrder, *, roles: Collection[str]) -> None:
         self._owner = owner
         self._order = order
-        self._roles = roles
+        self._roles = " ".join(sorted(roles))
         self._has_name = False  # the first beat that reaches the database takes it, however late that is
         self._refused: str | None = None  # why the database answers and does not take the heartbeat
         self._loops = [
@@ -39,10 +68,10 @@ class LifecycleMaintenance:
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover),
         ]
         if settings.ORBIT.notify_url is not None and {NODES, MAINTENANCE} & set(roles):
-            self._loops.append(Loop("notify", NOTIFY_SECONDS, notify_due, wake=wakeups.NOTIFY))
+            self._loops.append(Loop("notify", NOTIFY_SECONDS, notifications.send_due, wake=wakeups.NOTIFY))
 
     def recover_first(self) -> None:
-        """The first heartbeat and the recovery of a start; a failure is told to `order` and tried again by the loop."""
+        """The first heartbeat and the recovery of a start; after a failure the loop tries again."""
         self._beat(NodeState.STARTING)
         self._recover()
 
@@ -63,48 +92,35 @@ class LifecycleMaintenance:
     def _recover(self) -> None:
         """Recovery until it has succeeded once, then its sweeps."""
         try:
-            if self._order.is_recovered:
-                recovered = recovery.sweep(self._owner)
-            else:
-                recovered = recovery.recover_at_start(self._owner)
+            recovery.sweep(self._owner)
+            if not self._order.is_recovered:
+                faults.point("lifecycle.recovery.done")
                 recovery.record_run(self._owner, None)
-        except _FAILED as error:
+                self._order.recovery_ended(None)
+                wakeups.DELIVER.set()
+        except DATABASE_ERRORS as error:  # whatever the database said: a start goes on, and nothing is dispatched
             self._recovery_failed(error)
-            return
-        telemetry.intents_recovered(unknown=recovered.unknown, released=recovered.released)
-        if not self._order.is_recovered:
-            self._order.recovery_ended(None)
-            wakeups.DELIVER.set()
 
     def _recovery_failed(self, error: Exception) -> None:
         telemetry.recovery_failed(str(error))
         if self._order.is_recovered:
             return
-        # The class says enough for a page that is open to all; the log has the driver's words.
+        # The class says enough for a page that is open to all; the log has the driver's text.
         self._order.recovery_ended(type(error).__name__)
         try:
             recovery.record_run(self._owner, str(error))
-        except _FAILED as again:
+        except DATABASE_ERRORS as again:
             telemetry.loop_failed("recovery", again)
 
     def _beat(self, state: NodeState = NodeState.SERVING) -> None:
         try:
-            roles = " ".join(sorted(self._roles))
-            if ownership.beat(self._owner, roles=roles, state=state, take_name=not self._has_name):
+            if ownership.beat(self._owner, roles=self._roles, state=state, take_name=not self._has_name):
                 self._has_name = True
             else:
                 telemetry.fenced(self._owner.node_id)
             self._refused = None
-        except _FAILED as error:
+        except DATABASE_ERRORS as error:
             code = error_code(error)
-            is_passing = is_lost(error) or code in ROLLED_BACK_CODES
-            self._refused = f"the database takes no changes (error {code})" if code and not is_passing else None
+            is_transient = is_lost(error) or code in ROLLED_BACK_CODES
+            self._refused = f"the database takes no changes (error {code})" if code and not is_transient else None
             telemetry.loop_failed("heartbeat", error)
-
-
-def notify_due() -> None:
-    """Sends every notification whose time has come."""
-    url = settings.ORBIT.notify_url
-    while url is not None and (due := notifications.take_due()):
-        for notification in due:
-            telemetry.notification_sent(received=notifications.send(notification, url))

@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from lifecycle_app.domain import ownership
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
-from lifecycle_app.maintenance import NODES, LifecycleMaintenance
-from lifecycle_app.node_gateway import gateway as gateways
+from lifecycle_app.maintenance import NODES, LifecycleMaintenance, set_owner
 from lifecycle_app.node_gateway.gateway import NodeGateway
 from lifecycle_app.node_gateway.tcp import TcpNodeServer
 from lifecycle_app.startup import StartOrder
@@ -42,29 +40,23 @@ class LifecyclePart:
         self.owner = owner
         self.order = StartOrder()
         self.address: tuple[str, int] | None = None  # where TCP listens, once it does
-        self._roles = roles
         self._node_address = node_address
         self._shares_address = shares_address
-        self._connections_max = connections_max
         self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles)
-        self._gateway: NodeGateway | None = None
+        self.gateway = NodeGateway(owner, self.order, connections_max) if NODES in roles else None
         self._tcp: TcpNodeServer | None = None
 
     async def start(self) -> None:
         """Bind, recover, accept connections, deliver. Raises OSError if the address cannot be had."""
-        ownership.register(self.owner)
-        if NODES in self._roles:
-            self._gateway = NodeGateway(self.owner, self.order, connections_max=self._connections_max)
-        else:
-            self.order.bound()
+        set_owner(self.owner)
+        self.order.bound()
         readiness.register("lifecycle recovery", self.order.problem)
         readiness.register("changes", self._maintenance.problem)
         await asyncio.to_thread(self._maintenance.recover_first)
-        if self._gateway is not None:
-            self._gateway.open()
-            gateways.set_current(self._gateway)
+        if self.gateway is not None:
+            self.gateway.open()
             if self._node_address is not None:
-                self._tcp = TcpNodeServer(self._gateway)
+                self._tcp = TcpNodeServer(self.gateway)
                 self.address = await self._tcp.listen(*self._node_address, is_shared=self._shares_address)
         self._maintenance.start()
 
@@ -72,11 +64,10 @@ class LifecyclePart:
         """Storage nodes stay until the end: their reports are worth having, and they reconnect elsewhere."""
 
     async def stop(self) -> None:
-        gateways.set_current(None)
-        if self._gateway is not None:
-            self._gateway.close()
+        if self.gateway is not None:
+            self.gateway.close()
         if self._tcp is not None:
             await self._tcp.close()
         await asyncio.to_thread(self._maintenance.stop)
-        if self._gateway is not None:
-            self._gateway.pool.close(wait_seconds=0)
+        if self.gateway is not None:
+            self.gateway.pool.close(wait_seconds=0)

@@ -14,12 +14,9 @@ class IntentState(models.TextChoices):
 
     RESERVED = "RESERVED", _("Reserved")  # in: create. out: submit begins; released (prepare failed, owner died)
     SUBMITTING = "SUBMITTING", _("Submitting")  # in: committed before the one call. out: its outcome; recovery
-    SUBMITTED = "SUBMITTED", _("Submitted")  # in: the upstream accepted; an operator's word. out: delete
+    SUBMITTED = "SUBMITTED", _("Submitted")  # in: the upstream accepted; reconcile. out: delete
     UNKNOWN = "UNKNOWN", _("Unknown")  # in: the outcome of the call was lost. out: reconcile, the late owner's answer
-    DELETE_PENDING = (
-        "DELETE_PENDING",
-        _("Delete pending"),
-    )  # in: delete. out: the node's confirmation; an operator's word
+    DELETE_PENDING = "DELETE_PENDING", _("Delete pending")  # in: delete. out: the node confirms; reconcile
     DELETED = "DELETED", _("Deleted")  # in: delete confirmed. out: an explicit create, as a new generation
 
 
@@ -33,19 +30,13 @@ MOVES: dict[IntentState, frozenset[IntentState]] = {
     S.DELETE_PENDING: frozenset({S.DELETED}),
     S.DELETED: frozenset({S.RESERVED}),
 }
-# A release is no move: the generation is forgotten, because the upstream certainly does not know it. What was there
-# before it comes back: nothing, or the tombstone of the generation before.
-RELEASABLE = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 
-NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})  # not metered: a storage node must not hear of it
+# Not metered, and no storage node may hear of it. Only these can be released, which is no move: the generation is
+# forgotten, because the upstream certainly does not know it.
+NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the owner of the one call may still bring its answer
-OPEN_RESERVATIONS = NOT_CERTAIN  # count as 1 each towards the weekly limit
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id
 HAS_TASK = frozenset(set(S) - {S.DELETED})
-
-
-def is_move(before: IntentState, after: IntentState) -> bool:
-    return after in MOVES[before]
 
 
 class StorageProtocol(models.TextChoices):
@@ -59,6 +50,10 @@ class StorageProtocol(models.TextChoices):
 class CommandAction(models.TextChoices):
     DOWNLOAD = "DOWNLOAD", _("Download")
     DELETE = "DELETE", _("Delete")
+
+
+# What a storage node may be sent about an intent in each state; in all others, nothing.
+COMMANDS: dict[str, CommandAction] = {S.SUBMITTED: CommandAction.DOWNLOAD, S.DELETE_PENDING: CommandAction.DELETE}
 
 
 class AckResult(models.TextChoices):

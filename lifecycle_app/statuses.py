@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from enum import IntEnum, StrEnum
-from typing import Final, NamedTuple
+from typing import Final
 
 
 class DisplayStatus(StrEnum):
@@ -18,23 +18,18 @@ class DisplayStatus(StrEnum):
     DELETE_FAILED = "DELETE_FAILED"
 
 
-class StatusText(NamedTuple):
-    zh: str
-    en: str
-
-
 D = DisplayStatus
 
-TEXTS: Final[dict[DisplayStatus, StatusText]] = {
-    D.SUBMITTING: StatusText("提交中", "Submitting"),
-    D.SUBMITTED: StatusText("已提交", "Submitted"),
-    D.DOWNLOADING: StatusText("下载中", "Downloading"),
-    D.WAITING_COMPRESSION: StatusText("等待压缩", "Waiting for compression"),
-    D.COMPRESSING: StatusText("压缩中", "Compressing"),
-    D.COMPLETE: StatusText("下载完成", "Complete"),
-    D.SUBMIT_UNKNOWN: StatusText("提交未知", "Submission unknown"),
-    D.DELETE_PENDING: StatusText("待删除", "Waiting for deletion"),
-    D.DELETE_FAILED: StatusText("删除失败", "Deletion failed"),
+TEXTS: Final[dict[str, dict[str, str]]] = {
+    D.SUBMITTING: {"zh": "提交中", "en": "Submitting"},
+    D.SUBMITTED: {"zh": "已提交", "en": "Submitted"},
+    D.DOWNLOADING: {"zh": "下载中", "en": "Downloading"},
+    D.WAITING_COMPRESSION: {"zh": "等待压缩", "en": "Waiting for compression"},
+    D.COMPRESSING: {"zh": "压缩中", "en": "Compressing"},
+    D.COMPLETE: {"zh": "下载完成", "en": "Complete"},
+    D.SUBMIT_UNKNOWN: {"zh": "提交未知", "en": "Submission unknown"},
+    D.DELETE_PENDING: {"zh": "待删除", "en": "Waiting for deletion"},
+    D.DELETE_FAILED: {"zh": "删除失败", "en": "Deletion failed"},
 }
 
 
@@ -47,14 +42,4 @@ class NodeStatus(IntEnum):
     COMPLETE = 4
 
 
-SHOWN: Final[dict[NodeStatus, DisplayStatus]] = {
-    NodeStatus.DOWNLOADING: D.DOWNLOADING,
-    NodeStatus.WAITING_COMPRESSION: D.WAITING_COMPRESSION,
-    NodeStatus.COMPRESSING: D.COMPRESSING,
-    NodeStatus.COMPLETE: D.COMPLETE,
-}
-
-
-def status_text(status: DisplayStatus) -> dict[str, str]:
-    """The member `status_text` of an operation object."""
-    return TEXTS[status]._asdict()
+SHOWN: Final = {status: DisplayStatus[status.name] for status in NodeStatus}

@@ -46,7 +46,7 @@ def node_negotiated(name: str, protocol: StorageProtocol) -> None:
 
 
 def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail: str) -> None:
-    """The one line of a connection's end; None: the node itself left."""
+    """Logs the end of a connection; without a reason, the node itself left."""
     if name is not None:
         NODES_CONNECTED.dec()
     word = "LEFT" if reason is None else reason.name

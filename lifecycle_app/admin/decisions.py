@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from django import forms
 from django.utils.translation import gettext_lazy as _
 
-from lifecycle_app.admin.evidence_words import caution
-from lifecycle_app.composition import configured_upstream
-from lifecycle_app.domain.operators import Right, reconcile_intent
-from lifecycle_app.domain.reconciliation import Verdict
+from lifecycle_app.admin.evidence import caution
+from lifecycle_app.domain.reconciliation import Right, Verdict, reconcile_as_operator
 from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
-from lifecycle_app.upstream.client import LookedUp
+from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.admin.verbs import Outcome, ReasonForm, Verb, Words
 from tasks_app.domain.operations.operators import Operator
 
@@ -46,32 +43,27 @@ def _seen(intent: OperationIntent) -> str:
     return f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}"
 
 
-def _decide(
-    operator: Operator, intent: OperationIntent, said: dict[str, Any], *, decision: Decision, title: Words
-) -> Outcome:
-    node_id = None if intent.task is None else intent.task.storage_node_id
-    verdict = Verdict(intent.operation_id, IntentState(intent.state), decision, said["reason"], node_id or "")
-    upstream = configured_upstream()
-    looked_up = reconcile_intent(operator, intent.namespace_id, intent.gid, verdict, upstream=upstream)
-    if looked_up is not None:
-        return Outcome(_found(looked_up, intent.operation_id))
-    is_gone = not OperationIntent.objects.filter(pk=intent.pk).exists()
-    return Outcome(_("Decided: %(decision)s.") % {"decision": title}, is_gone=is_gone)
+def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> Verb:
+    def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
+        seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
+        node_id = None if intent.task is None else intent.task.storage_node_id
+        verdict = Verdict(*seen, decision, values["reason"], node_id or "")
+        looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
+        if looked_up is None:
+            is_gone = not OperationIntent.objects.filter(pk=intent.pk).exists()
+            return Outcome(_("Decided: %(decision)s.") % {"decision": decision.label}, is_gone=is_gone)
+        if looked_up.is_of_another(intent.operation_id):
+            return Outcome(_("The upstream knows this gid, from another generation."))
+        if looked_up.found:
+            return Outcome(_("The upstream knows this gid."))
+        return Outcome(_("The upstream does not know this gid."))
 
-
-def _found(looked_up: LookedUp, operation_id: str) -> Words:
-    if looked_up.is_of_another(operation_id):
-        return _("The upstream knows this gid, from another generation.")
-    return _("The upstream knows this gid.") if looked_up.found else _("The upstream does not know this gid.")
-
-
-def _verb(decision: Decision, title: Words, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> Verb:
     return Verb(
         name=decision.value.lower().replace("_", "-"),
-        title=title,
+        title=decision.label,
         effect=effect,
         right=Right.RECONCILE,
-        run=partial(_decide, decision=decision, title=title),
+        run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         fits=lambda intent: decision in DECISIONS[IntentState(intent.state)],
         seen=_seen,
@@ -82,7 +74,6 @@ def _verb(decision: Decision, title: Words, effect: Words, *, check: Words = "",
 DECISION_VERBS = (
     _verb(
         Decision.LOOKUP,
-        _("Ask the upstream"),
         _(
             "The upstream is asked, by a read-only request, whether it knows a submission of this gid. The operation "
             "stays as it is; the answer is kept as evidence."
@@ -90,7 +81,6 @@ DECISION_VERBS = (
     ),
     _verb(
         Decision.SUBMITTED,
-        _("It was submitted"),
         _(
             "The operation becomes Submitted and is metered once. It is then given to a storage node. Nothing is sent "
             "to the upstream."
@@ -99,7 +89,6 @@ DECISION_VERBS = (
     ),
     _verb(
         Decision.NOT_SUBMITTED,
-        _("It was not submitted"),
         _(
             "The operation and its row are forgotten, and nothing is metered. The gid can be created again, which "
             "submits it to the upstream again. If the upstream does know it, it will be there twice."
@@ -109,7 +98,6 @@ DECISION_VERBS = (
     ),
     _verb(
         Decision.DELETED,
-        _("The files are gone"),
         _(
             "The row and its favourites are removed and a tombstone stays, without waiting for the storage node. Files "
             "that are still there will not be deleted by Orbit any more."
@@ -119,7 +107,6 @@ DECISION_VERBS = (
     ),
     _verb(
         Decision.REASSIGN,
-        _("Give it to another storage node"),
         _(
             "Another connected storage node downloads it from the beginning. Whatever the old node reports about it is "
             "ignored from now on; its files are not deleted."

@@ -7,11 +7,11 @@ from typing import Any
 from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest
-from django.utils.translation import gettext, gettext_lazy, gettext_noop
+from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app.admin.decisions import DECISION_VERBS, node_name
-from lifecycle_app.admin.evidence_words import line
+from lifecycle_app.admin.evidence import line
 from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.domain.upkeep import unknown_intents
 from lifecycle_app.evidence import entries_of
@@ -33,8 +33,7 @@ start_page.register(
     )
 )
 unknown_badge = start_page.badge_of("intents")
-WAITING = (IntentState.UNKNOWN, IntentState.DELETE_PENDING)
-# What the domain says when it refuses a decision: `refusals.told` looks it up in the catalogue as it stands.
+# The domain's error texts, marked here for translation: the admin looks them up in the catalogue as they stand.
 REFUSALS = (
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),
@@ -43,13 +42,13 @@ REFUSALS = (
 
 
 class WaitingFilter(admin.SimpleListFilter):
-    """What waits for a person is what the list shows unless it is asked for more."""
+    """By default the list shows only what waits for an operator."""
 
-    title = gettext_lazy("waits for a decision")
+    title = _("waits for a decision")
     parameter_name = "waiting"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [("all", gettext_lazy("All operations"))]
+        return [("all", _("All operations"))]
 
     def choices(self, changelist: Any) -> Any:
         yield {
@@ -66,7 +65,7 @@ class WaitingFilter(admin.SimpleListFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:
         if self.value() == "all" or "state__exact" in request.GET:
             return queryset
-        return queryset.filter(state__in=[state.value for state in WAITING])
+        return queryset.filter(state__in=[IntentState.UNKNOWN, IntentState.DELETE_PENDING])
 
 
 class NodeFilter(admin.SimpleListFilter):
@@ -89,16 +88,8 @@ class NodeFilter(admin.SimpleListFilter):
 @admin.register(OperationIntent)
 class OperationIntentAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
-    list_display = (
-        "gid",
-        "shown_state",
-        "shown_status",
-        "name",
-        "requester",
-        "storage_node",
-        "namespace",
-        "created_at",
-    )
+    _FIRST = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
+    list_display = (*_FIRST, "namespace", "created_at")
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
@@ -107,16 +98,13 @@ class OperationIntentAdmin(OrbitModelAdmin):
     evidence_template = "admin/lifecycle_app/operationintent/decide.html"
     keyset = "operation_id"  # time-ordered: looking at one, or asking the upstream, does not move it
     is_oldest_first = True
-    _SHOWN = (
-        *("gid", "shown_state", "shown_status", "name", "requester", "storage_node"),
-        *("operation_id", "delete_operation_id", "last_revision", "legacy", "quantity", "namespace"),
-        *("owner_node_id", "owner_incarnation", "created_at", "submitted_at", "updated_at"),
-    )
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
-        return list(self._SHOWN)
-
-    # -- Columns
+        return [
+            *self._FIRST,
+            *("operation_id", "delete_operation_id", "last_revision", "legacy", "quantity", "namespace"),
+            *("owner_node_id", "owner_incarnation", "created_at", "submitted_at", "updated_at"),
+        ]
 
     @admin.display(description=_("intent"), ordering="state")
     def shown_state(self, intent: OperationIntent) -> str:

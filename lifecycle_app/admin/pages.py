@@ -11,19 +11,10 @@ from django.urls import reverse
 from django.utils.translation import get_language
 from django.utils.translation import gettext_lazy as _
 
+from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
-from lifecycle_app.models import (
-    Favorite,
-    LifecycleTask,
-    Notification,
-    RecoveryRun,
-    ReportReceipt,
-    StorageNode,
-    UsageEntry,
-    WeeklyUsage,
-)
-from lifecycle_app.statuses import TEXTS, DisplayStatus
+from lifecycle_app.statuses import TEXTS
 from tasks_app.admin import credentials, filters, start_page
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
@@ -33,11 +24,10 @@ from tasks_app.transactions import reading
 
 def status_shown(status: str) -> str:
     """The text of a display status in the reader's language, from the one mapping."""
-    texts = TEXTS[DisplayStatus(status)]
-    return texts.zh if (get_language() or "").startswith("zh") else texts.en
+    return TEXTS[status]["zh" if (get_language() or "").startswith("zh") else "en"]
 
 
-@admin.register(LifecycleTask)
+@admin.register(models.LifecycleTask)
 class LifecycleTaskAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = ("gid", "name", "shown_status", "progress", "requester", "storage_node", "delivery", "updated_at")
@@ -46,7 +36,7 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
     search_fields = ("=gid", "=requester")
 
     @admin.display(description=_("display status"), ordering="status")
-    def shown_status(self, row: LifecycleTask) -> str:
+    def shown_status(self, row: models.LifecycleTask) -> str:
         return status_shown(row.status)
 
 
@@ -67,19 +57,18 @@ class AwayFilter(filters.OnlyFilter):
     parameter_name = "away"
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        with reading() as tx:
-            return storage_nodes.away_with_work(tx, queryset)
+        return storage_nodes.away_with_work(queryset)
 
 
 def _nodes_with(credential_id: str) -> list[str]:
-    found = StorageNode.objects.filter(credential_id=credential_id, connection_id__isnull=False)
+    found = models.StorageNode.objects.filter(credential_id=credential_id, connection_id__isnull=False)
     return list(found.order_by("name").values_list("name", flat=True))
 
 
 credentials.know_users_by(_nodes_with)
 
 
-@admin.register(StorageNode)
+@admin.register(models.StorageNode)
 class StorageNodeAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = (
@@ -91,7 +80,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
     search_fields = ("=name",)
     panel_template = "admin/lifecycle_app/storagenode/panel.html"
 
-    def panel(self, target: StorageNode, operator: Operator) -> dict[str, Any]:
+    def panel(self, target: models.StorageNode, operator: Operator) -> dict[str, Any]:
         address = reverse("admin:lifecycle_app_operationintent_changelist")
         return {"unfinished": f"{address}?waiting=all&node={target.pk}"}
 
@@ -104,31 +93,31 @@ class StorageNodeAdmin(OrbitModelAdmin):
         return bool(row.is_connected)
 
 
-@admin.register(RecoveryRun)
+@admin.register(models.RecoveryRun)
 class RecoveryRunAdmin(OrbitModelAdmin):
     tenant_path = NOBODYS
     list_display = ("orbit_node_id", "succeeded", "error", "created_at")
 
     @admin.display(description=_("recovered"), boolean=True)
-    def succeeded(self, row: RecoveryRun) -> bool:
+    def succeeded(self, row: models.RecoveryRun) -> bool:
         return row.error is None
 
 
-@admin.register(Notification)
+@admin.register(models.Notification)
 class NotificationAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = ("created_at", "gid", "status", "attempts", "next_attempt_at", "delivered_at")
     search_fields = ("=gid", "=operation_id")
 
 
-@admin.register(UsageEntry)
+@admin.register(models.UsageEntry)
 class UsageEntryAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = ("created_at", "requester", "week", "gid", "quantity", "operation_id")
     search_fields = ("=requester", "=operation_id")
 
 
-@admin.register(WeeklyUsage)
+@admin.register(models.WeeklyUsage)
 class WeeklyUsageAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = ("requester", "week", "quantity", "namespace")
@@ -136,14 +125,14 @@ class WeeklyUsageAdmin(OrbitModelAdmin):
     search_fields = ("=requester",)
 
 
-@admin.register(Favorite)
+@admin.register(models.Favorite)
 class FavoriteAdmin(OrbitModelAdmin):
     tenant_path = "namespace_id"
     list_display = ("gid", "requester", "created_at")
     search_fields = ("=gid", "=requester")
 
 
-@admin.register(ReportReceipt)
+@admin.register(models.ReportReceipt)
 class ReportReceiptAdmin(OrbitModelAdmin):
     tenant_path = "storage_node__namespace_id"
     list_display = ("created_at", "storage_node", "report_id", "result")

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import re
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 from django.http import HttpResponse
 from rest_framework.request import Request
 
 from lifecycle_app import limits
-from lifecycle_app.api.documents import lookup_document, operation_document
 from lifecycle_app.api.schemas import GID_IN_PATH, REQUESTER, REQUESTER_IN_PATH, STATE
-from lifecycle_app.composition import configured_upstream, current_owner
-from lifecycle_app.domain import creation, deletion, favorites, operations, reconciliation
-from lifecycle_app.domain.creation import CreateRequest
-from lifecycle_app.domain.operations import OperationFilter
+from lifecycle_app.domain import deletion, operations, reconciliation
+from lifecycle_app.domain.creation import Generation
 from lifecycle_app.domain.reconciliation import Verdict
+from lifecycle_app.maintenance import current_owner
+from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import Decision, IntentState
+from lifecycle_app.statuses import TEXTS
+from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.api.endpoints import Endpoint
+from tasks_app.api.envelope import RawJson
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
 from tasks_app.api.schema_components import nullable, page, ref, shown
 from tasks_app.errors import InvalidArgument, NotFound
-from tasks_app.instants import format_rfc3339, process_now_us
+from tasks_app.instants import format_rfc3339
 from tasks_app.json_fields import Fields
 from tasks_app.printable import printable_fault
 from tasks_app.states import Action
@@ -47,25 +50,24 @@ class Operations(Endpoint):
         refusals=[409, 502],
     )
     def post(self, request: Request) -> HttpResponse:
-        wanted = _create_request(self.fields())
-        namespace_id = self.principal.namespace_id
-        created = creation.create(
-            namespace_id, wanted, upstream=configured_upstream(), owner=current_owner(), actor=self.actor
-        )
+        fields = self.fields()
+        gid = fields.required_integer("gid")
+        if not limits.GID_MIN <= gid <= limits.GID_MAX:
+            fault = "must be a positive 63-bit integer"
+            raise InvalidArgument.field("gid", fault, minimum=limits.GID_MIN, maximum=limits.GID_MAX)
+        name, requester = fields.required_string("name"), fields.required_string("requester")
+        _require_printable("name", name, limits.NAME_LENGTH_MAX)
+        _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
+        generation = Generation(self.principal.namespace_id, gid, name, requester, current_owner(), self.actor)
+        is_submitted = generation.create(configured_upstream()) is IntentState.SUBMITTED
         try:
-            operation_now = operations.get(namespace_id, wanted.gid)
+            intent = operations.get(self.principal.namespace_id, gid)
         except AWAY:
-            if created.state is IntentState.SUBMITTED:
+            if is_submitted:
                 raise
-            # The database went away after the call. The caller must hear UNKNOWN, not "try again".
-            operation_now = operations.unknown_now(
-                wanted.gid, created.operation_id, name=wanted.name, requester=wanted.requester, at_us=process_now_us()
-            )
-        return self.answer(
-            {"operation": operation_document(operation_now, with_evidence=True)},
-            status=201 if created.state is IntentState.SUBMITTED else 202,
-            headers={"Location": f"/v1/operations/{wanted.gid}"},
-        )
+            intent = generation.as_unknown()  # the caller must get UNKNOWN, not "try again"
+        headers = {"Location": f"/v1/operations/{gid}"}
+        return self.answer({"operation": _document(intent)}, status=201 if is_submitted else 202, headers=headers)
 
     @operation(
         "list_operations",
@@ -79,12 +81,11 @@ class Operations(Endpoint):
         requester = self.query.text("requester")
         if requester is not None:
             _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        wanted = OperationFilter(tuple(IntentState(state) for state in states), requester)
         namespace_id = self.principal.namespace_id
         return self.answer_page(
             ["operations", namespace_id, states, requester],
-            lambda limit, behind: operations.page(namespace_id, wanted, limit=limit, behind=behind),
-            lambda intent: operation_document(intent, with_evidence=False),
+            lambda limit, behind: operations.page(namespace_id, states, requester, limit=limit, behind=behind),
+            lambda intent: _document(intent, with_evidence=False),
         )
 
 
@@ -99,7 +100,7 @@ class Operation(Endpoint):
         refusals=[404],
     )
     def get(self, request: Request, gid: str) -> HttpResponse:
-        return self._shown(_gid_of(gid))
+        return self.answer({"operation": _document(operations.get(self.principal.namespace_id, _gid_of(gid)))})
 
     @operation(
         "delete_operation",
@@ -112,13 +113,9 @@ class Operation(Endpoint):
         refusals=[404, 409],
     )
     def delete(self, request: Request, gid: str) -> HttpResponse:
-        number = _gid_of(gid)
-        deletion.request_delete(self.principal.namespace_id, number, actor=self.actor)
-        return self._shown(number, status=202)
-
-    def _shown(self, gid: int, *, status: int = 200) -> HttpResponse:
-        found = operations.get(self.principal.namespace_id, gid)
-        return self.answer({"operation": operation_document(found, with_evidence=True)}, status=status)
+        namespace_id, number = self.principal.namespace_id, _gid_of(gid)
+        deletion.request_delete(namespace_id, number, actor=self.actor)
+        return self.answer({"operation": _document(operations.get(namespace_id, number))}, status=202)
 
 
 class OperationReconcile(Endpoint):
@@ -132,26 +129,25 @@ class OperationReconcile(Endpoint):
         parameters=[GID_IN_PATH],
         body="OperationReconcileRequest",
         answers={
-            200: Returns(
-                shown(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")),
-                "Decided.",
-            )
+            200: Returns(shown(["lookup"], operation=nullable(ref("Operation")), lookup=ref("Lookup")), "Decided.")
         },
         refusals=[404, 409, 502],
     )
     def post(self, request: Request, gid: str) -> HttpResponse:
-        number = _gid_of(gid)
-        verdict = _verdict(self.fields())
-        namespace_id = self.principal.namespace_id
-        looked_up = reconciliation.reconcile(
-            namespace_id, number, verdict, upstream=configured_upstream(), actor=self.actor
-        )
-        try:
-            document = operation_document(operations.get(namespace_id, number), with_evidence=True)
-        except NotFound:
-            document = None  # released: as if it had never been asked for
-        data = {"operation": document}
-        return self.answer(data if looked_up is None else {**data, "lookup": lookup_document(looked_up)})
+        namespace_id, number = self.principal.namespace_id, _gid_of(gid)
+        fields = self.fields()
+        operation_id = fields.required_identity("operation_id")
+        state = IntentState(_one_of(fields, "state", IntentState.values))
+        decision = Decision(_one_of(fields, "decision", Decision.values))
+        verdict = Verdict(namespace_id, number, operation_id, state, decision, fields.required_string("reason"))
+        looked_up = reconciliation.reconcile(verdict, upstream=configured_upstream(), actor=self.actor)
+        data: dict[str, Any] = {"operation": None}  # if it was released, as if it had never been asked for
+        with suppress(NotFound):
+            data["operation"] = _document(operations.get(namespace_id, number))
+        if looked_up is not None:
+            named = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
+            data["lookup"] = {"found": looked_up.found, **named, **looked_up.evidence}
+        return self.answer(data)
 
 
 class OperationFavorite(Endpoint):
@@ -172,7 +168,7 @@ class OperationFavorite(Endpoint):
         self.fields()
         number = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        favorite, is_new = favorites.add(self.principal.namespace_id, number, requester)
+        favorite, is_new = operations.add_favorite(self.principal.namespace_id, number, requester)
         document = {"gid": number, "requester": requester, "created_at": format_rfc3339(favorite.created_at)}
         return self.answer({"favorite": document}, status=201 if is_new else 200)
 
@@ -187,29 +183,32 @@ class OperationFavorite(Endpoint):
     def delete(self, request: Request, gid: str, requester: str) -> HttpResponse:
         number = _gid_of(gid)
         _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-        favorites.remove(self.principal.namespace_id, number, requester)
+        operations.remove_favorite(self.principal.namespace_id, number, requester)
         return self.answer({"favorite": None})
 
 
-def _create_request(fields: Fields) -> CreateRequest:
-    gid = fields.required_integer("gid")
-    if not limits.GID_MIN <= gid <= limits.GID_MAX:
-        raise InvalidArgument.field(
-            "gid", "must be a positive 63-bit integer", minimum=limits.GID_MIN, maximum=limits.GID_MAX
-        )
-    name, requester = fields.required_string("name"), fields.required_string("requester")
-    _require_printable("name", name, limits.NAME_LENGTH_MAX)
-    _require_printable("requester", requester, limits.REQUESTER_LENGTH_MAX)
-    return CreateRequest(gid=gid, name=name, requester=requester)
-
-
-def _verdict(fields: Fields) -> Verdict:
-    return Verdict(
-        seen_operation_id=fields.required_identity("operation_id"),
-        seen_state=IntentState(_one_of(fields, "state", IntentState.values)),
-        decision=Decision(_one_of(fields, "decision", Decision.values)),
-        reason=fields.required_string("reason"),
-    )
+def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
+    """A tombstone is shown without the members of its row, a row that never had an intent without an operation id."""
+    row = intent.task
+    members = {
+        "gid": intent.gid,
+        "name": row and row.name,
+        "requester": row and row.requester,
+        "operation_id": intent.operation_id or None,
+        "delete_operation_id": intent.delete_operation_id,
+        "state": intent.state,
+        "status": row and row.status,
+        "status_text": row and TEXTS[row.status],
+        "progress": row and row.progress,
+        "storage_node": row and row.storage_node and row.storage_node.name,
+        "last_revision": intent.last_revision,
+        "legacy": intent.legacy,
+        "created_at": format_rfc3339(intent.created_at),
+        "updated_at": format_rfc3339(max(intent.updated_at, (row or intent).updated_at)),
+        "submitted_at": intent.submitted_at and format_rfc3339(intent.submitted_at),
+        "evidence": RawJson(intent.evidence) if with_evidence and intent.evidence is not None else None,
+    }
+    return {name: value for name, value in members.items() if value is not None}
 
 
 def _one_of(fields: Fields, name: str, allowed: list[str]) -> str:

@@ -11,179 +11,140 @@ Whatever goes wrong from the commit of unit 2 on ends in UNKNOWN, here or by rec
 
 from __future__ import annotations
 
-import logging
 import time
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import cache
+from dataclasses import dataclass, field
 
-from django.conf import settings
-from django.db import Error, IntegrityError
+from django.db import IntegrityError
 
-from lifecycle_app import evidence, telemetry, wakeups
+from lifecycle_app import evidence, telemetry
 from lifecycle_app.domain import metering, transitions
-from lifecycle_app.domain.operations import STATE_FROM_BEFORE
 from lifecycle_app.domain.ownership import Owner, in_flight
-from lifecycle_app.domain.transitions import OBJECT_TYPE, Why
-from lifecycle_app.limits import SUBMIT_DELAY_SECONDS_MAX, UPSTREAM_CALLS_MAX
-from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
+from lifecycle_app.domain.transitions import DATABASE_ERRORS, OBJECT_TYPE, Why
+from lifecycle_app.limits import SUBMIT_DELAY_SECONDS_MAX
+from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import CALL_MAY_BE_OPEN, IntentState
 from lifecycle_app.statuses import DisplayStatus
+from lifecycle_app.telemetry import logger
 from lifecycle_app.upstream.client import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal
-from lifecycle_app.upstream.concurrency import NoTurn, UpstreamTurns
+from lifecycle_app.upstream.concurrency import upstream_turns
 from tasks_app import faults, ids
 from tasks_app.domain import audit
-from tasks_app.domain.audit import Actor
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
-from tasks_app.models import Namespace
 from tasks_app.transactions import CommitOutcomeUnknown, Tx, unit, violated
 
-logger = logging.getLogger("orbit.lifecycle")
-
-# What this generation may be when the answer comes, unless somebody settled that it was never submitted.
+# What this generation may be when the answer comes, unless an operator decided that it was never submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
-
-
-@cache
-def upstream_turns() -> UpstreamTurns:
-    """Of this process: never more than half of the API's threads."""
-    return UpstreamTurns(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))
-
-
-@dataclass(frozen=True)
-class CreateRequest:
-    """What is asked for; ranges and lengths are judged by the edge."""
-
-    gid: int
-    name: str
-    requester: str
-
-
-@dataclass(frozen=True)
-class Created:
-    """`state` is SUBMITTED or UNKNOWN."""
-
-    operation_id: str
-    state: IntentState
-
-
-def create(
-    namespace_id: str, request: CreateRequest, *, upstream: Upstream | None, owner: Owner, actor: Actor
-) -> Created:
-    """Submits a gid to the upstream, once, and says what is known of it: SUBMITTED or UNKNOWN.
-
-    Raises AlreadyExists (any state but DELETED, in `details`), QuotaExceeded, UpstreamFailed (prepare failed or an
-    explicit refusal: the reservation is released), Unavailable (no upstream, too many calls at once, the database is
-    away: nothing was submitted), FailedPrecondition (an operator settled the intent otherwise during the call).
-    """
-    if upstream is None:
-        raise Unavailable("no upstream is configured")
-    generation = Generation(namespace_id, request, owner, actor, ids.new_id(process_now_us()))
-    with in_flight(generation.operation_id):
-        state = generation.create(upstream)
-    telemetry.operation_ended(state.value)
-    return Created(generation.operation_id, state)
+_SETTLED_OTHERWISE = "the operation was settled otherwise while it was being submitted"
 
 
 @dataclass(frozen=True)
 class Generation:
-    """One generation of a gid, which this process reserves and submits once."""
+    """One generation of a gid, which this process reserves and submits once. The caller has validated the values."""
 
     namespace_id: str
-    request: CreateRequest
+    gid: int
+    name: str
+    requester: str
     owner: Owner
-    actor: Actor
-    operation_id: str
+    actor: audit.Actor
+    operation_id: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
-    def create(self, upstream: Upstream) -> IntentState:
-        self._reserve()
-        faults.point("lifecycle.create.reserved")
-        with self._released_on_error(), _upstream_turn():
-            prepared = upstream.prepare(self.request.gid)
-            faults.point("lifecycle.create.prepared")
-            asked_at = time.monotonic()
-            if not self._begin_submit(prepared):
-                raise Unavailable("the reservation was taken back before anything was submitted")
-            faults.point("lifecycle.create.submitting")
-            outcome = self._submit(upstream, prepared, asked_at)
-        faults.point("lifecycle.create.answered")
-        return self._conclude(outcome)
+    def create(self, upstream: Upstream | None) -> IntentState:
+        """Submits the gid to the upstream, once, and returns what is known of it: SUBMITTED or UNKNOWN.
+
+        Raises AlreadyExists (any state but DELETED, in `details`), QuotaExceeded, UpstreamFailed (prepare failed or an
+        explicit refusal: the reservation is released), Unavailable (no upstream, too many calls at once, the database
+        is away: nothing was submitted), FailedPrecondition (an operator settled the intent otherwise during the call).
+        """
+        if upstream is None:
+            raise Unavailable("no upstream is configured")
+        with in_flight(self.operation_id):
+            self._reserve()
+            faults.point("lifecycle.create.reserved")
+            try:
+                with upstream_turns().turn():
+                    outcome = self._call(upstream)
+            except DATABASE_ERRORS as error:
+                # SUBMITTING may or may not be committed, and the call was not made. Recovery settles it.
+                raise Unavailable() from error
+            except Exception:
+                self._release_reservation()
+                raise
+            faults.point("lifecycle.create.answered")
+            state = self._conclude(outcome)
+        telemetry.operation_ended(state)
+        return state
+
+    def as_unknown(self) -> OperationIntent:
+        """An unsaved intent to show when the database went away after the call."""
+        now = to_datetime(process_now_us())
+        status = DisplayStatus.SUBMIT_UNKNOWN
+        row = LifecycleTask(name=self.name, requester=self.requester, status=status, updated_at=now)
+        intent = OperationIntent(gid=self.gid, operation_id=self.operation_id, state=IntentState.UNKNOWN, task=row)
+        intent.created_at = intent.updated_at = now
+        return intent
 
     # -- Unit 1
 
     def _reserve(self) -> None:
-        def run(tx: Tx) -> None:
-            self._reserve_in(tx)
-            faults.point("lifecycle.create.before_reserved")
-
-        def look_again() -> None:
-            """The answer to COMMIT was lost: the generation is there or it is not."""
-            if not self._is(IntentState.RESERVED):
-                unit(run)
-
         while True:
             try:
-                unit(run, on_unknown=look_again)
+                unit(self._insert, on_unknown=lambda: self._is(IntentState.RESERVED) or unit(self._insert))
                 return
             except metering.WeekRowMissing:
-                metering.ensure_week(self.namespace_id, self.request.requester)
+                metering.ensure_week(self.namespace_id, self.requester)
                 faults.point("lifecycle.create.week_made")
             except CommitOutcomeUnknown as error:
                 raise Unavailable() from error  # swept as an orphan of this process once the database is back
             except IntegrityError as error:
-                # Another create of this gid committed while this one waited. Its state answers this one, unless it has
-                # let go of the gid again.
+                # Another create of this gid committed while this one waited. The next try finds it and answers with its
+                # state, unless it has released the gid again.
                 if not violated(error, "intent_gid_unique", "lifecycle_task_gid_unique"):
                     raise
-                unit(lambda tx: self._require_free())
 
-    def _require_free(self) -> OperationIntent | None:
-        """The tombstone of the generation before, locked. Raises AlreadyExists while a generation is alive."""
-        namespace_id, gid = self.namespace_id, self.request.gid
-        before = transitions.lock_intent(namespace_id, gid)
-        if before is not None and before.state != IntentState.DELETED:
-            raise _taken(IntentState(before.state), before.operation_id)
-        if before is None and LifecycleTask.objects.filter(namespace_id=namespace_id, gid=gid).exists():
-            raise _taken(STATE_FROM_BEFORE, None)
-        return before
-
-    def _reserve_in(self, tx: Tx) -> None:
-        before = self._require_free()
+    def _insert(self, tx: Tx) -> bool:
+        tombstone = transitions.lock_intent(self.namespace_id, self.gid)
+        if tombstone is not None and tombstone.state != IntentState.DELETED:
+            raise _taken(state=tombstone.state, operation_id=tombstone.operation_id)
+        if tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists():
+            raise _taken(state=IntentState.SUBMITTED.value)  # a row older than intents
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
             task_id=ids.new_id(tx.now_us),
             namespace_id=self.namespace_id,
-            gid=self.request.gid,
-            name=self.request.name,
-            requester=self.request.requester,
-            status=DisplayStatus.SUBMITTING.value,
+            gid=self.gid,
+            name=self.name,
+            requester=self.requester,
+            status=DisplayStatus.SUBMITTING,
             created_at=now,
             updated_at=now,
         )
-        owned = {"owner_node_id": self.owner.node_id, "owner_incarnation": self.owner.incarnation}
-        why = Why(self.actor, "operation.create", data={"requester": self.request.requester})
-        if before is None:
-            intent = OperationIntent.objects.create(
-                intent_id=ids.new_id(tx.now_us),
-                namespace_id=self.namespace_id,
-                gid=self.request.gid,
-                operation_id=self.operation_id,
-                state=IntentState.RESERVED.value,
-                task=task,
-                created_at=now,
-                updated_at=now,
-                **owned,
-            )
-            transitions.record_first(tx, intent, why)
-        else:
-            transitions.begin_generation(tx, before, task, why, operation_id=self.operation_id, **owned)
-        limit = Namespace.objects.values_list("weekly_limit", flat=True).get(namespace_id=self.namespace_id)
-        if limit is not None:
-            metering.require_room(tx, self.namespace_id, self.request.requester, limit)
+        why = Why(self.actor, "operation.create", data={"requester": self.requester})
+        transitions.reserve(tx, task, tombstone, why, operation_id=self.operation_id, owner=self.owner)
+        metering.require_room(tx, self.namespace_id, self.requester)
+        faults.point("lifecycle.create.before_reserved")
+        return True
 
     # -- Unit 2 and the call
+
+    def _call(self, upstream: Upstream) -> SubmitOutcome | None:
+        """None when the call was not made, because this process stood still so long that others may have recovered
+        the intent."""
+        prepared = upstream.prepare(self.gid)
+        faults.point("lifecycle.create.prepared")
+        began_at = time.monotonic()
+        if not self._begin_submit(prepared):
+            raise Unavailable("the reservation was taken back before anything was submitted")
+        faults.point("lifecycle.create.submitting")
+        if time.monotonic() - began_at > SUBMIT_DELAY_SECONDS_MAX:
+            return None
+        try:
+            return upstream.submit(prepared, gid=self.gid, operation_id=self.operation_id)
+        except Exception as error:
+            # An adapter's fault after the call began: whether it had its effect is as unknown as after a time-out.
+            logger.exception("the upstream adapter failed inside submit")
+            return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
         """Persists SUBMITTING. False when the reservation is not ours any more: nothing may be called then."""
@@ -197,38 +158,15 @@ class Generation:
             faults.point("lifecycle.create.before_submitting")
             return True
 
-        try:
-            return unit(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or unit(run))
-        except (Error, CommitOutcomeUnknown) as error:
-            raise _NotCalled from error
+        return unit(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or unit(run))
 
-    def _submit(self, upstream: Upstream, prepared: Prepared, asked_at: float) -> SubmitOutcome | None:
-        """The one call. None when it was not made, because so much time went by that others may have judged the
-        intent."""
-        if time.monotonic() - asked_at > SUBMIT_DELAY_SECONDS_MAX:
-            return None
+    def _release_reservation(self) -> None:
         try:
-            return upstream.submit(prepared, gid=self.request.gid, operation_id=self.operation_id)
-        except Exception as error:
-            # An adapter's fault after the call began: whether it had its effect is as unknown as after a time-out.
-            logger.exception("the upstream adapter failed inside submit")
-            return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
-
-    @contextmanager
-    def _released_on_error(self) -> Iterator[None]:
-        """Whatever fails before the call releases the reservation, if it is still ours and still RESERVED."""
-        try:
-            yield
-        except _NotCalled as error:
-            raise Unavailable() from error
-        except Exception as error:
-            try:
-                self._release(IntentState.RESERVED)
-            except (Error, CommitOutcomeUnknown):
-                # Swept as an orphan of this process once the database is back; the caller hears what happened first.
-                logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
-            faults.point("lifecycle.create.released")
-            raise error
+            self._release(IntentState.RESERVED)
+        except DATABASE_ERRORS:
+            # Swept as an orphan of this process once the database is back; the caller gets the first error.
+            logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
+        faults.point("lifecycle.create.released")
 
     # -- Unit 3
 
@@ -236,61 +174,53 @@ class Generation:
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
             raise Unavailable("the node stood still before it could submit; nothing was submitted")
-        if outcome.result is not SubmitResult.UNKNOWN:
-            is_refused = outcome.result is SubmitResult.REFUSED
-            try:
-                is_settled = self._record_refused(outcome) if is_refused else self._record_accepted(outcome)
-            except (Error, CommitOutcomeUnknown):
-                # The upstream has answered and the answer could not be written down, metering included.
-                logger.exception("an outcome could not be recorded", extra={"operation_id": self.operation_id})
-            else:
-                if not is_settled:
-                    raise _settled_otherwise()
-                if is_refused:
-                    raise refusal(outcome)
+        try:
+            if outcome.result is SubmitResult.ACCEPTED:
+                self._record_accepted(outcome)
                 return IntentState.SUBMITTED
-        state = self._record_unknown(outcome)
-        if state is None:
-            raise _settled_otherwise()
-        return state
+            if outcome.result is SubmitResult.REFUSED:
+                self._record_refused(outcome)
+                raise refusal(outcome)
+        except DATABASE_ERRORS:
+            # The upstream has answered and the answer could not be written down, metering included.
+            logger.exception("an outcome could not be recorded", extra={"operation_id": self.operation_id})
+        return self._record_unknown(outcome)
 
-    def _record_accepted(self, outcome: SubmitOutcome) -> bool:
-        """SUBMITTED, the row and the metering, all or nothing. False when this generation was settled otherwise."""
-
+    def _record_accepted(self, outcome: SubmitOutcome) -> None:
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
-                # An operator said that it was not submitted, and it was. Nothing is revived.
-                self._note_late_answer(tx, outcome)
+                # An operator decided that it was not submitted, and it was. Nothing is revived.
+                self._audit_late_answer(tx, outcome)
                 return False
-            if intent.state in CALL_MAY_BE_OPEN:  # else an operator's word was first, and was right
-                certain(tx, intent, Why(self.actor, "operation.submitted", data={"answer": outcome.evidence}))
+            if intent.state in CALL_MAY_BE_OPEN:  # else an operator decided first, and was right
+                why = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
+                transitions.mark_submitted(tx, intent, why)
                 faults.point("lifecycle.create.before_submitted")
             return True
 
-        is_settled = unit(run)
+        is_recorded = unit(run)
         faults.point("lifecycle.create.submitted")
-        return is_settled
+        if not is_recorded:
+            raise FailedPrecondition(_SETTLED_OTHERWISE)
 
-    def _record_refused(self, outcome: SubmitOutcome) -> bool:
-        """Released, because the upstream said no. False when an operator has said meanwhile that it was submitted."""
-
+    def _record_refused(self, outcome: SubmitOutcome) -> None:
         def run(tx: Tx) -> bool:
-            if self._locked(IntentState.SUBMITTED, IntentState.DELETE_PENDING) is not None:
-                self._note_late_answer(tx, outcome)
+            intent = self._locked(*_MAY_BE_SUBMITTED)
+            if intent is not None and intent.state not in CALL_MAY_BE_OPEN:
+                self._audit_late_answer(tx, outcome)  # an operator decided that it was submitted, and it was not
                 return False
-            why = Why(self.actor, "operation.refused", data={"answer": outcome.evidence})
-            self.release_in(tx, CALL_MAY_BE_OPEN, why)
+            if intent is not None:
+                transitions.release(tx, intent, Why(self.actor, "operation.refused", data={"answer": outcome.evidence}))
             faults.point("lifecycle.create.before_refused")
             return True
 
-        is_settled = unit(run, on_unknown=lambda: unit(run))
+        is_recorded = unit(run, on_unknown=lambda: unit(run))
         faults.point("lifecycle.create.refused")
-        return is_settled
+        if not is_recorded:
+            raise FailedPrecondition(_SETTLED_OTHERWISE)
 
-    def _record_unknown(self, outcome: SubmitOutcome) -> IntentState | None:
-        """UNKNOWN, or what it certainly is by now; None when an operator forgot this generation meanwhile."""
-
+    def _record_unknown(self, outcome: SubmitOutcome) -> IntentState:
         def run(tx: Tx) -> IntentState | None:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
@@ -298,95 +228,44 @@ class Generation:
             if intent.state not in CALL_MAY_BE_OPEN:
                 return IntentState.SUBMITTED  # the answer to COMMIT was lost, not the commit; or an operator was first
             facts = {"result": outcome.result.value, **outcome.evidence}
-            become_unknown(tx, intent, evidence.Kind.SUBMIT, facts, Why(self.actor, "operation.unknown"))
+            transitions.mark_unknown(tx, intent, evidence.Kind.SUBMIT, facts, Why(self.actor, "operation.unknown"))
             faults.point("lifecycle.create.before_unknown")
             return IntentState.UNKNOWN
 
         try:
             state = unit(run)
-        except (Error, CommitOutcomeUnknown):
+        except DATABASE_ERRORS:
             # SUBMITTING stands in the database; the sweep of this process makes it UNKNOWN when the database is back.
             logger.warning("UNKNOWN could not be recorded yet", extra={"operation_id": self.operation_id})
             return IntentState.UNKNOWN
         faults.point("lifecycle.create.unknown")
+        if state is None:
+            raise FailedPrecondition(_SETTLED_OTHERWISE)
         return state
 
-    def _note_late_answer(self, tx: Tx, outcome: SubmitOutcome) -> None:
-        """The upstream's own word contradicts the decision that was taken before it came: that must be seen."""
+    def _audit_late_answer(self, tx: Tx, outcome: SubmitOutcome) -> None:
+        """The upstream's answer contradicts a decision that was taken before it came: operators must see that."""
         data = {"operation_id": self.operation_id, "result": outcome.result.value, "answer": outcome.evidence}
-        audit.write(
-            tx, self.actor, "operation.late_answer", OBJECT_TYPE, str(self.request.gid),
-            namespace_id=self.namespace_id, data=data,
-        )  # fmt: skip
+        action = "operation.late_answer"
+        audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)
 
     # -- In all of them
 
     def _release(self, *states: IntentState) -> None:
-        """Forgets what the upstream certainly does not know; when the answer to COMMIT is lost, whatever is left."""
-
         def run(tx: Tx) -> None:
-            self.release_in(tx, states, Why(self.actor, "operation.release"))
+            if intent := self._locked(*states):
+                transitions.release(tx, intent, Why(self.actor, "operation.release"))
             faults.point("lifecycle.create.before_released")
 
         unit(run, on_unknown=lambda: unit(run))
 
-    def release_in(self, tx: Tx, states: Collection[IntentState], why: Why) -> None:
-        """Nothing happens to another generation, or in another state."""
-        intent = self._locked(*states)
-        if intent is not None:
-            transitions.release(tx, intent, why)
-
     def _locked(self, *states: IntentState) -> OperationIntent | None:
-        """The intent if it still is this generation in one of these states: nobody is revived, nobody else is
-        touched."""
-        intent = transitions.lock_intent(self.namespace_id, self.request.gid)
-        if intent is None or intent.operation_id != self.operation_id or intent.state not in states:
-            return None
-        return intent
+        return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)
 
     def _is(self, state: IntentState) -> bool:
         return unit(lambda tx: self._locked(state) is not None)
 
 
-class _NotCalled(Exception):
-    """SUBMITTING may or may not be committed, and the call was not made. Recovery settles it; the caller hears 503."""
-
-
-@contextmanager
-def _upstream_turn() -> Iterator[None]:
-    try:
-        with upstream_turns().turn():
-            yield
-    except NoTurn as error:
-        raise Unavailable("too many operations wait for the upstream; nothing was submitted") from error
-
-
-def _taken(state: IntentState, operation_id: str | None) -> AlreadyExists:
-    detail = {"field": "gid", "reason": "has a live generation", "state": state.value}
-    if operation_id is not None:
-        detail["operation_id"] = operation_id
+def _taken(**facts: str) -> AlreadyExists:
+    detail = {"field": "gid", "reason": "has a live generation", **facts}
     return AlreadyExists("the gid has a live generation already", details=[detail])
-
-
-def _settled_otherwise() -> FailedPrecondition:
-    return FailedPrecondition("the operation was settled otherwise while it was being submitted")
-
-
-def certain(tx: Tx, intent: OperationIntent, why: Why) -> None:
-    """A locked SUBMITTING or UNKNOWN intent was certainly submitted: state, row and metering in one transaction."""
-    task = transitions.lock_task(intent)
-    transitions.move(tx, intent, IntentState.SUBMITTED, why, submitted_at=tx.now_us, tombstone=None)
-    transitions.show(tx, intent, task, DisplayStatus.SUBMITTED, delivery=Delivery.WAITING)
-    metering.record_usage(tx, intent, task)
-    tx.after_commit(wakeups.DELIVER.set)
-
-
-def become_unknown(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: evidence.Facts, why: Why) -> None:
-    """A locked SUBMITTING intent lost its outcome (or an UNKNOWN one learned more about why)."""
-    text = evidence.with_entry(intent.evidence, kind, tx.now_us, facts)
-    if intent.state == IntentState.UNKNOWN:
-        transitions.note(tx, intent, evidence=text)
-        return
-    task = transitions.lock_task(intent)
-    transitions.move(tx, intent, IntentState.UNKNOWN, why, evidence=text)
-    transitions.show(tx, intent, task, DisplayStatus.SUBMIT_UNKNOWN)

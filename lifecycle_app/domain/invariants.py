@@ -1,68 +1,59 @@
-"""Checks of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests."""
+"""Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any
 
+from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Sum
+from django.db.models.functions import Coalesce
+
+from lifecycle_app.domain.transitions import NO_OWNER
+from lifecycle_app.models import Favorite, LifecycleTask, OperationIntent, UsageEntry, WeeklyUsage
 from lifecycle_app.states import HAS_TASK, NOT_CERTAIN, IntentState
-from tasks_app.transactions import Tx, reading
+from lifecycle_app.statuses import DisplayStatus
 
 _FOUND_MAX = 100
 
 
-def _words(states: frozenset[IntentState]) -> str:
-    return ", ".join(f"'{state.value}'" for state in sorted(states))
-
-
-_CERTAIN: Final = f"state IN ({_words(HAS_TASK - NOT_CERTAIN)})"
-
-# Each query finds what breaks the rule; its first column names the gid or the requester.
-RULES: Final[dict[str, str]] = {
-    "an intent that is not DELETED has its visible row": (
-        "SELECT i.gid FROM orbit_operation_intent i LEFT JOIN orbit_lifecycle_task t"
-        " ON t.task_id = i.task_id AND t.namespace_id = i.namespace_id AND t.gid = i.gid"
-        " WHERE i.state <> 'DELETED' AND t.task_id IS NULL"
-    ),
-    "a tombstone has no visible row": (
-        "SELECT i.gid FROM orbit_operation_intent i JOIN orbit_lifecycle_task t"
-        " ON t.namespace_id = i.namespace_id AND t.gid = i.gid WHERE i.state = 'DELETED'"
-    ),
-    "a tombstone has no favourites": (
-        "SELECT i.gid FROM orbit_operation_intent i JOIN orbit_favorite f"
-        " ON f.namespace_id = i.namespace_id AND f.gid = i.gid WHERE i.state = 'DELETED'"
-    ),
-    "what a row shows fits its intent's state": (
-        "SELECT i.gid FROM orbit_operation_intent i JOIN orbit_lifecycle_task t ON t.task_id = i.task_id"
-        " WHERE (i.state IN ('RESERVED', 'SUBMITTING')) <> (t.status = 'SUBMITTING')"
-        " OR (i.state = 'UNKNOWN') <> (t.status = 'SUBMIT_UNKNOWN')"
-        " OR (i.state = 'DELETE_PENDING') <> (t.status IN ('DELETE_PENDING', 'DELETE_FAILED'))"
-    ),
-    "what was submitted through Orbit is metered": (
-        "SELECT i.gid FROM orbit_operation_intent i LEFT JOIN orbit_usage_entry u ON u.operation_id = i.operation_id"
-        f" WHERE i.{_CERTAIN} AND i.owner_node_id <> '-' AND u.entry_id IS NULL"
-    ),
-    "what is not certain is not metered": (
-        "SELECT i.gid FROM orbit_operation_intent i JOIN orbit_usage_entry u ON u.operation_id = i.operation_id"
-        f" WHERE i.state IN ({_words(NOT_CERTAIN)})"
-    ),
-    "the weekly sums are the sums of their entries": (
-        "SELECT w.requester FROM orbit_weekly_usage w LEFT JOIN orbit_usage_entry u"
-        " ON u.namespace_id = w.namespace_id AND u.requester = w.requester AND u.week = w.week"
-        " GROUP BY w.usage_id, w.requester, w.quantity HAVING w.quantity <> COALESCE(SUM(u.quantity), 0)"
-    ),
-    "every entry is in a weekly sum": (
-        "SELECT u.gid FROM orbit_usage_entry u LEFT JOIN orbit_weekly_usage w"
-        " ON u.namespace_id = w.namespace_id AND u.requester = w.requester AND u.week = w.week WHERE w.usage_id IS NULL"
-    ),
-}
-
-
 def broken_rules() -> dict[str, list[str]]:
-    """The rules that do not hold, each with who breaks it (up to a hundred); empty when all is well."""
-    with reading() as tx:
-        found = {rule: _breakers(tx, query) for rule, query in RULES.items()}
-    return {rule: breakers for rule, breakers in found.items() if breakers}
+    """The rules that do not hold, each with up to a hundred gids or requesters that break it."""
+    found = {rule: [str(name) for (name,) in query[:_FOUND_MAX]] for rule, query in rules().items()}
+    return {rule: names for rule, names in found.items() if names}
 
 
-def _breakers(tx: Tx, query: str) -> list[str]:
-    return [str(row[0]) for row in tx.rows(f"{query} LIMIT {_FOUND_MAX}")]
+def rules() -> dict[str, QuerySet[Any, Any]]:
+    """Each rule with the query for what breaks it."""
+    s, d = IntentState, DisplayStatus
+    intents = OperationIntent.objects.values_list("gid")
+    same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")
+    own_row = LifecycleTask.objects.filter(pk=OuterRef("task_id"))
+    is_deleted = Exists(intents.filter(same_gid, state=s.DELETED))
+    is_metered = Exists(UsageEntry.objects.filter(_same("operation_id")))
+    week_sum = UsageEntry.objects.filter(same_week).values("week").annotate(total=Sum("quantity")).values("total")
+    shows_another_state = (
+        (Q(state__in=[s.RESERVED, s.SUBMITTING]) ^ Q(task__status=d.SUBMITTING))
+        | (Q(state=s.UNKNOWN) ^ Q(task__status=d.SUBMIT_UNKNOWN))
+        | (Q(state=s.DELETE_PENDING) ^ Q(task__status__in=[d.DELETE_PENDING, d.DELETE_FAILED]))
+    )
+    return {
+        "an intent that is not DELETED has its visible row": (
+            intents.filter(~Exists(own_row.filter(same_gid)), state__in=HAS_TASK)
+        ),
+        "a tombstone has no visible row": LifecycleTask.objects.filter(is_deleted).values_list("gid"),
+        "a tombstone has no favourites": Favorite.objects.filter(is_deleted).values_list("gid"),
+        "what a row shows fits its intent's state": intents.filter(Exists(own_row), shows_another_state),
+        "what was submitted through Orbit is metered": (
+            intents.filter(~is_metered, state__in=HAS_TASK - NOT_CERTAIN).exclude(owner_node_id=NO_OWNER)
+        ),
+        "what is not certain is not metered": intents.filter(is_metered, state__in=NOT_CERTAIN),
+        "the weekly sums are the sums of their entries": (
+            WeeklyUsage.objects.exclude(quantity=Coalesce(Subquery(week_sum), 0)).values_list("requester")
+        ),
+        "every entry is in a weekly sum": (
+            UsageEntry.objects.exclude(Exists(WeeklyUsage.objects.filter(same_week))).values_list("gid")
+        ),
+    }
+
+
+def _same(*columns: str) -> Q:
+    return Q(**{column: OuterRef(column) for column in columns})

@@ -5,10 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 
 from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, WeeklyUsage
-from lifecycle_app.states import OPEN_RESERVATIONS
+from lifecycle_app.states import NOT_CERTAIN
 from tasks_app import dialect, faults, ids
 from tasks_app.errors import QuotaExceeded
 from tasks_app.instants import to_datetime
+from tasks_app.models import Namespace
 from tasks_app.transactions import Tx, unit
 
 _KEY = ("namespace_id", "requester", "week")
@@ -43,42 +44,30 @@ def ensure_week(namespace_id: str, requester: str) -> None:
     unit(lambda tx: _add_to_week(tx, [namespace_id, requester, iso_week(tx.now_us)], 0))
 
 
-def require_room(tx: Tx, namespace_id: str, requester: str, limit: int) -> None:
-    """Raises QuotaExceeded when this week's sum plus 1 for each open reservation is at the limit.
+def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
+    """Raises QuotaExceeded when this week's sum plus 1 for each open reservation is at the namespace's limit.
 
     The caller's own reservation is among the open ones already. The lock on the week's row makes simultaneous creates
     of one requester come one after the other, so the limit is exact. Raises WeekRowMissing when there is no such row.
     """
-    week = WeeklyUsage.objects.select_for_update().filter(
-        namespace_id=namespace_id, requester=requester, week=iso_week(tx.now_us)
-    )
-    row = week.first()
-    if row is None:
+    limit = Namespace.objects.values_list("weekly_limit", flat=True).get(pk=namespace_id)
+    if limit is None:
+        return
+    weeks = WeeklyUsage.objects.select_for_update().filter(namespace_id=namespace_id, requester=requester)
+    week = weeks.filter(week=iso_week(tx.now_us)).first()
+    if week is None:
         raise WeekRowMissing
-    used = row.quantity
-    others = (
-        OperationIntent.objects.filter(
-            namespace_id=namespace_id,
-            state__in=[state.value for state in OPEN_RESERVATIONS],
-            task__requester=requester,
-        ).count()
-        - 1
-    )
-    if used + others >= limit:
+    intents = OperationIntent.objects.filter(namespace_id=namespace_id, task__requester=requester)
+    used, reserved = week.quantity, intents.filter(state__in=NOT_CERTAIN).count() - 1
+    if used + reserved >= limit:
         # When the sum alone has reached the limit only the next week helps; a reservation may be released at any time.
         retry_after_ms = ms_to_next_week(tx.now_us) if used >= limit else None
-        raise QuotaExceeded(
-            "the requester's weekly limit is used up",
-            details=[
-                {"field": "requester", "reason": "weekly limit", "limit": limit, "used": used, "reserved": others}
-            ],
-            retry_after_ms=retry_after_ms,
-        )
+        detail = {"field": "requester", "reason": "weekly limit", "limit": limit, "used": used, "reserved": reserved}
+        raise QuotaExceeded("the requester's weekly limit is used up", details=[detail], retry_after_ms=retry_after_ms)
 
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
-    row = [*key, quantity]
-    tx.execute(*dialect.insert_or_add(tx.connection, "orbit_weekly_usage", _KEY, ["quantity"], [row]))
+    tx.execute(*dialect.insert_or_add(tx.connection, "orbit_weekly_usage", _KEY, ["quantity"], [[*key, quantity]]))
 
 
 def iso_week(at_us: int) -> str:

@@ -1,110 +1,85 @@
-"""Reads operations for the API: an intent with its visible row, which a tombstone has not.
+"""Reads operations for the API (an intent with its visible row, which a tombstone has not), and keeps favourites.
 
 A row that never had an intent is from before Orbit kept them: it was certainly submitted, and has no generation yet
-that an `operation_id` could name. It is shown with an intent that says so and is not stored; its first report, or its
-delete, makes one.
+that an `operation_id` could name. It is shown with an unsaved intent that says so; its first report, or its delete,
+makes a real one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Collection
 
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, OuterRef
 
-from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
+from lifecycle_app.domain import transitions
+from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
-from lifecycle_app.statuses import DisplayStatus
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
+from tasks_app.transactions import Tx, unit
 
-STATE_FROM_BEFORE = IntentState.SUBMITTED  # of a row that never had an intent: what adopting it will say
-_FROM_BEFORE = "-"  # sorts below every operation id
-
-
-@dataclass(frozen=True)
-class OperationFilter:
-    states: tuple[IntentState, ...] = ()
-    requester: str | None = None
+ABSENT = "no such operation"
+_OLD_ROW = "-"  # in a cursor; sorts below every operation id
 
 
 def get(namespace_id: str, gid: int) -> OperationIntent:
     """One operation, tombstones included. Raises NotFound."""
-    intent = _intents(namespace_id).filter(gid=gid).first()
-    if intent is not None:
+    if intent := OperationIntent.objects.of(namespace_id, gid).select_related("task__storage_node").first():
         return intent
-    task = LifecycleTask.objects.select_related("storage_node").filter(namespace_id=namespace_id, gid=gid).first()
-    if task is None:
-        raise NotFound("no such operation")
-    return _from_before(task)
-
-
-def unknown_now(gid: int, operation_id: str, *, name: str, requester: str, at_us: int) -> OperationIntent:
-    """What is known of an operation whose outcome was lost together with the database."""
-    now = to_datetime(at_us)
-    row = LifecycleTask(name=name, requester=requester, status=DisplayStatus.SUBMIT_UNKNOWN.value, updated_at=now)
-    return OperationIntent(
-        gid=gid, operation_id=operation_id, state=IntentState.UNKNOWN, task=row, created_at=now, updated_at=now
-    )
+    if task := LifecycleTask.objects.of(namespace_id, gid).select_related("storage_node").first():
+        return _of_old_row(task)
+    raise NotFound(ABSENT)
 
 
 def page(
-    namespace_id: str, wanted: OperationFilter, *, limit: int, behind: str | None
+    namespace_id: str, states: Collection[str], requester: str | None, *, limit: int, behind: str | None
 ) -> tuple[list[OperationIntent], str | None]:
-    """Up to `limit` operations, newest generation first, then rows that never had one; and the position to go on
-    behind, None at the end.
-    """
-    found: list[OperationIntent] = []
-    if behind is None or not behind.startswith(_FROM_BEFORE):
-        found += _page_of_intents(namespace_id, wanted, behind, limit + 1)
-        behind = None
-    if len(found) <= limit and (not wanted.states or STATE_FROM_BEFORE in wanted.states):
-        found += _page_from_before(namespace_id, wanted, behind, limit + 1 - len(found))
+    """Up to `limit` operations, newest generation first, then rows that never had one; and the next cursor, if any."""
+    intents = OperationIntent.objects.select_related("task__storage_node").filter(namespace_id=namespace_id)
+    has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
+    # Nothing is delivered about a row without an intent, so there are few to look through.
+    old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
+    if states:
+        intents = intents.filter(state__in=states)
+    if requester is not None:
+        intents, old_rows = intents.filter(task__requester=requester), old_rows.filter(requester=requester)
+    if behind is not None and behind.startswith(_OLD_ROW):
+        intents, old_rows = intents.none(), old_rows.filter(task_id__lt=behind.removeprefix(_OLD_ROW))
+    elif behind is not None:
+        intents = intents.filter(operation_id__lt=behind)
+    found = list(intents.order_by("-operation_id")[: limit + 1])
+    if len(found) <= limit and (not states or IntentState.SUBMITTED in states):
+        found += map(_of_old_row, old_rows.select_related("storage_node").order_by("-pk")[: limit + 1 - len(found)])
     if len(found) <= limit:
         return found, None
     last = found[limit - 1]
-    return found[:limit], last.operation_id or f"{_FROM_BEFORE}{last.task_id}"
+    return found[:limit], last.operation_id or f"{_OLD_ROW}{last.task_id}"
 
 
-def _page_of_intents(
-    namespace_id: str, wanted: OperationFilter, behind: str | None, limit: int
-) -> QuerySet[OperationIntent]:
-    intents = _intents(namespace_id)
-    if wanted.states:
-        intents = intents.filter(state__in=[state.value for state in wanted.states])
-    if wanted.requester is not None:
-        intents = intents.filter(task__requester=wanted.requester)
-    if behind is not None:
-        intents = intents.filter(operation_id__lt=behind)
-    return intents.order_by("-operation_id")[:limit]
+def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite, bool]:
+    """The favourite, and whether it was made now. Raises NotFound for a gid that is not there, or not any more."""
+
+    def run(tx: Tx) -> tuple[Favorite, bool]:
+        # Under the intent's lock, so that none comes in behind the delete that clears them.
+        transitions.lock_intent(namespace_id, gid)
+        if not LifecycleTask.objects.of(namespace_id, gid).exists():
+            raise NotFound(ABSENT)
+        return Favorite.objects.get_or_create(
+            namespace_id=namespace_id, gid=gid, requester=requester, defaults={"created_at": to_datetime(tx.now_us)}
+        )
+
+    return unit(run, on_unknown=lambda: unit(run))
 
 
-def _page_from_before(
-    namespace_id: str, wanted: OperationFilter, behind: str | None, limit: int
-) -> Iterator[OperationIntent]:
-    intent_of = OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid"))
-    # Nothing is delivered about a row without an intent, so there are few to look through.
-    rows = LifecycleTask.objects.select_related("storage_node").filter(
-        ~Exists(intent_of), namespace_id=namespace_id, delivery=Delivery.NONE.value
-    )
-    if wanted.requester is not None:
-        rows = rows.filter(requester=wanted.requester)
-    if behind is not None:
-        rows = rows.filter(task_id__lt=behind.removeprefix(_FROM_BEFORE))
-    return (_from_before(task) for task in rows.order_by("-task_id")[:limit])
+def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
+    def run(tx: Tx) -> None:
+        transitions.lock_intent(namespace_id, gid)
+        Favorite.objects.of(namespace_id, gid).filter(requester=requester).delete()
+
+    unit(run, on_unknown=lambda: unit(run))
 
 
-def _intents(namespace_id: str) -> QuerySet[OperationIntent]:
-    return OperationIntent.objects.select_related("task__storage_node").filter(namespace_id=namespace_id)
-
-
-def _from_before(task: LifecycleTask) -> OperationIntent:
-    return OperationIntent(
-        gid=task.gid,
-        operation_id="",
-        state=STATE_FROM_BEFORE,
-        legacy=True,
-        task=task,
-        created_at=task.created_at,
-        updated_at=task.updated_at,
-    )
+def _of_old_row(task: LifecycleTask) -> OperationIntent:
+    intent = OperationIntent(gid=task.gid, operation_id="", state=IntentState.SUBMITTED, legacy=True, task=task)
+    intent.created_at, intent.updated_at = task.created_at, task.updated_at
+    return intent

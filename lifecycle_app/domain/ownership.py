@@ -2,23 +2,21 @@
 
 An intent in RESERVED or SUBMITTING belongs to the process that made it. If that process is gone, nobody can know the
 outcome any more, and recovery says so; as long as it lives, nobody else may touch the intent. Whoever composes a node
-(`orbit_serve`) registers its identity and beats for it. A process without one, such as a plain WSGI server, gets an
-identity of its own here, because several of them may share one ORBIT_NODE_ID.
+(`orbit_serve`) registers its identity and keeps its heartbeat. A process without one, such as a plain WSGI server, gets
+an identity of its own here, because several of them may share one ORBIT_NODE_ID.
 """
 
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
 
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.instants import process_now_us, to_datetime
+from tasks_app.instants import process_now_us
 from tasks_app.models import Node, NodeState
 from tasks_app.release import VERSION
 from tasks_app.transactions import Tx, unit
@@ -32,20 +30,7 @@ class Owner:
     incarnation: str
 
 
-_lock = threading.Lock()
-_registered: Owner | None = None
-_in_flight: set[str] = set()
-
-
-def register(owner: Owner) -> None:
-    """This process is that node from now on; whoever calls this also keeps its heartbeat."""
-    global _registered
-    with _lock:
-        _registered = owner
-
-
-def registered() -> Owner | None:
-    return _registered
+_in_flight: set[str] = set()  # an intent of this process that is not among them was left behind by a fault
 
 
 def new_process_owner() -> Owner:
@@ -62,36 +47,30 @@ def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take
     """
 
     def run(tx: Tx) -> bool:
-        now = to_datetime(tx.now_us)
-        columns: dict[str, Any] = {"state": state.value, "roles": roles, "version": VERSION, "heartbeat_at": now}
-        node = Node.objects.select_for_update().filter(node_id=owner.node_id).first()
-        if node is None:
-            Node.objects.create(node_id=owner.node_id, incarnation=owner.incarnation, started_at=now, **columns)
-            return True
-        if node.incarnation != owner.incarnation:
-            if not take_name:
+        columns = {"state": state, "roles": roles, "version": VERSION, "heartbeat_at": tx.now_us}
+        rows = Node.objects.filter(node_id=owner.node_id)
+        node = rows.select_for_update().first()
+        if node is None or node.incarnation != owner.incarnation:
+            if node is not None and not take_name:
                 return False
-            columns |= {"incarnation": owner.incarnation, "started_at": now}
-        Node.objects.filter(node_id=owner.node_id).update(**columns)
+            columns |= {"incarnation": owner.incarnation, "started_at": tx.now_us}
+        if node is None:
+            Node.objects.create(node_id=owner.node_id, **columns)
+        else:
+            rows.update(**columns)
         return True
 
     return unit(run)
 
 
-# -- The calls that this process is making right now. What is owned by it and not among them was left behind by a fault.
-
-
 @contextmanager
 def in_flight(operation_id: str) -> Iterator[None]:
-    with _lock:
-        _in_flight.add(operation_id)
+    _in_flight.add(operation_id)
     try:
         yield
     finally:
-        with _lock:
-            _in_flight.discard(operation_id)
+        _in_flight.discard(operation_id)
 
 
 def is_in_flight(operation_id: str) -> bool:
-    with _lock:
-        return operation_id in _in_flight
+    return operation_id in _in_flight

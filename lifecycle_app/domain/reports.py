@@ -7,8 +7,8 @@ metering must not exist (invariant 4); and a revision that is not newer changes 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
+from enum import Enum, auto
+from typing import NamedTuple
 
 from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.node_protocol.messages import ReportedTask
@@ -17,30 +17,29 @@ from lifecycle_app.statuses import SHOWN, DisplayStatus, NodeStatus
 from tasks_app.ids import is_id
 
 
-class IgnoredBecause(StrEnum):
+class IgnoredBecause(Enum):
     """Why an entry changed nothing. It is acknowledged all the same, so that the node stops repeating it."""
 
-    UNKNOWN_GID = "UNKNOWN_GID"
-    TOMBSTONE = "TOMBSTONE"
-    DELETE_PENDING = "DELETE_PENDING"
-    OTHER_STORAGE_NODE = "OTHER_STORAGE_NODE"
-    OTHER_GENERATION = "OTHER_GENERATION"
-    NO_OPERATION_ID = "NO_OPERATION_ID"
-    NOT_CERTAIN = "NOT_CERTAIN"
-    OLD_REVISION = "OLD_REVISION"
-    NOT_DELETING = "NOT_DELETING"
-    NOTHING_SAID = "NOTHING_SAID"
+    UNKNOWN_GID = auto()
+    TOMBSTONE = auto()
+    DELETE_PENDING = auto()
+    OTHER_STORAGE_NODE = auto()
+    OTHER_GENERATION = auto()
+    NO_OPERATION_ID = auto()
+    NOT_CERTAIN = auto()
+    OLD_REVISION = auto()
+    NOT_DELETING = auto()
+    NOTHING_SAID = auto()
 
 
 class DeleteAnswer(Enum):
-    """What a node made of a delete that it was told."""
+    """A node's answer to a delete command."""
 
     CONFIRMED = auto()  # favourites and row go, the tombstone stays
     FAILED = auto()  # row and intent stay, a retry uses the same id
 
 
-@dataclass(frozen=True)
-class Move:
+class Move(NamedTuple):
     """What the row shows from now on. One that never had an intent gets one."""
 
     status: DisplayStatus
@@ -52,28 +51,31 @@ Decision = IgnoredBecause | Move | DeleteAnswer
 
 
 def decide(
-    *,
     intent: OperationIntent | None,
     task: LifecycleTask | None,
     entry: ReportedTask,
     revision: int | None,
     storage_node_id: str,
+    *,
     adoptable: bool = True,
 ) -> Decision:
     """What `entry`, sent by `storage_node_id` with `revision` (None: a legacy message), does.
 
     `adoptable` is false when the entry's operation id already names a generation of another gid.
     """
-    if intent is None and task is None:
-        return IgnoredBecause.UNKNOWN_GID
     if intent is not None and intent.state == IntentState.DELETED:
         return IgnoredBecause.TOMBSTONE
-    if intent is not None and intent.state == IntentState.DELETE_PENDING:
-        return _while_deleting(intent, task, entry, storage_node_id)
     if task is None:
         return IgnoredBecause.UNKNOWN_GID
+    is_deleting = intent is not None and intent.state == IntentState.DELETE_PENDING
+    if intent is not None and is_deleting:
+        if entry.operation_id != intent.delete_operation_id or not (entry.deleted or entry.error is not None):
+            return IgnoredBecause.DELETE_PENDING
     if task.storage_node_id is not None and task.storage_node_id != storage_node_id:
         return IgnoredBecause.OTHER_STORAGE_NODE
+    if is_deleting:
+        # A confirmation with an error contradicts itself; believing the failure loses nothing.
+        return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
     if intent is None:
         # An id that Orbit could not have made, or that belongs to another gid, is not this row's generation.
         if entry.operation_id is not None and not (adoptable and is_id(entry.operation_id)):
@@ -88,18 +90,6 @@ def decide(
     if revision is not None and revision <= intent.last_revision:
         return IgnoredBecause.OLD_REVISION
     return _move(task, entry, revision, last_revision=intent.last_revision)
-
-
-def _while_deleting(
-    intent: OperationIntent, task: LifecycleTask | None, entry: ReportedTask, storage_node_id: str
-) -> Decision:
-    named = entry.operation_id is not None and entry.operation_id == intent.delete_operation_id
-    if not named or not (entry.deleted or entry.error is not None):
-        return IgnoredBecause.DELETE_PENDING
-    if task is not None and task.storage_node_id not in (None, storage_node_id):
-        return IgnoredBecause.OTHER_STORAGE_NODE
-    # Both at once contradict each other; believing the failure loses nothing.
-    return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
 
 
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:

@@ -1,4 +1,4 @@
-"""Hooks for `orbit_check` and for retention over the lifecycle's tables.
+"""Registers the lifecycle's tables with `orbit_check`, retention and the operators' start page.
 
 Receipts of reports, and notifications that were received, go when they are old; tombstones, metering and intents stay.
 A report that is repeated after its receipt is gone carries a revision that is not newer than the last one, and changes
@@ -20,28 +20,23 @@ from tasks_app.domain.operations import checks, observation, retention
 from tasks_app.domain.operations.attention import COUNTED_MAX, Need, Tenants, only_of
 from tasks_app.domain.operations.checks import Finding
 from tasks_app.instants import from_datetime
-from tasks_app.transactions import reading
 
 CHECK = "lifecycle"
 
 
 def register() -> None:
-    """Tells the app below, which knows nothing of this one."""
     checks.register(CHECK, _findings)
     observation.register_need("unknown_operations", unknown_intents)
     observation.register_need("away_storage_nodes", away_storage_nodes)
+    retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
+    received = "next_attempt_at IS NULL"  # what the receiver has not got yet stays
     retention.register(
-        retention.aged("reports", "orbit_report_receipt", "receipt_id", lambda: settings.ORBIT.retain_reports_days)
+        retention.aged("notifications", "orbit_notification", "notification_id", _retained_days, where=received)
     )
-    retention.register(
-        retention.aged(
-            "notifications",
-            "orbit_notification",
-            "notification_id",
-            lambda: settings.ORBIT.retain_reports_days,
-            where="next_attempt_at IS NULL",  # what the receiver has not got yet stays
-        )
-    )
+
+
+def _retained_days() -> int:
+    return settings.ORBIT.retain_reports_days
 
 
 def _findings() -> Iterator[Finding]:
@@ -54,7 +49,7 @@ def unknown_intents(tenants: Tenants = None) -> Need:
     """Intents whose outcome at the upstream is not known, of those applications, and how old the oldest of them is."""
     intents = only_of(OperationIntent.objects.all(), "namespace__application_id", tenants)
     unknown = intents.filter(state=IntentState.UNKNOWN)
-    # By the operation, which is as old as its doubt: looking at one or asking the upstream changes `updated_at`.
+    # By operation id, which is time-ordered: asking the upstream changes `updated_at`.
     oldest = unknown.order_by("operation_id").values_list("created_at", flat=True).first()
     whose = Counter(unknown.values_list("namespace__application__name", flat=True)[: COUNTED_MAX + 1])
     names = tuple(name for name, _count in whose.most_common())
@@ -64,7 +59,6 @@ def unknown_intents(tenants: Tenants = None) -> Need:
 def away_storage_nodes(tenants: Tenants = None) -> Need:
     """Storage nodes that are away with unfinished rows, and since when the first of them is."""
     rows = only_of(StorageNode.objects.all(), "namespace__application_id", tenants)
-    with reading() as tx:
-        away = list(storage_nodes.away_with_work(tx, rows)[: COUNTED_MAX + 1])
+    away = list(storage_nodes.away_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in away]
     return Need(len(away), min(since, default=None), tuple(node.name for node in away))

@@ -5,6 +5,8 @@ The intent is the truth and stays for ever, as a tombstone at last; the row is w
 
 from __future__ import annotations
 
+from typing import Self, TypeVar
+
 from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
@@ -17,7 +19,14 @@ from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, 
 from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, exactly_when, in_range, is_member, only_when
 
-_CERTAIN_WITH_TASK = HAS_TASK - NOT_CERTAIN
+M = TypeVar("M", bound=models.Model)
+
+STATUS_CHOICES = [(status.value, TEXTS[status]["en"]) for status in DisplayStatus]
+
+
+class GidQuerySet(models.QuerySet[M]):
+    def of(self, namespace_id: str, gid: int) -> Self:
+        return self.filter(namespace_id=namespace_id, gid=gid)
 
 
 def _state_in(states: frozenset[IntentState]) -> Q:
@@ -25,7 +34,7 @@ def _state_in(states: frozenset[IntentState]) -> Q:
 
 
 class Delivery(models.TextChoices):
-    """Whether a storage node is to be told something about the row."""
+    """Whether a command about the row is to be sent to its storage node."""
 
     NONE = "NONE", _("Nothing to deliver")
     WAITING = "WAITING", _("To be delivered")  # again at every connection of the node, until its first applied report
@@ -40,11 +49,7 @@ class LifecycleTask(models.Model):
     gid = models.BigIntegerField(db_comment="what is downloaded; positive")
     name = ExactTextField(max_length=limits.NAME_LENGTH_MAX, db_comment="printable, for people and nodes")
     requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="who asked for it, printable")
-    status = AsciiField(
-        max_length=19,
-        choices=[(status.value, TEXTS[status].en) for status in DisplayStatus],
-        db_comment="shown to people",
-    )
+    status = AsciiField(max_length=19, choices=STATUS_CHOICES, db_comment="shown to people")
     progress = models.SmallIntegerField(default=0, db_comment="percent, as the storage node reported it")
     storage_node = Reference(StorageNode, null=True, db_comment="whose row it is; chosen once")
     delivery = AsciiField(
@@ -54,6 +59,8 @@ class LifecycleTask(models.Model):
     sent_at = InstantField(null=True, db_comment="when it was sent last")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
+
+    objects = GidQuerySet.as_manager()
 
     class Meta:
         db_table = "orbit_lifecycle_task"
@@ -65,7 +72,7 @@ class LifecycleTask(models.Model):
             is_member("lifecycle_task_status_known", "status", [status.value for status in DisplayStatus]),
             in_range("lifecycle_task_progress_is_percent", "progress", 0, 100),
             is_member("lifecycle_task_delivery_known", "delivery", Delivery.values),
-            # What is not certain is never told to a storage node (invariant 9), whatever code may try.
+            # What is not certain is never sent to a storage node (invariant 9), whatever code may try.
             models.CheckConstraint(
                 name="lifecycle_task_uncertain_is_not_delivered",
                 condition=~Q(status__in=[DisplayStatus.SUBMITTING.value, DisplayStatus.SUBMIT_UNKNOWN.value])
@@ -108,6 +115,8 @@ class OperationIntent(models.Model):
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
     submitted_at = InstantField(null=True, db_comment="when it became certain that it was submitted")
 
+    objects = GidQuerySet.as_manager()
+
     class Meta:
         db_table = "orbit_operation_intent"
         permissions = [("reconcile_operationintent", "Can reconcile operation intents")]
@@ -124,7 +133,7 @@ class OperationIntent(models.Model):
             only_when("intent_submitted_at_only_if_certain", "submitted_at", condition=~_state_in(NOT_CERTAIN)),
             models.CheckConstraint(
                 name="intent_submitted_at_if_submitted",
-                condition=~_state_in(_CERTAIN_WITH_TASK) | Q(submitted_at__isnull=False),
+                condition=~_state_in(HAS_TASK - NOT_CERTAIN) | Q(submitted_at__isnull=False),
             ),
             only_when("intent_tombstone_only_if_uncertain", "tombstone", condition=_state_in(NOT_CERTAIN)),
             at_least("intent_last_revision_not_negative", "last_revision", 0),

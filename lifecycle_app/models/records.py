@@ -7,14 +7,16 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app import limits
+from lifecycle_app.models.intents import STATUS_CHOICES, GidQuerySet
 from lifecycle_app.models.storage_nodes import StorageNode
 from lifecycle_app.states import AckResult
-from lifecycle_app.statuses import TEXTS, DisplayStatus
+from lifecycle_app.statuses import DisplayStatus
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, Reference
 from tasks_app.models import Namespace
 from tasks_app.models.constraints import at_least, in_range, is_member, only_when
 
 WEEK_LENGTH = len("2026-W48")
+_NOTIFIED = [*(one for one in STATUS_CHOICES if one[0] != DisplayStatus.SUBMITTING), ("DELETED", _("Deleted"))]
 
 
 class UsageEntry(models.Model):
@@ -60,13 +62,15 @@ class WeeklyUsage(models.Model):
 
 
 class Favorite(models.Model):
-    """A requester likes a gid. Cleared in the transaction that confirms its delete."""
+    """A requester's favourite. Cleared in the transaction that confirms its delete."""
 
     favorite_id = models.BigAutoField(primary_key=True, db_comment="no meaning outside the database")
     namespace = Reference(Namespace, db_comment="tenant")
     gid = models.BigIntegerField(db_comment="what is liked")
     requester = ExactTextField(max_length=limits.REQUESTER_LENGTH_MAX, db_comment="who likes it")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
+
+    objects = GidQuerySet.as_manager()
 
     class Meta:
         db_table = "orbit_favorite"
@@ -92,28 +96,14 @@ class ReportReceipt(models.Model):
         ]
 
 
-class NotificationStatus(models.TextChoices):
-    """What can be told: every display status that a row enters, and its end."""
-
-    SUBMITTED = DisplayStatus.SUBMITTED.value, TEXTS[DisplayStatus.SUBMITTED].en
-    DOWNLOADING = DisplayStatus.DOWNLOADING.value, TEXTS[DisplayStatus.DOWNLOADING].en
-    WAITING_COMPRESSION = DisplayStatus.WAITING_COMPRESSION.value, TEXTS[DisplayStatus.WAITING_COMPRESSION].en
-    COMPRESSING = DisplayStatus.COMPRESSING.value, TEXTS[DisplayStatus.COMPRESSING].en
-    COMPLETE = DisplayStatus.COMPLETE.value, TEXTS[DisplayStatus.COMPLETE].en
-    SUBMIT_UNKNOWN = DisplayStatus.SUBMIT_UNKNOWN.value, TEXTS[DisplayStatus.SUBMIT_UNKNOWN].en
-    DELETE_PENDING = DisplayStatus.DELETE_PENDING.value, TEXTS[DisplayStatus.DELETE_PENDING].en
-    DELETE_FAILED = DisplayStatus.DELETE_FAILED.value, TEXTS[DisplayStatus.DELETE_FAILED].en
-    DELETED = "DELETED", _("Deleted")
-
-
 class Notification(models.Model):
-    """What is to be told after the commit that it was written in. Its id is what the receiver sees, every time."""
+    """An outbox row, sent after the commit that wrote it. The receiver sees the same id at every try."""
 
     notification_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered; the receiver's id")
     namespace = Reference(Namespace, db_comment="tenant")
     gid = models.BigIntegerField(db_comment="about which gid")
     operation_id = IdField(db_comment="about which generation")
-    status = AsciiField(max_length=19, choices=NotificationStatus.choices, db_comment="what is told")
+    status = AsciiField(max_length=19, choices=_NOTIFIED, db_comment="what is told")
     attempts = models.IntegerField(default=0, db_comment="how often it was sent")
     next_attempt_at = InstantField(null=True, db_comment="when to send it (again); NULL: received")
     delivered_at = InstantField(null=True, db_comment="when the receiver said that it has it")
@@ -123,7 +113,7 @@ class Notification(models.Model):
         db_table = "orbit_notification"
         constraints = [
             models.UniqueConstraint(fields=["operation_id", "status"], name="notification_told_once"),
-            is_member("notification_status_known", "status", NotificationStatus.values),
+            is_member("notification_status_known", "status", [status for status, _text in _NOTIFIED]),
             at_least("notification_attempts_not_negative", "attempts", 0),
             only_when("notification_received_or_to_send", "next_attempt_at", condition=Q(delivered_at__isnull=True)),
         ]

@@ -7,6 +7,7 @@ looked at before the last report was committed and acknowledged. Only commands c
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
@@ -15,11 +16,10 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from lifecycle_app import telemetry, wakeups
 from lifecycle_app.domain import reporting, storage_nodes
-from lifecycle_app.domain.delivery import Command
 from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.limits import DELIVERY_BATCH
 from lifecycle_app.node_protocol.frames import FrameType
-from lifecycle_app.node_protocol.messages import Identity, TaskReport
+from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, Event, NodeSession, SessionState
 from lifecycle_app.states import StorageProtocol
 from tasks_app.domain.tenants.credentials import Principal
@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _INBOX_MAX = 2  # pieces waiting to be read, each at most one message; beyond it the transport waits
+
+REPLACED = CloseReason.REPLACED, "a newer connection of this node took its place"
+_DATABASE_AWAY = CloseReason.TRY_LATER, "the database does not answer"
+_NOT_READING = CloseReason.TIMEOUT, "the node does not take what is sent"
 
 
 class Transport(Protocol):
@@ -55,6 +59,8 @@ class NodeConnection:
         self._gateway = gateway
         self._transport = transport
         self._principal = principal
+        self.peer = transport.peer
+        self.namespace_id = None if principal is None else principal.namespace_id  # where the transport knows it
         self._application_id: str | None = None  # known from its identity on
         self._session = NodeSession(
             site_name=gateway.owner.node_id, now=time.monotonic(), whole_messages=whole_messages
@@ -71,60 +77,40 @@ class NodeConnection:
 
     # -- From the transport
 
-    async def feed(self, data: bytes) -> None:
-        """Bytes arrived. Waits while earlier ones are not read yet; at once over when the connection is."""
+    async def feed(self, data: bytes | None) -> None:
+        """Bytes arrived; None: the other side is gone. Waits while earlier ones are unread, unless it is over."""
         if not self._is_over:
             await self._inbox.put(data)
-
-    async def feed_end(self) -> None:
-        """The other side is gone."""
-        if not self._is_over:
-            await self._inbox.put(None)
 
     # -- From other threads
 
     @property
-    def namespace_id(self) -> str | None:
-        """Whose it is, where the transport knows."""
-        return None if self._principal is None else self._principal.namespace_id
-
-    @property
-    def peer(self) -> str:
-        return self._transport.peer
-
-    @property
     def takes_commands(self) -> bool:
-        """Negotiated, and what was given before has left."""
-        return (
-            self._session.state in (SessionState.V2, SessionState.LEGACY)
-            and self.connected is not None
-            and not self._unsent_commands
-        )
+        """Negotiated, and the commands before have left."""
+        return self.protocol is not None and not self._unsent_commands
 
     @property
-    def protocol(self) -> StorageProtocol:
+    def protocol(self) -> StorageProtocol | None:
         return self._session.protocol
 
     def deliver(self, commands: Sequence[Command]) -> None:
-        """Sends commands that were marked as sent on this very connection. Any thread may call it."""
+        """Sends commands that were marked as sent on this very connection."""
         self._unsent_commands = True
         self._soon(lambda: self._send_commands(commands))
 
     def close(self, reason: CloseReason, detail: str) -> None:
-        """Ends the connection from this side. Any thread may call it."""
+        """Ends the connection from this side."""
         self.is_ending = True
         self._soon(lambda: self._end(reason, detail))
 
     def _soon(self, act: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        try:
-            self._loop.call_soon_threadsafe(lambda: self._begin(act()))
-        except RuntimeError:
-            return  # the loop is closed: the connection went with it
+        def begin() -> None:
+            task = self._loop.create_task(act())
+            self._tasks.add(task)  # the loop itself keeps no reference that would hold it
+            task.add_done_callback(self._tasks.discard)
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)  # the loop itself keeps no reference that would hold it
-        task.add_done_callback(self._tasks.discard)
+        with contextlib.suppress(RuntimeError):  # the loop is closed: the connection went with it
+            self._loop.call_soon_threadsafe(begin)
 
     # -- The connection's own task
 
@@ -136,9 +122,12 @@ class NodeConnection:
                 events = await self._next_events()
                 if events is None:
                     break
-                await self._act_on(events)
+                waiting = deque(events)
+                while waiting:
+                    waiting.extendleft(reversed(await self._act(waiting.popleft())))
+                    await self._flush()
         except OSError:
-            self._closed = self._closed or Closed(CloseReason.TIMEOUT, "the node does not take what is sent")
+            self._closed = self._closed or Closed(*_NOT_READING)
         except Exception as error:
             # A fault of ours: nothing of it was committed or acknowledged, and the node may come again.
             telemetry.loop_failed("connection", error)
@@ -150,7 +139,7 @@ class NodeConnection:
         """What the next bytes, or the passing of a deadline, mean; None when the other side is gone."""
         deadline = self._session.deadline
         try:
-            async with asyncio.timeout_at(None if deadline is None else self._loop_time(deadline)):
+            async with asyncio.timeout(None if deadline is None else deadline - time.monotonic()):
                 data = await self._inbox.get()
         except TimeoutError:
             return self._session.tick(now=time.monotonic())
@@ -160,24 +149,15 @@ class NodeConnection:
         self._gateway.holds(self, self._session.buffered)
         return events
 
-    def _loop_time(self, deadline: float) -> float:
-        return self._loop.time() + (deadline - time.monotonic())
-
-    async def _act_on(self, events: list[Event]) -> None:
-        waiting = deque(events)
-        while waiting:
-            waiting.extendleft(reversed(await self._act(waiting.popleft())))
-            await self._flush()
-
     async def _act(self, event: Event) -> list[Event]:
         """Does what an event asks for; more events may come of it."""
         match event:
             case Identity():
                 return await self._identify(event)
-            case StorageProtocol():
-                return await self._negotiated(event)
-            case TaskReport():
-                await self._reported(event)
+            case StorageProtocol() if self.connected:
+                return await self._negotiated(self.connected, event)
+            case TaskReport() if self.connected:
+                await self._reported(self.connected, event)
             case FrameType():
                 telemetry.legacy_message_passed_over(self._name, int(event))
             case Closed():
@@ -193,66 +173,57 @@ class NodeConnection:
             self._application_id = principal.application_id
             connected = await self._run(partial(storage_nodes.connect, principal, name, token=token, owner=owner))
         except Unauthenticated:
-            return self._session.refuse(CloseReason.UNAUTHENTICATED, "the credential is not valid")
+            return self._session.close(CloseReason.UNAUTHENTICATED, "the credential is not valid")
         except PermissionDenied:
-            return self._session.refuse(CloseReason.FORBIDDEN, "the credential may not connect as this node")
+            return self._session.close(CloseReason.FORBIDDEN, "the credential may not connect as this node")
         except AWAY:
-            return self._session.refuse(CloseReason.TRY_LATER, "the database does not answer")
+            return self._session.close(*_DATABASE_AWAY)
         self.connected = connected
-        telemetry.node_identified(connected.name, self._transport.peer)
-        self._gateway.joined(self)
+        telemetry.node_identified(connected.name, self.peer)
+        self._gateway.joined(connected, self)
         return self._session.accept(now=time.monotonic())
 
-    async def _negotiated(self, protocol: StorageProtocol) -> list[Event]:
-        connected = self.connected
-        if connected is None:
-            return []
+    async def _negotiated(self, connected: Connected, protocol: StorageProtocol) -> list[Event]:
         try:
             current = await self._run(lambda: storage_nodes.negotiated(connected, protocol))
         except AWAY:
-            return self._session.refuse(CloseReason.TRY_LATER, "the database does not answer")
+            return self._session.close(*_DATABASE_AWAY)
         if not current:
-            return self._session.refuse(CloseReason.REPLACED, "a newer connection of this node took its place")
+            return self._session.close(*REPLACED)
         telemetry.node_negotiated(connected.name, protocol)
         wakeups.DELIVER.set()
         return []
 
-    async def _reported(self, report: TaskReport) -> None:
+    async def _reported(self, connected: Connected, report: TaskReport) -> None:
         """Applied, and only then acknowledged; what was not committed is not answered, and the node sends it again."""
-        connected = self.connected
-        if connected is None:
-            return
         result = await self._run(lambda: reporting.apply_report(connected, report))
         telemetry.report_applied(result)
         if result is not None and report.report_id is not None:
             self._session.acknowledge(report_id=report.report_id, result=result)
 
     async def _send_commands(self, commands: Sequence[Command]) -> None:
-        if self._session.state in (SessionState.V2, SessionState.LEGACY):
+        if self.protocol is not None:
             for command in commands:
-                self._session.command(
-                    operation_id=command.operation_id, action=command.action, gid=command.gid, name=command.name
-                )
+                self._session.command(command)
                 telemetry.command_sent(command.action)
             try:
                 await self._flush()
             except OSError:
-                await self._end(CloseReason.TIMEOUT, "the node does not take what is sent")
+                await self._end(*_NOT_READING)
         self._unsent_commands = False
         if len(commands) >= DELIVERY_BATCH:
             wakeups.DELIVER.set()  # there may be more
 
     async def _end(self, reason: CloseReason, detail: str) -> None:
-        if self._session.state is not SessionState.CLOSED:
-            self._closed = self._session.close(reason, detail)
+        if self._session.close(reason, detail):
+            self._closed = Closed(reason, detail)
         await self._transport.close(reason, detail)
         if self._inbox.empty():
             self._inbox.put_nowait(None)  # whoever waits for bytes need not wait any more
 
     async def _flush(self) -> None:
         async with self._sending:
-            data = self._session.take_output()
-            if data:
+            if data := self._session.take_output():
                 await self._transport.send(data)
 
     async def _finish(self) -> None:
@@ -261,14 +232,12 @@ class NodeConnection:
         while not self._inbox.empty():
             self._inbox.get_nowait()  # lets go of whoever waits to put more in; nobody reads it any more
         closed = self._closed
-        if closed is None and self._session.state is not SessionState.CLOSED:
-            self._session.close(CloseReason.PROTOCOL, "the node left")
         reason, detail = (None, "the node left") if closed is None else (closed.reason, closed.detail)
+        self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
-        telemetry.node_closed(self._name, self._transport.peer, reason, detail)
-        connected = self.connected
-        if connected is not None:
-            self._gateway.left(self)
+        telemetry.node_closed(self._name, self.peer, reason, detail)
+        if connected := self.connected:
+            self._gateway.left(connected, self)
             try:
                 await self._run(lambda: storage_nodes.disconnected(connected))
             except AWAY as error:
@@ -276,7 +245,7 @@ class NodeConnection:
                 telemetry.loop_failed("disconnect", error)
 
     async def _run(self, work: Callable[[], T]) -> T:
-        """Work in a database thread, of the application's share once it is known."""
+        """Work in a database thread, on the application's share once it is known."""
         return await self._gateway.pool.run(work, key=self._application_id)
 
     @property

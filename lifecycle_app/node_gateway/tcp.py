@@ -10,12 +10,13 @@ from lifecycle_app.limits import UNSENT_BYTES_MAX, UNSENT_SECONDS_MAX
 from lifecycle_app.node_gateway.connection import NodeConnection
 from lifecycle_app.node_gateway.gateway import NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
+from lifecycle_app.startup import StartOrderViolation
 
 READ_BYTES = 64 * 1024
 # asyncio takes so many connections in each round of its loop, and a few rounds pass before `admit` judges the first: a
 # burst must not take the file descriptors that the database needs.
 ACCEPTED_AT_ONCE = 32
-# A node that vanished without a word is noticed within 10 + 3 x 5 s, although the protocol has no heartbeat of its own.
+# A node that vanished silently is noticed within 10 + 3 x 5 s, although the protocol has no heartbeat of its own.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 _USER_TIMEOUT_MS = 25_000
 
@@ -23,7 +24,8 @@ _USER_TIMEOUT_MS = 25_000
 class TcpTransport:
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
-        self.peer = _peer(writer)
+        address = writer.get_extra_info("peername")
+        self.peer = f"{address[0]}:{address[1]}" if address else "?"
 
     async def send(self, data: bytes) -> None:
         if self._writer.transport.get_write_buffer_size() + len(data) > UNSENT_BYTES_MAX:
@@ -54,14 +56,10 @@ class TcpNodeServer:
 
         Raises OSError where the address cannot be had, StartOrderViolation before recovery.
         """
-        self._gateway.require_open()
+        if not self._gateway.order.may_connect:
+            raise StartOrderViolation("storage nodes connect after recovery")
         self._server = await asyncio.start_server(
-            self._accepted,
-            host or None,
-            port,
-            limit=READ_BYTES,
-            backlog=ACCEPTED_AT_ONCE,
-            reuse_port=is_shared,
+            self._accepted, host or None, port, limit=READ_BYTES, backlog=ACCEPTED_AT_ONCE, reuse_port=is_shared
         )
         name = self._server.sockets[0].getsockname()
         return str(name[0]), int(name[1])
@@ -83,43 +81,34 @@ class TcpNodeServer:
             return
         self._tasks.add(task)
         try:
-            _watch_over(writer)
-            await self._serve(reader, writer, connection)
+            _set_keepalive(writer)
+            await _serve(reader, writer, connection)
         finally:
             self._tasks.discard(task)
             self._gateway.ended(connection)
 
-    async def _serve(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connection: NodeConnection
-    ) -> None:
-        reading = asyncio.create_task(_feed(reader, connection))
-        try:
-            await connection.run()
-        finally:
-            reading.cancel()
-            with contextlib.suppress(asyncio.CancelledError, OSError):
-                await reading
-            writer.close()
-            with contextlib.suppress(OSError, TimeoutError):
-                async with asyncio.timeout(1):
-                    await writer.wait_closed()
 
+async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, connection: NodeConnection) -> None:
+    async def read() -> None:
+        with contextlib.suppress(OSError):  # a reset is an end like any other
+            while data := await reader.read(READ_BYTES):
+                await connection.feed(data)
+        await connection.feed(None)
 
-async def _feed(reader: asyncio.StreamReader, connection: NodeConnection) -> None:
+    reading = asyncio.create_task(read())
     try:
-        while data := await reader.read(READ_BYTES):
-            await connection.feed(data)
-    except OSError:
-        pass  # a reset is an end like any other
-    await connection.feed_end()
+        await connection.run()
+    finally:
+        reading.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await reading
+        writer.close()
+        with contextlib.suppress(OSError):  # TimeoutError is one
+            async with asyncio.timeout(1):
+                await writer.wait_closed()
 
 
-def _peer(writer: asyncio.StreamWriter) -> str:
-    address = writer.get_extra_info("peername")
-    return f"{address[0]}:{address[1]}" if address else "?"
-
-
-def _watch_over(writer: asyncio.StreamWriter) -> None:
+def _set_keepalive(writer: asyncio.StreamWriter) -> None:
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

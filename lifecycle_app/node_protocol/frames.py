@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass
 from enum import IntEnum, StrEnum
+from typing import NamedTuple
 
 from lifecycle_app.limits import FRAME_BYTES_MAX, FRAME_HEADER_BYTES
 
@@ -41,19 +41,18 @@ class FrameFault(StrEnum):
     UNKNOWN_TYPE = "UNKNOWN_TYPE"
     OVERSIZE = "OVERSIZE"
     NOT_WHOLE = "NOT_WHOLE"
+    MALFORMED = "MALFORMED"  # the body is not the message of its type
 
 
 class FrameRefused(Exception):
-    """The stream is over. `detail` names types and lengths only, never a byte of what was sent."""
+    """The stream is over. The text names rules, types and lengths only, never a byte of what was sent."""
 
     def __init__(self, fault: FrameFault, detail: str) -> None:
         super().__init__(detail)
         self.fault = fault
-        self.detail = detail
 
 
-@dataclass(frozen=True)
-class Frame:
+class Frame(NamedTuple):
     type: FrameType
     body: bytes
 
@@ -83,10 +82,9 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
 
 
 class FrameDecoder:
-    """Bytes in, whole frames out. `lengths_max` says which types may come now and how long each may be."""
+    """Bytes in, whole frames out."""
 
-    def __init__(self, lengths_max: Mapping[FrameType, int] = LENGTHS_MAX) -> None:
-        self.lengths_max = lengths_max
+    def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0  # where the next frame begins
 
@@ -98,25 +96,22 @@ class FrameDecoder:
     def feed(self, data: bytes) -> None:
         self._buffer += data
 
-    def next_frame(self) -> Frame | None:
+    def next_frame(self, lengths_max: Mapping[FrameType, int] = LENGTHS_MAX) -> Frame | None:
         """The next whole frame, None while it is not complete. Raises FrameRefused as soon as its header is there."""
         if self.buffered < FRAME_HEADER_BYTES:
             return None
-        frame_type, length = read_header(self._buffer, self._at, self.lengths_max)
+        frame_type, length = read_header(self._buffer, self._at, lengths_max)
         start = self._at + FRAME_HEADER_BYTES
         end = start + length
         if len(self._buffer) < end:
             return None
         body = bytes(self._buffer[start:end])
         self._at = end
-        self._drop_read_bytes()
-        return Frame(frame_type, body)
-
-    def _drop_read_bytes(self) -> None:
         # Cut off only what is at least half of the buffer, so that many small frames in one piece cost linear time.
         if self._at * 2 >= len(self._buffer):
             del self._buffer[: self._at]
             self._at = 0
+        return Frame(frame_type, body)
 
 
 def check_whole(message: bytes) -> None:

@@ -4,24 +4,17 @@
 tests hold the codec's own messages, and what it takes and refuses, against it.
 
 What the site sends is closed: it will never have another member. What a node sends is open, because nodes of other
-makes put more of their own state in an entry; their members are passed over.
+makes put more of their own state in an entry; their members are ignored.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from lifecycle_app import limits
+from lifecycle_app.node_protocol import messages as codec
 from lifecycle_app.node_protocol.frames import FrameType
-from lifecycle_app.node_protocol.messages import (
-    FEATURES_MAX,
-    OPERATION_ID_LENGTH_MAX,
-    PROTOCOL_VERSION,
-    RELIABLE_TASK_FEATURE,
-    TOKEN_LENGTH_MAX,
-)
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import AckResult, CommandAction
 from lifecycle_app.statuses import SHOWN, TEXTS, NodeStatus
@@ -29,19 +22,15 @@ from lifecycle_app.statuses import SHOWN, TEXTS, NodeStatus
 Schema = dict[str, Any]
 
 CHANNEL_ADDRESS: Final = "/v1/nodes/connect"
-_DECIMAL_GID: Final = "^[1-9][0-9]{0,18}$"
-_STATUSES: Final = ", ".join(f"{status.value} {TEXTS[SHOWN[status]].en}" for status in NodeStatus)
+_STATUSES: Final = ", ".join(f"{status.value} {TEXTS[SHOWN[status]]['en']}" for status in NodeStatus)
 
 
-@dataclass(frozen=True)
-class _Message:
-    """One message as its frame type carries it; its schema has its name. `reply` is the message that answers it."""
+class _Message(NamedTuple):
+    """One message as its frame type carries it; its schema has its name."""
 
     name: str
     frame_type: FrameType
     summary: str
-    reply: str | None = None
-    correlation: str | None = None
 
 
 FROM_NODE: Final[Sequence[_Message]] = (
@@ -60,8 +49,6 @@ FROM_NODE: Final[Sequence[_Message]] = (
         "report",
         FrameType.TASK_REPORT,
         "After the hello. Kept by the node until it is acknowledged, and sent again at the next connection.",
-        reply="report_ack",
-        correlation="report_id",
     ),
     _Message(
         "legacy_status",
@@ -81,7 +68,6 @@ FROM_SITE: Final[Sequence[_Message]] = (
         "report_ack",
         FrameType.TASK_REPORT_ACK,
         "After the commit and never before; what could not be committed is not answered.",
-        correlation="report_id",
     ),
     _Message("legacy_download", FrameType.DOWNLOAD_POST, "To a legacy node only."),
     _Message("legacy_delete", FrameType.DELETE_GALLERY, "To a legacy node only."),
@@ -99,8 +85,10 @@ def node_asyncapi() -> Schema:
             "site": _channel("What the site sends.", FROM_SITE),
         },
         "operations": {
-            **{f"receive_{message.name}": _receive(message) for message in FROM_NODE},
-            **{f"send_{m.name}": _send(m) for m in FROM_SITE if m.name != "report_ack"},
+            **{f"receive_{message.name}": _receive(message.name) for message in FROM_NODE},
+            **{
+                f"send_{m.name}": {"action": "send", **_on("site", m.name)} for m in FROM_SITE if m.name != "report_ack"
+            },
         },
         "components": {
             "messages": {message.name: _message(message) for message in (*FROM_NODE, *FROM_SITE)},
@@ -139,74 +127,54 @@ def _description() -> str:
 
 def _values() -> dict[str, Schema]:
     return {
-        "gid": {"type": "integer", "minimum": limits.GID_MIN, "maximum": limits.GID_MAX},
+        "gid": _integer(limits.GID_MIN, limits.GID_MAX),
         "operation_id": {"type": "string", "pattern": "^[0-9a-f]{32}$"},
-        "report_id": {
-            "type": "string",
-            "minLength": 1,
-            "maxLength": limits.REPORT_ID_LENGTH_MAX,
-            "pattern": "^[^\\u0000-\\u001f\\u007f-\\u009f]*$",
-            "description": "Printable; unique among the node's reports.",
-        },
-        "status": {
-            "type": "integer",
-            "minimum": min(NodeStatus).value,
-            "maximum": max(NodeStatus).value,
-            "description": _STATUSES,
-        },
-        "node_name": {
-            "type": "string",
-            "minLength": 1,
-            "maxLength": limits.STORAGE_NODE_NAME_LENGTH_MAX,
-            "description": "Printable, no blank at either end. A newer connection of a name replaces the older one.",
-        },
+        "report_id": _text(
+            limits.REPORT_ID_LENGTH_MAX,
+            pattern="^[^\\u0000-\\u001f\\u007f-\\u009f]*$",
+            description="Printable; unique among the node's reports.",
+        ),
+        "status": _integer(min(NodeStatus).value, max(NodeStatus).value, description=_STATUSES),
+        "node_name": _text(
+            limits.STORAGE_NODE_NAME_LENGTH_MAX,
+            description="Printable, no blank at either end. A newer connection of a name replaces the older one.",
+        ),
     }
 
 
 def _from_node() -> dict[str, Schema]:
     token = {
         "type": ["string", "null"],
-        "maxLength": TOKEN_LENGTH_MAX,
+        "maxLength": codec.TOKEN_LENGTH_MAX,
         "description": "May be left out or empty over WebSocket, where the Bearer header says it.",
     }
-    features = {"type": "array", "items": {"type": "string"}, "maxItems": FEATURES_MAX}
+    features = {
+        "type": "array",
+        "items": {"type": "string"},
+        "maxItems": codec.FEATURES_MAX,
+        "description": f"`{codec.RELIABLE_TASK_FEATURE}` among them, for version 2.",
+    }
+    revision = _integer(1, limits.REVISION_MAX, description="Higher in each newer report about a gid.")
+    operation_ids = {
+        "type": ["object", "null"],
+        "maxProperties": limits.REPORT_TASKS_MAX,
+        "propertyNames": {"pattern": "^[1-9][0-9]{0,18}$"},
+        "additionalProperties": {"type": "string", "maxLength": codec.OPERATION_ID_LENGTH_MAX},
+        "description": "By gid in decimal: the operationId of the command that the entry is about.",
+    }
     return {
-        "node_identity": _open({"name": _ref("node_name")}, {"token": token}),
-        "node_hello": _open(
-            {
-                "protocolVersion": {"type": "integer", "minimum": 0, "maximum": limits.REVISION_MAX},
-                "features": {**features, "description": f"`{RELIABLE_TASK_FEATURE}` among them, for version 2."},
-            }
-        ),
+        "node_identity": _open({"name": _ref("node_name")}, token=token),
+        "node_hello": _open({"protocolVersion": _integer(0, limits.REVISION_MAX), "features": features}),
         "report": _open(
-            {
-                "reportId": _ref("report_id"),
-                "revision": {
-                    "type": "integer",
-                    "minimum": 1,
-                    "maximum": limits.REVISION_MAX,
-                    "description": "Higher in each newer report about a gid.",
-                },
-                "galleryTasks": _entries("report_entry"),
-            },
-            {
-                "operationIds": {
-                    "type": ["object", "null"],
-                    "maxProperties": limits.REPORT_TASKS_MAX,
-                    "propertyNames": {"pattern": _DECIMAL_GID},
-                    "additionalProperties": {"type": "string", "maxLength": OPERATION_ID_LENGTH_MAX},
-                    "description": "By gid in decimal: the operationId of the command that the entry is about.",
-                }
-            },
+            {"reportId": _ref("report_id"), "revision": revision, "galleryTasks": _entries("report_entry")},
+            operationIds=operation_ids,
         ),
         "report_entry": _open(
             {"gid": _ref("gid")},
-            {
-                "status": _or_null(_ref("status")),
-                "progress": {"type": ["integer", "null"], "minimum": 0, "maximum": 100, "description": "Percent."},
-                "deleted": {"type": ["boolean", "null"], "description": "True: the files do not exist any more."},
-                "error": {"type": ["string", "null"], "description": "Why a delete failed; the beginning is kept."},
-            },
+            status={"oneOf": [_ref("status"), {"type": "null"}]},
+            progress={"type": ["integer", "null"], "minimum": 0, "maximum": 100, "description": "Percent."},
+            deleted={"type": ["boolean", "null"], "description": "True: the files do not exist any more."},
+            error={"type": ["string", "null"], "description": "Why a delete failed; the beginning is kept."},
         ),
         "legacy_status": _open({"galleryTasks": _entries("legacy_entry")}),
         "legacy_entry": _open({"gid": _ref("gid"), "status": _ref("status")}),
@@ -214,45 +182,38 @@ def _from_node() -> dict[str, Schema]:
 
 
 def _from_site() -> dict[str, Schema]:
-    name = {"type": "string", "minLength": 1, "maxLength": limits.NAME_LENGTH_MAX}
+    name = _text(limits.NAME_LENGTH_MAX)
+    version, features = {"const": codec.PROTOCOL_VERSION}, {"const": [codec.RELIABLE_TASK_FEATURE]}
+    action = {"enum": CommandAction.values}
+    result = {"enum": AckResult.values, "description": "APPLIED: something changed."}
     return {
-        "site_identity": _closed({"name": {"type": "string"}, "token": {"const": ""}}),
-        "site_hello": _closed(
-            {"protocolVersion": {"const": PROTOCOL_VERSION}, "features": {"const": [RELIABLE_TASK_FEATURE]}}
-        ),
-        "command": _closed(
-            {
-                "operationId": _ref("operation_id"),
-                "action": {"enum": CommandAction.values},
-                "gid": _ref("gid"),
-                "name": name,
-            }
-        ),
-        "report_ack": _closed(
-            {
-                "reportId": _ref("report_id"),
-                "result": {"enum": AckResult.values, "description": "APPLIED: something changed."},
-            }
-        ),
-        "legacy_download": _closed({"gid": _ref("gid"), "name": name}),
-        "legacy_delete": _closed({"gid": _ref("gid")}),
+        "site_identity": _closed(name={"type": "string"}, token={"const": ""}),
+        "site_hello": _closed(protocolVersion=version, features=features),
+        "command": _closed(operationId=_ref("operation_id"), action=action, gid=_ref("gid"), name=name),
+        "report_ack": _closed(reportId=_ref("report_id"), result=result),
+        "legacy_download": _closed(gid=_ref("gid"), name=name),
+        "legacy_delete": _closed(gid=_ref("gid")),
     }
+
+
+def _integer(minimum: int, maximum: int, **more: str) -> Schema:
+    return {"type": "integer", "minimum": minimum, "maximum": maximum, **more}
+
+
+def _text(length_max: int, **more: str) -> Schema:
+    return {"type": "string", "minLength": 1, "maxLength": length_max, **more}
 
 
 def _entries(name: str) -> Schema:
     return {"type": "array", "items": _ref(name), "maxItems": limits.REPORT_TASKS_MAX}
 
 
-def _open(required: Mapping[str, Schema], optional: Mapping[str, Schema] | None = None) -> Schema:
-    return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
+def _open(required: Mapping[str, Schema], **optional: Schema) -> Schema:
+    return {"type": "object", "properties": {**required, **optional}, "required": list(required)}
 
 
-def _closed(required: Mapping[str, Schema]) -> Schema:
+def _closed(**required: Schema) -> Schema:
     return {**_open(required), "additionalProperties": False}
-
-
-def _or_null(schema: Schema) -> Schema:
-    return {"oneOf": [schema, {"type": "null"}]}
 
 
 def _ref(name: str) -> Schema:
@@ -264,51 +225,34 @@ def _channel(description: str, messages: Sequence[_Message]) -> Schema:
         "address": CHANNEL_ADDRESS,
         "description": f"{description} Over TCP (`ORBIT_NODE_ADDR`) the same frames without an address.",
         "messages": {message.name: {"$ref": f"#/components/messages/{message.name}"} for message in messages},
-        "bindings": {
-            "ws": {
-                "method": "GET",
-                "headers": {
-                    "type": "object",
-                    "properties": {"Authorization": {"type": "string"}},
-                    "required": ["Authorization"],
-                },
-            }
-        },
+        "bindings": {"ws": {"method": "GET", "headers": _open({"Authorization": {"type": "string"}})}},
     }
 
 
-def _receive(message: _Message) -> Schema:
-    operation: Schema = {
+def _receive(name: str) -> Schema:
+    operation = {
         "action": "receive",
-        "channel": {"$ref": "#/channels/node"},
-        "messages": [{"$ref": f"#/channels/node/messages/{message.name}"}],
+        **_on("node", name),
         "security": [{"$ref": "#/components/securitySchemes/bearer"}],
     }
-    if message.reply is not None:
-        operation["reply"] = {
-            "channel": {"$ref": "#/channels/site"},
-            "messages": [{"$ref": f"#/channels/site/messages/{message.reply}"}],
-        }
-    return operation
+    return {**operation, "reply": _on("site", "report_ack")} if name == "report" else operation
 
 
-def _send(message: _Message) -> Schema:
+def _on(channel: str, name: str) -> Schema:
     return {
-        "action": "send",
-        "channel": {"$ref": "#/channels/site"},
-        "messages": [{"$ref": f"#/channels/site/messages/{message.name}"}],
+        "channel": {"$ref": f"#/channels/{channel}"},
+        "messages": [{"$ref": f"#/channels/{channel}/messages/{name}"}],
     }
 
 
 def _message(message: _Message) -> Schema:
-    length = {"type": "integer", "minimum": 0, "maximum": limits.FRAME_BYTES_MAX}
     described: Schema = {
         "name": message.name,
         "title": f"frame type {message.frame_type.value}",
         "summary": message.summary,
-        "headers": _closed({"type": {"const": message.frame_type.value}, "length": length}),
+        "headers": _closed(type={"const": message.frame_type.value}, length=_integer(0, limits.FRAME_BYTES_MAX)),
         "payload": _ref(message.name),
     }
-    if message.correlation is not None:
-        described["correlationId"] = {"$ref": f"#/components/correlationIds/{message.correlation}"}
+    if message.name in ("report", "report_ack"):
+        described["correlationId"] = {"$ref": "#/components/correlationIds/report_id"}
     return described

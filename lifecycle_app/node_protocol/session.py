@@ -2,7 +2,7 @@
 
     OPEN --Identity--> IDENTIFYING --accept()--> NEGOTIATING --hello--> V2
                             |                        `--5 s without one--> LEGACY
-                            `--refuse()--> CLOSED      (any fault closes, once, with one Closed event)
+                            `--close()--> CLOSED       (any fault closes, once, with one Closed event)
 
 Both transports share it. The caller feeds what arrives, acts on the events, sends `take_output()`, and calls `tick`
 when `deadline` has passed. While it asks the database who a node is, frames that came along are held unread. After a
@@ -11,15 +11,14 @@ Closed event nothing that still arrives has an effect.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import Frame, FrameDecoder, FrameFault, FrameRefused, FrameType, check_whole
-from lifecycle_app.node_protocol.messages import Identity, MessageRefused, TaskReport
-from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
+from lifecycle_app.node_protocol.frames import FrameDecoder, FrameFault, FrameRefused, FrameType, check_whole
+from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
+from lifecycle_app.states import AckResult, StorageProtocol
 
 
 class SessionState(Enum):
@@ -53,29 +52,23 @@ class Closed:
 
 
 # What the caller does about an event:
-#   Identity         asks who this is, then calls `accept` or `refuse`
+#   Identity         asks who this is, then calls `accept` or `close`
 #   StorageProtocol  what was negotiated
 #   TaskReport       applies it; then, for a report with an id, `acknowledge`, and only after the commit
-#   FrameType        a reserved legacy message was passed over: worth a log line, nothing else
+#   FrameType        a reserved legacy message was ignored: worth a log line, nothing else
 Event = Identity | StorageProtocol | TaskReport | FrameType | Closed
 
-_LEGACY_RESERVED = frozenset(frame_type for frame_type in FrameType if FrameType.GALLERY_STATUS < frame_type < 10)
-
-
-def _allow(
-    types: frozenset[FrameType] | set[FrameType], length_max: int = limits.FRAME_BYTES_MAX
-) -> Mapping[FrameType, int]:
-    return dict.fromkeys(types, length_max)
-
+RESERVED_TYPES = frozenset(FrameType(code) for code in range(FrameType.LEGACY_4, FrameType.LEGACY_9 + 1))
 
 # What a node may send in each state, and how long it may be. Everything else is refused on its header.
-_ALLOWED: Mapping[SessionState, Mapping[FrameType, int]] = {
-    SessionState.OPEN: _allow({FrameType.IDENTITY}, limits.UNAUTHENTICATED_FRAME_BYTES_MAX),
-    SessionState.NEGOTIATING: _allow(_LEGACY_RESERVED | {FrameType.PROTOCOL_HELLO, FrameType.GALLERY_STATUS}),
-    SessionState.V2: _allow(_LEGACY_RESERVED | {FrameType.TASK_REPORT}),
-    SessionState.LEGACY: _allow(_LEGACY_RESERVED | {FrameType.GALLERY_STATUS}),
+ALLOWED = {
+    SessionState.OPEN: {FrameType.IDENTITY: limits.UNAUTHENTICATED_FRAME_BYTES_MAX},
+    SessionState.NEGOTIATING: dict.fromkeys(
+        {*RESERVED_TYPES, FrameType.PROTOCOL_HELLO, FrameType.GALLERY_STATUS}, limits.FRAME_BYTES_MAX
+    ),
+    SessionState.V2: dict.fromkeys({*RESERVED_TYPES, FrameType.TASK_REPORT}, limits.FRAME_BYTES_MAX),
+    SessionState.LEGACY: dict.fromkeys({*RESERVED_TYPES, FrameType.GALLERY_STATUS}, limits.FRAME_BYTES_MAX),
 }
-_READING = frozenset(_ALLOWED)
 
 
 class NodeSession:
@@ -83,9 +76,9 @@ class NodeSession:
 
     def __init__(self, *, site_name: str, now: float, whole_messages: bool = False) -> None:
         """`whole_messages`: each `receive` is one WebSocket message, which must hold whole frames."""
-        self._decoder = FrameDecoder(_ALLOWED[SessionState.OPEN])
+        self._decoder = FrameDecoder()
         self._whole_messages = whole_messages
-        self._output = bytearray(messages.build_identity(site_name) + messages.build_hello())
+        self._output = bytearray(messages.build_greeting(site_name))
         self.state = SessionState.OPEN
         self.deadline: float | None = now + limits.IDENTITY_SECONDS
 
@@ -97,9 +90,9 @@ class NodeSession:
             try:
                 check_whole(data)
             except FrameRefused as refused:
-                return [self._closed_by(refused)]
+                return self._closed_by(refused)
         if self.state is SessionState.IDENTIFYING and self._decoder.buffered + len(data) > limits.PAUSED_BYTES_MAX:
-            return [self.close(CloseReason.PROTOCOL, "too many bytes before the identity was settled")]
+            return self.close(CloseReason.PROTOCOL, "too many bytes before the identity was settled")
         self._decoder.feed(data)
         return self._read()
 
@@ -107,45 +100,37 @@ class NodeSession:
         """The node is who it says: reads on, frames that were held first."""
         if self.state is not SessionState.IDENTIFYING:
             return []
-        self._enter(SessionState.NEGOTIATING, deadline=now + limits.HELLO_SECONDS)
+        self.state, self.deadline = SessionState.NEGOTIATING, now + limits.HELLO_SECONDS
         return self._read()
-
-    def refuse(self, reason: CloseReason, detail: str) -> list[Event]:
-        """The node is not who it says, or nobody could say."""
-        return [] if self.state is SessionState.CLOSED else [self.close(reason, detail)]
 
     def tick(self, *, now: float) -> list[Event]:
         """Acts when `deadline` has passed; harmless at any other time."""
         if self.deadline is None or now < self.deadline:
             return []
         if self.state is SessionState.NEGOTIATING:
-            self._enter(SessionState.LEGACY, deadline=None)
+            self.state, self.deadline = SessionState.LEGACY, None
             return [StorageProtocol.LEGACY]
-        return [self.close(CloseReason.TIMEOUT, f"no identity within {limits.IDENTITY_SECONDS} s")]
+        return self.close(CloseReason.TIMEOUT, f"no identity within {limits.IDENTITY_SECONDS} s")
 
-    def command(self, *, operation_id: str, action: CommandAction, gid: int, name: str) -> None:
-        """Puts a command out, as type 11 or, for a legacy node, as the old message without an operation id.
-
-        Only after the negotiation: until then nobody knows which of the two the node understands.
-        """
-        if self.state is SessionState.V2:
-            self._output += messages.build_command(operation_id=operation_id, action=action, gid=gid, name=name)
-        elif self.state is SessionState.LEGACY and action is CommandAction.DOWNLOAD:
-            self._output += messages.build_legacy_download(gid=gid, name=name)
-        elif self.state is SessionState.LEGACY:
-            self._output += messages.build_legacy_delete(gid=gid)
+    def command(self, command: Command) -> None:
+        """Queues a command. Only after the negotiation: until then nobody knows which message the node understands."""
+        if self.protocol is not None:
+            self._output += messages.build_command(command, self.protocol)
         elif self.state is not SessionState.CLOSED:
             raise ValueError(f"no command may be sent in state {self.state.name}")
 
     def acknowledge(self, *, report_id: str, result: AckResult) -> None:
-        """Puts an acknowledgement out. The caller has committed."""
+        """Queues an acknowledgement. The caller has committed."""
         if self.state is SessionState.V2:
-            self._output += messages.build_ack(report_id=report_id, result=result)
+            self._output += messages.build_ack(report_id, result)
 
-    def close(self, reason: CloseReason, detail: str) -> Closed:
-        """Ends the session from this side. Output that was not taken yet is still to be sent."""
-        self._enter(SessionState.CLOSED, deadline=None)
-        return Closed(reason, detail)
+    def close(self, reason: CloseReason, detail: str) -> list[Event]:
+        """Ends the session from this side, unless it has ended. Output that was not taken yet is still to be sent."""
+        if self.state is SessionState.CLOSED:
+            return []
+        self.state, self.deadline = SessionState.CLOSED, None
+        self._decoder = FrameDecoder()  # frees what a stranger made us hold
+        return [Closed(reason, detail)]
 
     def take_output(self) -> bytes:
         """The bytes to send since the last call."""
@@ -158,46 +143,25 @@ class NodeSession:
         return self._decoder.buffered
 
     @property
-    def protocol(self) -> StorageProtocol:
-        if self.state is SessionState.V2:
-            return StorageProtocol.V2
-        return StorageProtocol.LEGACY if self.state is SessionState.LEGACY else StorageProtocol.NEGOTIATING
-
-    def _enter(self, state: SessionState, *, deadline: float | None) -> None:
-        self.state = state
-        self.deadline = deadline
-        if state in _READING:
-            self._decoder.lengths_max = _ALLOWED[state]
-        elif state is SessionState.CLOSED:
-            self._decoder = FrameDecoder({})  # lets go of what a stranger made us hold
+    def protocol(self) -> StorageProtocol | None:
+        """What was negotiated; None before that, and after the end."""
+        return {SessionState.V2: StorageProtocol.V2, SessionState.LEGACY: StorageProtocol.LEGACY}.get(self.state)
 
     def _read(self) -> list[Event]:
         """Frames one at a time, because each may change what the next is allowed to be."""
         events: list[Event] = []
         try:
-            while self.state in _READING and (frame := self._decoder.next_frame()) is not None:
-                events.append(self._event_of(frame))
+            while self.state in ALLOWED and (frame := self._decoder.next_frame(ALLOWED[self.state])):
+                event = frame.type if frame.type in RESERVED_TYPES else messages.parse(frame)
+                if isinstance(event, Identity):
+                    self.state, self.deadline = SessionState.IDENTIFYING, None
+                elif isinstance(event, StorageProtocol):
+                    self.state, self.deadline = SessionState[event.name], None
+                events.append(event)
         except FrameRefused as refused:
-            events.append(self._closed_by(refused))
-        except MessageRefused as refused:
-            events.append(self.close(CloseReason.PROTOCOL, refused.detail))
+            events += self._closed_by(refused)
         return events
 
-    def _event_of(self, frame: Frame) -> Event:
-        if frame.type is FrameType.IDENTITY:
-            identity = messages.parse_identity(frame)
-            self._enter(SessionState.IDENTIFYING, deadline=None)
-            return identity
-        if frame.type is FrameType.PROTOCOL_HELLO:
-            speaks_v2 = messages.parse_hello(frame).speaks_v2
-            self._enter(SessionState.V2 if speaks_v2 else SessionState.LEGACY, deadline=None)
-            return self.protocol
-        if frame.type is FrameType.TASK_REPORT:
-            return messages.parse_report(frame)
-        if frame.type is FrameType.GALLERY_STATUS:
-            return messages.parse_legacy_status(frame)
-        return frame.type
-
-    def _closed_by(self, refused: FrameRefused) -> Closed:
-        oversize = refused.fault is FrameFault.OVERSIZE
-        return self.close(CloseReason.OVERSIZE if oversize else CloseReason.PROTOCOL, refused.detail)
+    def _closed_by(self, refused: FrameRefused) -> list[Event]:
+        reason = CloseReason.OVERSIZE if refused.fault is FrameFault.OVERSIZE else CloseReason.PROTOCOL
+        return self.close(reason, str(refused))

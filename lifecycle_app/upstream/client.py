@@ -12,9 +12,11 @@ twice: it makes one request and says what is known afterwards, and what is not k
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Protocol
+
+from django.conf import settings
 
 from lifecycle_app import limits
 from tasks_app.errors import InvalidArgument, UpstreamFailed
@@ -55,7 +57,7 @@ class LookedUp:
     operation_id: str | None = None
 
     def is_of_another(self, operation_id: str) -> bool:
-        """The upstream knows the gid, and by its own word not from this generation."""
+        """The upstream knows the gid, but names another generation."""
         return self.found and self.operation_id is not None and self.operation_id != operation_id
 
 
@@ -63,7 +65,7 @@ class Upstream(Protocol):
     """Where operations are submitted to."""
 
     def prepare(self, gid: int) -> Prepared:
-        """Read-only. Raises UpstreamFailed with the upstream's word in `details`."""
+        """Read-only. Raises UpstreamFailed with the upstream's answer in `details`."""
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
         """One request with a side effect; called once in the life of an intent."""
@@ -78,19 +80,19 @@ class HttpUpstream:
 
     url: str
     timeout_ms: int
-    token: str | None = None
-
-    def __repr__(self) -> str:
-        return f"HttpUpstream({self.url!r})"
+    token: str | None = field(default=None, repr=False)
 
     def prepare(self, gid: int) -> Prepared:
         request = f"GET /galleries/{gid}"
         answer = self._call(request)
         document = _document_about(gid, "prepare", request, answer)
-        quantity = _quantity(document)
-        if quantity is None:
-            raise _failed("prepare", request, answer, reason="size is not an integer that can be metered")
-        return Prepared(text=document.raw, quantity=quantity)
+        size = document.members().get("size")
+        if size is None or size.kind == "null":
+            return Prepared(document.raw, QUANTITY_DEFAULT)
+        is_integer = size.raw.isdigit() and len(size.raw) <= len(str(limits.QUANTITY_MAX))
+        if not is_integer or int(size.raw) > limits.QUANTITY_MAX:
+            raise _failed("prepare", "size is not an integer that can be metered", evidence_of(request, answer))
+        return Prepared(document.raw, int(size.raw))
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
         request = "POST /submissions"
@@ -111,21 +113,22 @@ class HttpUpstream:
 
     def _call(self, request: str, content: bytes | None = None) -> Answer:
         method, path = request.split(" ")
+        url, bytes_max = self.url.rstrip("/") + path, limits.UPSTREAM_ANSWER_BYTES_MAX
         return call_once(
-            method,
-            self.url.rstrip("/") + path,
-            timeout_ms=self.timeout_ms,
-            body_bytes_max=limits.UPSTREAM_ANSWER_BYTES_MAX,
-            token=self.token,
-            content=content,
+            method, url, timeout_ms=self.timeout_ms, body_bytes_max=bytes_max, token=self.token, content=content
         )
+
+
+def configured_upstream() -> Upstream | None:
+    orbit = settings.ORBIT
+    if orbit.upstream_url is None:
+        return None
+    return HttpUpstream(orbit.upstream_url, orbit.upstream_timeout_ms, orbit.upstream_token)
 
 
 def judge_submit(answer: Answer) -> SubmitResult:
     """The table above."""
-    if answer.status is None:
-        return SubmitResult.UNKNOWN
-    if 400 <= answer.status <= 499:
+    if answer.status is not None and 400 <= answer.status <= 499:
         return SubmitResult.REFUSED  # the status line is the refusal, whatever happened to the body behind it
     if answer.status in (200, 201) and _object_of(answer) is not None:
         return SubmitResult.ACCEPTED
@@ -165,36 +168,18 @@ def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
     """What the upstream knows of the gid. Raises UpstreamFailed where it does not say that."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
-        raise _failed(step, request, answer)
+        reason = "the upstream gave no whole answer" if answer.fault else "the upstream did not answer as agreed"
+        raise _failed(step, reason, evidence_of(request, answer))
     named = document.members().get("gid")
     if named is not None and named.kind != "null" and named.raw not in (str(gid), f'"{gid}"'):
         # A mixed-up answer, of a cache perhaps, must not lead to a side effect.
-        raise _failed(step, request, answer, reason="the upstream answered about another gid")
+        raise _failed(step, "the upstream answered about another gid", evidence_of(request, answer))
     return document
 
 
-def _quantity(document: Node) -> int | None:
-    size = document.members().get("size")
-    if size is None or size.kind == "null":
-        return QUANTITY_DEFAULT
-    if size.kind != "number" or not size.raw.isdigit() or len(size.raw) > len(str(limits.QUANTITY_MAX)):
-        return None
-    quantity = int(size.raw)
-    return quantity if quantity <= limits.QUANTITY_MAX else None
-
-
 def refusal(outcome: SubmitOutcome) -> UpstreamFailed:
-    """What the caller hears when the upstream refused explicitly; its word stands in `details`."""
-    reason = "the upstream refused the submission"
-    return UpstreamFailed(
-        f"submit: {reason}", details=[{"field": "", "reason": reason, "step": "submit", **outcome.evidence}]
-    )
+    return _failed("submit", "the upstream refused the submission", outcome.evidence)
 
 
-def _failed(step: str, request: str, answer: Answer, *, reason: str | None = None) -> UpstreamFailed:
-    if reason is None:
-        reason = (
-            "the upstream did not answer as agreed" if answer.fault is None else "the upstream gave no whole answer"
-        )
-    detail = {"field": "", "reason": reason, "step": step, **evidence_of(request, answer)}
-    return UpstreamFailed(f"{step}: {reason}", details=[detail])
+def _failed(step: str, reason: str, evidence: Evidence) -> UpstreamFailed:
+    return UpstreamFailed(f"{step}: {reason}", details=[{"field": "", "reason": reason, "step": step, **evidence}])

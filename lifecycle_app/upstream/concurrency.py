@@ -1,7 +1,7 @@
 """Limits concurrent calls to the upstream, so that a slow one cannot occupy every API thread.
 
-Who comes when all places are taken waits for one, but only as long as the upstream is quick: a thread that waits for a
-slow upstream is as lost to everybody else's requests as one that talks to it.
+When all places are taken a caller waits for one, but only as long as the upstream is quick: a thread that waits for a
+slow upstream is as lost to other requests as one that talks to it.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 
+from django.conf import settings
 
-class NoTurn(Exception):
-    """Every place is taken, and none will be free soon."""
+from lifecycle_app.limits import UPSTREAM_CALLS_MAX
+from tasks_app.errors import Unavailable
 
 
 class UpstreamTurns:
@@ -28,7 +30,7 @@ class UpstreamTurns:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """One place for as long as the block lasts. Raises NoTurn."""
+        """One place for as long as the block lasts. Raises Unavailable when none will be free soon."""
         call = object()
         with self._freed:
             self._wait_for_a_place()
@@ -45,5 +47,11 @@ class UpstreamTurns:
         while len(self._begun) >= self._places:
             patience = min(last, min(self._begun.values()) + self._slow_seconds) - time.monotonic()
             if patience <= 0:
-                raise NoTurn
+                raise Unavailable("too many operations wait for the upstream; nothing was submitted")
             self._freed.wait(patience)
+
+
+@cache
+def upstream_turns() -> UpstreamTurns:
+    """Of this process: never more than half of the API's threads."""
+    return UpstreamTurns(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from django.urls import reverse
 
-from lifecycle_app.composition import configured_upstream
-from lifecycle_app.domain import favorites, recovery
+from lifecycle_app.domain import operations, recovery
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import Decision, StorageProtocol
 from tests.browser.test_operators_jobs import overflow
@@ -28,10 +27,8 @@ ANSWERED = "text=/Decided: |Nothing was done/"  # the answer to the last click, 
 
 @pytest.fixture
 def site(lifecycle_site: Site, settings: Any) -> Iterator[Site]:
-    configured_upstream.cache_clear()
     settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=lifecycle_site.play.adapter.url)
     yield lifecycle_site
-    configured_upstream.cache_clear()
 
 
 def change(row: Any) -> str:
@@ -62,7 +59,7 @@ def a_full_house(site: Site) -> dict[str, str]:
     given = node if row.storage_node_id == node.storage_node_id else legacy
     site.report(given, failure(GID + 4, site.intent(GID + 4).delete_operation_id, "the files are in use by a backup"))
     site.deleted(GID + 7)
-    favorites.add(site.namespace_id, GID + 2, "ana")
+    operations.add_favorite(site.namespace_id, GID + 2, "ana")
     recovery.record_run(site.owner, "(2013, 'Lost connection to server during query')")
     pages = {
         name: reverse(f"admin:lifecycle_app_{name}_changelist")

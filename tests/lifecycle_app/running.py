@@ -45,14 +45,14 @@ class RunningPart:
 
     @property
     def gateway(self) -> gateways.NodeGateway:
-        found = self.part._gateway
+        found = self.part.gateway
         assert found is not None
         return found
 
     @property
     def connected(self) -> int:
         """How many storage nodes are connected here."""
-        return len(self.gateway._all())
+        return len(self.gateway.identified())
 
     def node(self, token: str, name: str = "node-1", **more: Any) -> FakeStorageNode:
         """A storage node that has not connected yet."""

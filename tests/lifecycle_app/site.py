@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -10,15 +11,14 @@ from typing import Any
 
 from django.db import connection
 
-from lifecycle_app.domain import creation, deletion, delivery, ownership, recovery, reporting, storage_nodes
+from lifecycle_app.domain import deletion, delivery, ownership, recovery, reporting, storage_nodes
 from lifecycle_app.domain import reconciliation as reconciliations
-from lifecycle_app.domain.creation import CreateRequest
-from lifecycle_app.domain.delivery import Command
+from lifecycle_app.domain.creation import Generation
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.domain.reconciliation import Verdict
 from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.models import LifecycleTask, OperationIntent
-from lifecycle_app.node_protocol.messages import ReportedTask, TaskReport
+from lifecycle_app.node_protocol.messages import Command, ReportedTask, TaskReport
 from lifecycle_app.states import AckResult, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 from lifecycle_app.upstream.client import HttpUpstream, Upstream
@@ -80,10 +80,8 @@ class Site:
     def create(
         self, gid: int, *, requester: str = "ana", name: str | None = None, upstream: Upstream | None = None
     ) -> IntentState:
-        request = CreateRequest(gid=gid, name=name or f"gallery {gid}", requester=requester)
-        return creation.create(
-            self.namespace_id, request, upstream=upstream or self.play.adapter, owner=self.owner, actor=ACTOR
-        ).state
+        generation = Generation(self.namespace_id, gid, name or f"gallery {gid}", requester, self.owner, ACTOR)
+        return generation.create(upstream or self.play.adapter)
 
     def submitted(self, gid: int, **more: Any) -> OperationIntent:
         assert self.create(gid, **more) is IntentState.SUBMITTED
@@ -110,15 +108,17 @@ class Site:
     def reconcile(self, gid: int, decision: Decision, *, reason: str = "looked at it", **seen: Any) -> Any:
         intent = self.intent(gid)
         verdict = Verdict(
+            self.namespace_id,
+            gid,
             seen.get("operation_id", intent.operation_id),
             seen.get("state", IntentState(intent.state)),
             decision,
             reason,
         )
-        return reconciliations.reconcile(self.namespace_id, gid, verdict, upstream=self.play.adapter, actor=ACTOR)
+        return reconciliations.reconcile(verdict, upstream=self.play.adapter, actor=ACTOR)
 
-    def recover(self) -> recovery.Recovered:
-        return recovery.recover_at_start(self.owner)
+    def recover(self) -> Counter[str]:
+        return recovery.sweep(self.owner)
 
     # -- Storage nodes
 

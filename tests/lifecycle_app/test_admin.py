@@ -20,8 +20,7 @@ from django.utils import translation
 
 from lifecycle_app.admin.decisions import DECISION_VERBS
 from lifecycle_app.admin.intents import OperationIntentAdmin
-from lifecycle_app.composition import configured_upstream
-from lifecycle_app.domain import favorites, storage_nodes
+from lifecycle_app.domain import operations, storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
@@ -39,11 +38,9 @@ _names = itertools.count(1)
 
 @pytest.fixture(autouse=True)
 def configured(site: Site, settings: Any) -> Iterator[None]:
-    configured_upstream.cache_clear()
     settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=site.play.adapter.url)
     yield
     translation.deactivate()  # a request in Chinese leaves its language to the thread
-    configured_upstream.cache_clear()
     User.objects.filter(username__startswith="lifecycle-").delete()
 
 
@@ -203,7 +200,7 @@ class TestLooking:
         everything = client_of(user(superuser=True))
         site.limit(5)
         intent = site.submitted(GID)
-        favorites.add(site.namespace_id, GID, "ana")
+        operations.add_favorite(site.namespace_id, GID, "ana")
         node = site.connect()
         site.told(node)
         site.report(node, progress(GID, intent.operation_id, 1))

@@ -175,7 +175,7 @@ class TestBounds:
             def meanwhile(self, gid):
                 try:
                     site.put(gid, owner_node_id="gone")
-                    assert site.recover().released == 1
+                    assert site.recover()["released"] == 1
                 finally:
                     connection.close()
 
@@ -199,7 +199,7 @@ class Meanwhile:
     def _settle(self, gid: int) -> None:
         try:
             self._site.put(gid, owner_node_id="gone")
-            assert self._site.recover().unknown == 1
+            assert self._site.recover()["unknown"] == 1
             self._site.reconcile(gid, self._decision)
         finally:
             connection.close()

@@ -141,8 +141,7 @@ class TestConnections:
     def test_a_newer_connection_takes_the_place_of_the_older_and_the_older_cannot_end_it(self, site: Site):
         old, new = site.connect("node-1"), site.connect("node-1")
         assert StorageNode.objects.count() == 1
-        standing = storage_nodes.standing_of([old, new])
-        assert standing.replaced == {old.connection_id}
+        assert storage_nodes.replaced([old, new]) == {old}
         storage_nodes.disconnected(old)
         assert StorageNode.objects.get().connection_id == new.connection_id
         assert storage_nodes.negotiated(old, V2) is False
@@ -155,7 +154,7 @@ class TestConnections:
         ghost, young, had = (site.connect(name) for name in ("a-ghost", "b-young", "c-had"))
         elsewhere = storage_nodes.connect(site.tenant.principal, "d-elsewhere", token="", owner=alive(new_owner()))
         StorageNode.objects.exclude(name="b-young").update(connected_at=F("connected_at") - 11_000_000)
-        assert storage_nodes.forget_ghosts(site.owner, [had]) == 1
+        storage_nodes.forget_ghosts(site.owner, [had])
         connections = dict(StorageNode.objects.values_list("name", "connection_id"))
         assert connections == {
             "a-ghost": None, "b-young": young.connection_id, "c-had": had.connection_id,
@@ -190,9 +189,9 @@ class TestConnections:
 
     def test_a_revoked_credential_ends_the_connection(self, site: Site):
         connected = site.connect()
-        assert storage_nodes.standing_of([connected]).credential_ended == frozenset()
+        assert storage_nodes.without_credential([connected]) == set()
         unit(lambda tx: credentials.revoke_credential(tx, site.tenant.credential_id, actor=SYSTEM))
-        assert storage_nodes.standing_of([connected]).credential_ended == {connected.connection_id}
+        assert storage_nodes.without_credential([connected]) == {connected}
 
     def test_the_same_gid_reported_by_another_namespaces_node_is_unknown(self, site: Site):
         intent = site.submitted(7)

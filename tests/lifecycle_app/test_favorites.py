@@ -2,34 +2,34 @@
 
 import pytest
 
-from lifecycle_app.domain import favorites
+from lifecycle_app.domain import operations
 from tasks_app.errors import NotFound
 from tests.lifecycle_app.site import Site, confirm, count
 
 
 def test_marking_and_taking_back_may_be_repeated(site: Site):
     site.submitted(7)
-    made_now = [favorites.add(site.namespace_id, 7, requester)[1] for requester in ("ana", "ana", "Ana")]
+    made_now = [operations.add_favorite(site.namespace_id, 7, requester)[1] for requester in ("ana", "ana", "Ana")]
     assert made_now == [True, False, True]
     assert count("orbit_favorite") == 2
-    assert favorites.remove(site.namespace_id, 7, "ana") is True
-    assert favorites.remove(site.namespace_id, 7, "ana") is False
+    operations.remove_favorite(site.namespace_id, 7, "ana")
+    operations.remove_favorite(site.namespace_id, 7, "ana")
     assert count("orbit_favorite") == 1
 
 
 def test_what_is_not_there_cannot_be_liked(site: Site):
     with pytest.raises(NotFound):
-        favorites.add(site.namespace_id, 7, "ana")
+        operations.add_favorite(site.namespace_id, 7, "ana")
     site.deleted(7)
     with pytest.raises(NotFound):
-        favorites.add(site.namespace_id, 7, "ana")
+        operations.add_favorite(site.namespace_id, 7, "ana")
 
 
 def test_they_go_when_the_delete_is_confirmed_and_not_before(site: Site):
     site.submitted(7)
     site.submitted(8)
-    favorites.add(site.namespace_id, 7, "ana")
-    favorites.add(site.namespace_id, 8, "ana")
+    operations.add_favorite(site.namespace_id, 7, "ana")
+    operations.add_favorite(site.namespace_id, 8, "ana")
     node = site.connect()
     site.told(node)
     delete_id = site.delete(7).delete_operation_id

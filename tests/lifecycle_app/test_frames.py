@@ -86,15 +86,15 @@ def test_an_unknown_type_is_refused_before_its_length_is_looked_at(code):
 
 
 def test_a_type_that_may_not_come_now_is_refused_and_so_is_its_length():
-    decoder = FrameDecoder({FrameType.IDENTITY: 10})
+    decoder = FrameDecoder()
     decoder.feed(struct.pack(">BI", 0, 11))
     with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame()
+        decoder.next_frame({FrameType.IDENTITY: 10})
     assert refused.value.fault is FrameFault.OVERSIZE
-    decoder = FrameDecoder({FrameType.IDENTITY: 10})
+    decoder = FrameDecoder()
     decoder.feed(struct.pack(">BI", 12, 1))
     with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame()
+        decoder.next_frame({FrameType.IDENTITY: 10})
     assert refused.value.fault is FrameFault.UNKNOWN_TYPE
 
 

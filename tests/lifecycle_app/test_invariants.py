@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from django.db import connection
 
-from lifecycle_app.domain import favorites, invariants
-from lifecycle_app.domain.invariants import RULES, broken_rules
+from lifecycle_app.domain import operations
+from lifecycle_app.domain.invariants import broken_rules, rules
 from tests.lifecycle_app.site import Site
 
 BREAKS = {
@@ -27,13 +27,13 @@ BREAKS = {
 
 
 def test_every_rule_is_broken_here_once():
-    assert set(BREAKS) == set(RULES)
+    assert set(BREAKS) == set(rules())
 
 
 @pytest.mark.parametrize("rule", BREAKS)
 def test_a_rule_finds_what_breaks_it(site: Site, rule: str):
     site.submitted(1)
-    favorites.add(site.namespace_id, 1, "ana")
+    operations.add_favorite(site.namespace_id, 1, "ana")
     site.unknown(2)
     site.submitted(3)
     site.deleted(4)
@@ -45,7 +45,3 @@ def test_a_rule_finds_what_breaks_it(site: Site, rule: str):
     for table in ("operation_intent", "lifecycle_task", "usage_entry", "weekly_usage", "favorite"):
         with connection.cursor() as cursor:
             cursor.execute(f"DELETE FROM orbit_{table}")
-
-
-def test_the_rules_are_plain_selects():
-    assert all(query.startswith("SELECT ") and ";" not in query for query in invariants.RULES.values())

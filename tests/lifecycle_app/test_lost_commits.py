@@ -11,7 +11,7 @@ import json
 import pytest
 from django.db import OperationalError, connections
 
-from lifecycle_app.domain import favorites
+from lifecycle_app.domain import operations
 from lifecycle_app.models import LifecycleTask
 from lifecycle_app.states import AckResult, CommandAction, Decision, IntentState
 from tasks_app.errors import UpstreamFailed
@@ -76,7 +76,7 @@ class TestCreate:
         site.play.script("submit", GID, "drop_after_effect")
         with losing_the_answer_of_commit(at=3, took_effect=took_effect):
             assert site.create(GID) is S.UNKNOWN
-        assert site.recover().unknown == (0 if took_effect else 1)
+        assert site.recover()["unknown"] == (0 if took_effect else 1)
         assert site.state(GID) == "UNKNOWN"
 
 
@@ -169,8 +169,8 @@ class TestFavorites:
     def test_marked_and_taken_back(self, site: Site, took_effect):
         site.submitted(GID)
         with losing_the_answer_of_commit(at=1, took_effect=took_effect):
-            favorites.add(site.namespace_id, GID, "ana")
+            operations.add_favorite(site.namespace_id, GID, "ana")
         assert len(rows_of("orbit_favorite")) == 1
         with losing_the_answer_of_commit(at=1, took_effect=took_effect):
-            favorites.remove(site.namespace_id, GID, "ana")
+            operations.remove_favorite(site.namespace_id, GID, "ana")
         assert rows_of("orbit_favorite") == []

@@ -8,12 +8,14 @@ from hypothesis import strategies as st
 
 from lifecycle_app.limits import FRAME_BYTES_MAX, GID_MAX
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import Frame, FrameType
-from lifecycle_app.node_protocol.messages import MessageRefused, ReportedTask
-from lifecycle_app.states import AckResult, CommandAction
+from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType
+from lifecycle_app.node_protocol.messages import Command, ReportedTask
+from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 
 OPERATION_ID = "0" * 31 + "a"
+GREETING = messages.build_greeting("site")
+IDENTITY_BYTES = 5 + GREETING[4]
 
 
 def opened(frame: bytes) -> tuple[int, dict]:
@@ -30,11 +32,11 @@ class TestTaskProtocolV2Codec:
     """TaskProtocolV2CodecTest 锁定类型 10..13 的帧头与字段名,并断言旧 DownloadPostMessage 没有混入新字段."""
 
     def test_type_10_hello(self):
-        assert opened(messages.build_hello()) == (10, {"protocolVersion": 2, "features": ["reliable-task-v2"]})
+        assert opened(GREETING[IDENTITY_BYTES:]) == (10, {"protocolVersion": 2, "features": ["reliable-task-v2"]})
 
     def test_type_11_command(self):
         frame = messages.build_command(
-            operation_id=OPERATION_ID, action=CommandAction.DELETE, gid=GID_MAX, name="图库 1"
+            Command(CommandAction.DELETE, GID_MAX, "图库 1", OPERATION_ID), StorageProtocol.V2
         )
         assert opened(frame) == (
             11,
@@ -42,7 +44,7 @@ class TestTaskProtocolV2Codec:
         )
 
     def test_type_12_report(self):
-        parsed = messages.parse_report(
+        parsed = messages.parse(
             report(
                 revision=7,
                 galleryTasks=[{"gid": 5, "status": 1, "progress": 40}, {"gid": 6, "deleted": True}],
@@ -61,20 +63,26 @@ class TestTaskProtocolV2Codec:
             assert opened(frame) == (13, {"reportId": "r1", "result": result.value})
 
     def test_old_messages_gained_no_field(self):
-        assert opened(messages.build_identity("site")) == (0, {"name": "site", "token": ""})
-        assert opened(messages.build_legacy_download(gid=5, name="n")) == (1, {"gid": 5, "name": "n"})
-        assert opened(messages.build_legacy_delete(gid=5)) == (2, {"gid": 5})
+        assert opened(GREETING[:IDENTITY_BYTES]) == (0, {"name": "site", "token": ""})
+        assert opened(messages.build_command(Command(CommandAction.DOWNLOAD, 5, "n", ""), StorageProtocol.LEGACY)) == (
+            1,
+            {"gid": 5, "name": "n"},
+        )
+        assert opened(messages.build_command(Command(CommandAction.DELETE, 5, "n", ""), StorageProtocol.LEGACY)) == (
+            2,
+            {"gid": 5},
+        )
 
 
 def test_identity_is_read_and_its_token_is_hidden():
-    identity = messages.parse_identity(Frame(FrameType.IDENTITY, b'{"name": "node-1", "token": "secret"}'))
+    identity = messages.parse(Frame(FrameType.IDENTITY, b'{"name": "node-1", "token": "secret"}'))
     assert (identity.name, identity.token) == ("node-1", "secret")
     assert "secret" not in repr(identity)
 
 
 @pytest.mark.parametrize("body", [b'{"name": "n"}', b'{"name": "n", "token": null}', b'{"name": "n", "token": ""}'])
 def test_a_missing_token_is_an_empty_one(body):
-    assert messages.parse_identity(Frame(FrameType.IDENTITY, body)).token == ""
+    assert messages.parse(Frame(FrameType.IDENTITY, body)).token == ""
 
 
 @pytest.mark.parametrize(
@@ -92,8 +100,8 @@ def test_a_missing_token_is_an_empty_one(body):
     ],
 )
 def test_an_identity_that_is_none_is_refused(body):
-    with pytest.raises(MessageRefused):
-        messages.parse_identity(Frame(FrameType.IDENTITY, body))
+    with pytest.raises(FrameRefused):
+        messages.parse(Frame(FrameType.IDENTITY, body))
 
 
 @pytest.mark.parametrize(
@@ -107,15 +115,15 @@ def test_an_identity_that_is_none_is_refused(body):
 )
 def test_a_hello_speaks_version_2_or_not(body, speaks_v2):
     frame = Frame(FrameType.PROTOCOL_HELLO, json.dumps(body).encode())
-    assert messages.parse_hello(frame).speaks_v2 is speaks_v2
+    assert (messages.parse(frame) is StorageProtocol.V2) is speaks_v2
 
 
 @pytest.mark.parametrize(
     "body", [{}, {"protocolVersion": "2", "features": []}, {"protocolVersion": 2, "features": [1]}, {"features": []}]
 )
 def test_a_broken_hello_is_refused(body):
-    with pytest.raises(MessageRefused):
-        messages.parse_hello(Frame(FrameType.PROTOCOL_HELLO, json.dumps(body).encode()))
+    with pytest.raises(FrameRefused):
+        messages.parse(Frame(FrameType.PROTOCOL_HELLO, json.dumps(body).encode()))
 
 
 BROKEN_JSON = {
@@ -143,17 +151,17 @@ BROKEN_JSON = {
 @pytest.mark.parametrize(
     ("frame_type", "parse"),
     [
-        (FrameType.IDENTITY, messages.parse_identity),
-        (FrameType.PROTOCOL_HELLO, messages.parse_hello),
-        (FrameType.TASK_REPORT, messages.parse_report),
-        (FrameType.GALLERY_STATUS, messages.parse_legacy_status),
+        (FrameType.IDENTITY, messages.parse),
+        (FrameType.PROTOCOL_HELLO, messages.parse),
+        (FrameType.TASK_REPORT, messages.parse),
+        (FrameType.GALLERY_STATUS, messages.parse),
     ],
 )
 def test_broken_json_is_refused_and_never_quoted(frame_type, parse, body):
-    with pytest.raises(MessageRefused) as refused:
+    with pytest.raises(FrameRefused) as refused:
         parse(Frame(frame_type, body))
-    assert refused.value.detail.startswith(f"frame type {int(frame_type)}: ")
-    assert len(refused.value.detail) < 120
+    assert str(refused.value).startswith(f"frame type {int(frame_type)}: ")
+    assert len(str(refused.value)) < 120
 
 
 @pytest.mark.parametrize(
@@ -200,35 +208,35 @@ def test_broken_json_is_refused_and_never_quoted(frame_type, parse, body):
     ids=lambda members: json.dumps({k: ("missing" if v is ... else v) for k, v in members.items()})[:60],
 )
 def test_a_report_that_is_not_one_is_refused(members):
-    with pytest.raises(MessageRefused):
-        messages.parse_report(report(**members))
+    with pytest.raises(FrameRefused):
+        messages.parse(report(**members))
 
 
 @pytest.mark.parametrize("member", ["operationIDs", "operation_ids", "ReportId", "gallerytasks"])
 def test_a_known_name_in_another_spelling_is_refused(member):
     """Passed over, it would acknowledge a report whose operation ids were not read."""
-    with pytest.raises(MessageRefused, match="another spelling"):
-        messages.parse_report(report(**{member: {}}))
+    with pytest.raises(FrameRefused, match="another spelling"):
+        messages.parse(report(**{member: {}}))
 
 
 def test_members_of_the_nodes_own_are_passed_over():
-    parsed = messages.parse_report(report(galleryTasks=[{"gid": 5, "status": 2, "pages": 40}], nodeVersion="1.4"))
+    parsed = messages.parse(report(galleryTasks=[{"gid": 5, "status": 2, "pages": 40}], nodeVersion="1.4"))
     assert parsed.tasks == (ReportedTask(5, NodeStatus.WAITING_COMPRESSION),)
 
 
 def test_optional_members_may_be_written_as_null():
     entry = {"gid": 5, "status": None, "progress": None, "deleted": None, "error": None}
-    assert messages.parse_report(report(galleryTasks=[entry], operationIds=None)).tasks == (ReportedTask(5),)
+    assert messages.parse(report(galleryTasks=[entry], operationIds=None)).tasks == (ReportedTask(5),)
 
 
 def test_an_error_is_kept_as_far_as_its_limit():
-    parsed = messages.parse_report(report(galleryTasks=[{"gid": 5, "error": "x" * 5000}]))
+    parsed = messages.parse(report(galleryTasks=[{"gid": 5, "error": "x" * 5000}]))
     assert parsed.tasks[0].error == "x" * 1000
 
 
 def test_a_legacy_status_has_no_report_id_and_no_revision():
     frame = Frame(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5, "status": 4}]}')
-    parsed = messages.parse_legacy_status(frame)
+    parsed = messages.parse(frame)
     assert (parsed.report_id, parsed.revision) == (None, None)
     assert parsed.tasks == (ReportedTask(5, NodeStatus.COMPLETE),)
 
@@ -238,12 +246,12 @@ def test_as_many_statuses_as_fit_into_a_frame_are_read():
     entries = (FRAME_BYTES_MAX - 20) // len('{"gid":1,"status":4},')
     body = '{"galleryTasks":[' + ",".join(['{"gid":1,"status":4}'] * entries) + "]}"
     assert len(body) <= FRAME_BYTES_MAX < len(body) + 30
-    assert len(messages.parse_legacy_status(Frame(FrameType.GALLERY_STATUS, body.encode())).tasks) == entries
+    assert len(messages.parse(Frame(FrameType.GALLERY_STATUS, body.encode())).tasks) == entries
 
 
 def test_a_legacy_status_needs_a_status():
-    with pytest.raises(MessageRefused):
-        messages.parse_legacy_status(Frame(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5}]}'))
+    with pytest.raises(FrameRefused):
+        messages.parse(Frame(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5}]}'))
 
 
 scalars = st.sampled_from([None, True, False, 0, 1, -1, 2**63, 1.5, "", "r", "\u0000", OPERATION_ID])
@@ -258,20 +266,20 @@ any_document = st.dictionaries(names, scalars | entries | st.lists(scalars | ent
 def test_any_json_is_a_message_or_refused(document):
     body = json.dumps(document).encode()
     for frame_type, parse in (
-        (FrameType.IDENTITY, messages.parse_identity),
-        (FrameType.PROTOCOL_HELLO, messages.parse_hello),
-        (FrameType.TASK_REPORT, messages.parse_report),
-        (FrameType.GALLERY_STATUS, messages.parse_legacy_status),
+        (FrameType.IDENTITY, messages.parse),
+        (FrameType.PROTOCOL_HELLO, messages.parse),
+        (FrameType.TASK_REPORT, messages.parse),
+        (FrameType.GALLERY_STATUS, messages.parse),
     ):
         try:
             parse(Frame(frame_type, body))
-        except MessageRefused:
+        except FrameRefused:
             pass
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_a_message_or_refused(body):
     try:
-        messages.parse_report(Frame(FrameType.TASK_REPORT, body))
-    except MessageRefused:
+        messages.parse(Frame(FrameType.TASK_REPORT, body))
+    except FrameRefused:
         pass

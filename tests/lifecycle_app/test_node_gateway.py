@@ -337,7 +337,7 @@ class TestRoom:
     def test_strangers_give_way_to_who_comes_later(
         self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
     ):
-        monkeypatch.setattr(limits, "NODE_CONNECTIONS_MAX", 5)
+        running.gateway.connections_max = 5
         first = running.negotiated(site.tenant.token, "first")
         with contextlib.ExitStack() as strangers:
             for _ in range(12):
@@ -352,7 +352,7 @@ class TestRoom:
         self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
     ):
         """One tenant once had all connections, and no storage node of another could come."""
-        monkeypatch.setattr(limits, "NODE_CONNECTIONS_MAX", 2)
+        running.gateway.connections_max = 2
         first, second = (running.negotiated(site.tenant.token, name) for name in ("first", "second"))
         other = running.negotiated(make_tenant().token, "other")
         second.wait_for(is_closed)
@@ -430,7 +430,7 @@ class TestRoomOverBothTransports:
     async def test_where_all_are_known_one_more_is_refused_over_either(
         self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
     ):
-        monkeypatch.setattr(limits, "NODE_CONNECTIONS_MAX", 2)
+        running.gateway.connections_max = 2
         over_tcp = await asyncio.to_thread(running.negotiated, site.tenant.token, "first")
         over_websocket = WebSocketPeer(site.tenant.token)
         assert (await over_websocket.connect(10))[0]
@@ -457,7 +457,7 @@ class TestRoomOverBothTransports:
     async def test_a_stranger_over_one_gives_way_to_who_comes_over_the_other(
         self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
     ):
-        monkeypatch.setattr(limits, "NODE_CONNECTIONS_MAX", 1)
+        running.gateway.connections_max = 1
         silent = WebSocketPeer(site.tenant.token)
         assert (await silent.connect(10))[0]
         with socket.create_connection(("127.0.0.1", running.port), timeout=10) as stranger:
@@ -505,7 +505,7 @@ class TestStart:
     def test_a_listener_before_recovery_is_refused(self, site: Site):
         from lifecycle_app.node_gateway.gateway import NodeGateway
 
-        gateway = NodeGateway(site.owner, StartOrder())
+        gateway = NodeGateway(site.owner, StartOrder(), 10)
         with pytest.raises(StartOrderViolation):
             gateway.open()
         with pytest.raises(StartOrderViolation):
@@ -531,7 +531,8 @@ class TestStart:
             assert found["lifecycle recovery"] is not None
             assert "recovery is broken" in str(RecoveryRun.objects.get(orbit_node_id=owner.node_id).error)
             node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))  # reports are taken
-            assert part.gateway.deliver_once() == 0
+            part.gateway.deliver_once()
+            assert site.row(GID).storage_node_id is None
             assert not any(event["event"] == "command" for event in node.events)
             allowed.set()
             node.wait_for(is_command(GID), seconds=10)

@@ -12,31 +12,31 @@ from jsonschema import Draft202012Validator
 
 from lifecycle_app.limits import GID_MAX
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import Frame, FrameType
-from lifecycle_app.node_protocol.messages import MessageRefused
+from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType
+from lifecycle_app.node_protocol.messages import Command
 from lifecycle_app.node_protocol.schema import CHANNEL_ADDRESS, FROM_NODE, FROM_SITE, node_asyncapi
-from lifecycle_app.node_protocol.session import _ALLOWED, _LEGACY_RESERVED, CloseReason
-from lifecycle_app.states import AckResult, CommandAction
-from tests.lifecycle_app.test_messages import any_document, opened, report
+from lifecycle_app.node_protocol.session import ALLOWED, RESERVED_TYPES, CloseReason
+from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
+from tests.lifecycle_app.test_messages import GREETING, IDENTITY_BYTES, any_document, opened, report
 
 OPERATION_ID = "0" * 31 + "a"
 DOCUMENT = node_asyncapi()
 
 BUILT: dict[str, bytes] = {
-    "site_identity": messages.build_identity("orbit-1"),
-    "site_hello": messages.build_hello(),
+    "site_identity": GREETING[:IDENTITY_BYTES],
+    "site_hello": GREETING[IDENTITY_BYTES:],
     "command": messages.build_command(
-        operation_id=OPERATION_ID, action=CommandAction.DELETE, gid=GID_MAX, name="图库 1"
+        Command(CommandAction.DELETE, GID_MAX, "图库 1", OPERATION_ID), StorageProtocol.V2
     ),
     "report_ack": messages.build_ack(report_id="r1", result=AckResult.DUPLICATE),
-    "legacy_download": messages.build_legacy_download(gid=1, name="n"),
-    "legacy_delete": messages.build_legacy_delete(gid=1),
+    "legacy_download": messages.build_command(Command(CommandAction.DOWNLOAD, 5, "n", ""), StorageProtocol.LEGACY),
+    "legacy_delete": messages.build_command(Command(CommandAction.DELETE, 5, "n", ""), StorageProtocol.LEGACY),
 }
 READERS: dict[str, tuple[FrameType, Callable[[Frame], Any]]] = {
-    "node_identity": (FrameType.IDENTITY, messages.parse_identity),
-    "node_hello": (FrameType.PROTOCOL_HELLO, messages.parse_hello),
-    "report": (FrameType.TASK_REPORT, messages.parse_report),
-    "legacy_status": (FrameType.GALLERY_STATUS, messages.parse_legacy_status),
+    "node_identity": (FrameType.IDENTITY, messages.parse),
+    "node_hello": (FrameType.PROTOCOL_HELLO, messages.parse),
+    "report": (FrameType.TASK_REPORT, messages.parse),
+    "legacy_status": (FrameType.GALLERY_STATUS, messages.parse),
 }
 
 
@@ -49,7 +49,7 @@ def is_read(name: str, body: Any) -> bool:
     frame_type, parse = READERS[name]
     try:
         parse(Frame(frame_type, json.dumps(body).encode()))
-    except MessageRefused:
+    except FrameRefused:
         return False
     return True
 
@@ -85,9 +85,9 @@ def test_both_directions_of_the_one_address_and_every_frame_type_are_there():
     assert {channel["address"] for channel in DOCUMENT["channels"].values()} == {CHANNEL_ADDRESS}
     assert set(DOCUMENT["channels"]["node"]["messages"]) == set(READERS)
     assert set(DOCUMENT["channels"]["site"]["messages"]) == set(BUILT)
-    accepted = {frame_type for allowed in _ALLOWED.values() for frame_type in allowed} - _LEGACY_RESERVED
+    accepted = {frame_type for allowed in ALLOWED.values() for frame_type in allowed} - RESERVED_TYPES
     assert {message.frame_type for message in FROM_NODE} == accepted
-    assert {message.frame_type for message in (*FROM_NODE, *FROM_SITE)} == set(FrameType) - _LEGACY_RESERVED
+    assert {message.frame_type for message in (*FROM_NODE, *FROM_SITE)} == set(FrameType) - RESERVED_TYPES
 
 
 def test_every_close_code_is_named():

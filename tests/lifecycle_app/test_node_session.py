@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from lifecycle_app.node_protocol.frames import FrameType
-from lifecycle_app.node_protocol.messages import Identity, TaskReport
+from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, NodeSession, SessionState
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 
@@ -101,7 +101,7 @@ class TestOpening:
 
     def test_a_refused_identity_closes(self):
         assert_closed(
-            identified().refuse(CloseReason.UNAUTHENTICATED, "no such credential"), CloseReason.UNAUTHENTICATED
+            identified().close(CloseReason.UNAUTHENTICATED, "no such credential"), CloseReason.UNAUTHENTICATED
         )
 
     def test_frames_that_came_with_the_identity_are_read_after_it_was_accepted(self):
@@ -113,7 +113,7 @@ class TestOpening:
     def test_frames_that_came_with_a_refused_identity_are_never_read(self):
         session = opened()
         session.receive(frame(0, {"name": "n", "token": "t"}) + frame(10, HELLO) + frame(12, REPORT))
-        assert_closed(session.refuse(CloseReason.FORBIDDEN, "no"), CloseReason.FORBIDDEN)
+        assert_closed(session.close(CloseReason.FORBIDDEN, "no"), CloseReason.FORBIDDEN)
         assert session.accept(now=T0) == []
 
     def test_what_is_held_while_asking_is_bounded(self):
@@ -152,7 +152,7 @@ class TestNegotiation:
 
     def test_no_command_is_sent_before_it_is_known_which_kind(self):
         with pytest.raises(ValueError, match="NEGOTIATING"):
-            negotiating().command(operation_id=OPERATION_ID, action=CommandAction.DOWNLOAD, gid=5, name="n")
+            negotiating().command(Command(CommandAction.DOWNLOAD, 5, "n", OPERATION_ID))
 
     @pytest.mark.parametrize("code", [0, 1, 2, 11, 12, 13])
     def test_other_types_close(self, code):
@@ -171,7 +171,7 @@ class TestVersion2:
     def test_commands_carry_the_operation_id(self):
         session = v2()
         for action in CommandAction:
-            session.command(operation_id=OPERATION_ID, action=action, gid=5, name="n")
+            session.command(Command(action, 5, "n", OPERATION_ID))
         assert sent(session.take_output()) == [
             (11, {"operationId": OPERATION_ID, "action": action.value, "gid": 5, "name": "n"})
             for action in CommandAction
@@ -185,8 +185,8 @@ class TestVersion2:
 class TestLegacy:
     def test_commands_are_the_old_messages_without_operation_id(self):
         session = legacy()
-        session.command(operation_id=OPERATION_ID, action=CommandAction.DOWNLOAD, gid=5, name="n")
-        session.command(operation_id=OPERATION_ID, action=CommandAction.DELETE, gid=5, name="n")
+        session.command(Command(CommandAction.DOWNLOAD, 5, "n", OPERATION_ID))
+        session.command(Command(CommandAction.DELETE, 5, "n", OPERATION_ID))
         assert sent(session.take_output()) == [(1, {"gid": 5, "name": "n"}), (2, {"gid": 5})]
 
     def test_statuses_arrive_and_nothing_is_acknowledged(self):
@@ -331,7 +331,7 @@ class SessionModel(RuleBasedStateMachine):
 
     @rule()
     def refuse(self):
-        self.saw(self.session.refuse(CloseReason.UNAUTHENTICATED, "no"))
+        self.saw(self.session.close(CloseReason.UNAUTHENTICATED, "no"))
 
     @rule(seconds=st.sampled_from([0.5, 3, 6]))
     def wait(self, seconds):
@@ -341,7 +341,7 @@ class SessionModel(RuleBasedStateMachine):
     @precondition(lambda self: self.session.state in (SessionState.V2, SessionState.LEGACY, SessionState.CLOSED))
     @rule(action=st.sampled_from(CommandAction))
     def command(self, action):
-        self.session.command(operation_id=OPERATION_ID, action=action, gid=5, name="n")
+        self.session.command(Command(action, 5, "n", OPERATION_ID))
 
     @rule()
     def acknowledge(self):

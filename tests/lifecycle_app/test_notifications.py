@@ -8,7 +8,6 @@ import pytest
 from django.db import connection
 
 from lifecycle_app.domain import notifications
-from lifecycle_app.maintenance import notify_due
 from tests.lifecycle_app.site import SECOND_US, Site, rows_of
 from tests.support.receiver import Receiver
 
@@ -28,7 +27,7 @@ def time_passes(seconds: int) -> None:
 def test_the_receiver_hears_what_happened_after_the_commit(site: Site, receiver: Receiver):
     intent = site.submitted(7)
     assert receiver.bodies == []
-    notify_due()
+    notifications.send_due()
     (body,) = receiver.bodies
     (row,) = rows_of("orbit_notification")
     assert body == {
@@ -37,7 +36,7 @@ def test_the_receiver_hears_what_happened_after_the_commit(site: Site, receiver:
     }  # fmt: skip
     assert body["created_at"].endswith("Z")
     assert row.delivered_at is not None and row.next_attempt_at is None
-    notify_due()
+    notifications.send_due()
     assert len(receiver.bodies) == 1
 
 
@@ -45,9 +44,9 @@ def test_a_receiver_that_fails_hears_it_again_under_the_same_id_later_and_later(
     receiver.answers = [500, 503, 302, 200]
     site.submitted(7)
     for attempt in range(1, 5):
-        notify_due()
+        notifications.send_due()
         assert len(receiver.bodies) == attempt
-        notify_due()
+        notifications.send_due()
         assert len(receiver.bodies) == attempt  # not before its time
         time_passes(2**attempt)
     assert len({body["id"] for body in receiver.bodies}) == 1
@@ -60,7 +59,7 @@ def test_a_crash_between_commit_and_sending_loses_none(site: Site, receiver: Rec
     assert notifications.take_due() == []
     time_passes(20)
     (again,) = notifications.take_due()
-    assert (again.notification_id, again.attempts) == (due.notification_id, 2)
+    assert (again.notification_id, rows_of("orbit_notification")[0].attempts) == (due.notification_id, 2)
 
 
 def test_two_senders_do_not_send_one_twice_at_once(site: Site, receiver: Receiver):

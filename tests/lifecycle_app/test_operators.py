@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 
-from lifecycle_app.domain import operators
-from lifecycle_app.domain.operators import Right
-from lifecycle_app.domain.reconciliation import Verdict
+from lifecycle_app.domain.reconciliation import Right, Verdict, reconcile_as_operator
 from lifecycle_app.states import Decision, IntentState
 from tasks_app.domain.operations.operators import Operator
 from tasks_app.domain.operations.operators import Right as TaskRight
 from tasks_app.errors import NotFound, PermissionDenied
 from tests.lifecycle_app.site import Site, rows_of
+from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, make_tenant
 
 GID = 7
@@ -35,8 +32,8 @@ def given(site: Site, decision: Decision) -> None:
 
 def decide(site: Site, decision: Decision, operator: Operator) -> None:
     intent = site.intent(GID)
-    verdict = Verdict(intent.operation_id, IntentState(intent.state), decision, "I looked")
-    operators.reconcile_intent(operator, site.namespace_id, GID, verdict, upstream=site.play.adapter)
+    verdict = Verdict(site.namespace_id, GID, intent.operation_id, IntentState(intent.state), decision, "I looked")
+    reconcile_as_operator(operator, verdict, upstream=site.play.adapter)
 
 
 def everything() -> list[object]:
@@ -78,39 +75,25 @@ def test_an_intent_of_another_tenant_is_not_there(site: Site, decision: Decision
         decide(site, decision, of(other))
     assert (everything(), site.play.asked()) == (before, asked)
     with pytest.raises(NotFound) as absent:
-        verdict = Verdict("a" * 32, S.UNKNOWN, D.SUBMITTED, "I looked")
-        operators.reconcile_intent(of(site.tenant), site.namespace_id, GID + 1, verdict, upstream=None)
+        verdict = Verdict(site.namespace_id, GID + 1, "a" * 32, S.UNKNOWN, D.SUBMITTED, "I looked")
+        reconcile_as_operator(of(site.tenant), verdict, upstream=None)
     assert theirs.value.as_json() == absent.value.as_json()
     decide(site, decision, of(other, site.tenant))
     assert len(rows_of("orbit_audit_entry", "action = 'operation.reconcile' AND actor = 'bob'")) == 1
 
 
-@pytest.mark.parametrize(
-    "verdict",
-    [
-        Verdict("a" * 32, S.UNKNOWN, D.SUBMITTED, "stale"),
-        Verdict("a" * 32, S.UNKNOWN, D.REASSIGN, "does not fit"),
-        Verdict("a" * 32, S.UNKNOWN, D.LOOKUP, "no upstream"),
-        Verdict("a" * 32, S.UNKNOWN, D.SUBMITTED, ""),
-    ],
-    ids=lambda verdict: verdict.reason or "no reason",
+@in_turn(
+    ("decision", "reason"),
+    [(D.SUBMITTED, "stale"), (D.REASSIGN, "does not fit"), (D.LOOKUP, "no upstream"), (D.SUBMITTED, "")],
 )
-def test_no_wrong_decision_tells_whether_another_tenant_has_the_gid(site: Site, verdict: Verdict):
-    site.unknown(GID)
+def test_no_wrong_decision_tells_whether_another_tenant_has_the_gid(site: Site, decision: Decision, reason: str):
+    if not site.has_intent(GID):
+        site.unknown(GID)
     stranger = of(make_tenant())
     answers = set()
     for gid in (GID, GID + 1):
+        verdict = Verdict(site.namespace_id, gid, "a" * 32, S.UNKNOWN, decision, reason)
         with pytest.raises(NotFound) as refused:
-            operators.reconcile_intent(stranger, site.namespace_id, gid, verdict, upstream=None)
+            reconcile_as_operator(stranger, verdict, upstream=None)
         answers.add(str(refused.value.as_json()))
     assert len(answers) == 1
-
-
-def test_every_verb_of_operators_takes_an_operator_first():
-    verbs = [
-        function
-        for name, function in inspect.getmembers(operators, inspect.isfunction)
-        if function.__module__ == operators.__name__ and not name.startswith("_")
-    ]
-    assert [verb.__name__ for verb in verbs] == ["reconcile_intent"], "a new verb needs its cases above"
-    assert all(next(iter(inspect.signature(verb).parameters)) == "operator" for verb in verbs)

@@ -1,12 +1,7 @@
 """The table of intent states, and its groups."""
 
-import itertools
-
-import pytest
-
 from lifecycle_app import limits
-from lifecycle_app.domain.delivery import deliverable
-from lifecycle_app.states import DECISIONS, MOVES, Decision, IntentState, is_move
+from lifecycle_app.states import COMMANDS, DECISIONS, MOVES, Decision, IntentState
 
 S = IntentState
 
@@ -15,9 +10,8 @@ def test_every_state_has_its_moves_and_its_decisions():
     assert set(MOVES) == set(DECISIONS) == set(S)
 
 
-@pytest.mark.parametrize(
-    ("before", "after"),
-    [
+def test_these_moves_are_legal_and_no_other():
+    assert {(before, after) for before, afters in MOVES.items() for after in afters} == {
         (S.RESERVED, S.SUBMITTING),
         (S.SUBMITTING, S.SUBMITTED),
         (S.SUBMITTING, S.UNKNOWN),
@@ -25,17 +19,7 @@ def test_every_state_has_its_moves_and_its_decisions():
         (S.UNKNOWN, S.SUBMITTED),
         (S.DELETE_PENDING, S.DELETED),
         (S.DELETED, S.RESERVED),
-    ],
-)
-def test_legal_move(before, after):
-    assert is_move(before, after)
-
-
-def test_no_other_move_is_legal():
-    legal = {(before, after) for before, afters in MOVES.items() for after in afters}
-    assert len(legal) == 7
-    for before, after in itertools.product(S, S):
-        assert is_move(before, after) == ((before, after) in legal)
+    }
 
 
 def test_nothing_leads_from_unknown_back_to_a_submit():
@@ -54,7 +38,7 @@ def test_a_tombstone_is_left_only_by_an_explicit_create():
 
 
 def test_what_is_not_certain_is_never_told_to_a_storage_node():
-    assert {state for state in S if deliverable(state) is not None} == {S.SUBMITTED, S.DELETE_PENDING}
+    assert set(COMMANDS) == {S.SUBMITTED, S.DELETE_PENDING}
 
 
 def test_what_may_be_decided_where():

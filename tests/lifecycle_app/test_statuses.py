@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from lifecycle_app.statuses import SHOWN, TEXTS, DisplayStatus, NodeStatus, status_text
+from lifecycle_app.statuses import SHOWN, TEXTS, DisplayStatus, NodeStatus
 
 SEED = {
     "SUBMITTING": "提交中",
@@ -20,12 +20,12 @@ SEED = {
 
 
 def test_codes_and_chinese_texts_are_the_published_ones():
-    assert {status.value: text.zh for status, text in TEXTS.items()} == SEED
+    assert {status: text["zh"] for status, text in TEXTS.items()} == SEED
 
 
 @pytest.mark.parametrize("status", DisplayStatus)
 def test_every_status_has_both_texts(status):
-    text = status_text(status)
+    text = TEXTS[status]
     assert set(text) == {"zh", "en"}
     assert text["zh"] and text["en"] and text["en"].isascii()
 

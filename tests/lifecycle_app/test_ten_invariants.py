@@ -15,10 +15,10 @@ from dataclasses import replace
 import pytest
 from django.db import DatabaseError, connection
 
-from lifecycle_app.domain import creation, delivery, metering, notifications
+from lifecycle_app.domain import creation, metering, notifications
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
-from lifecycle_app.states import AckResult, CommandAction, Decision, IntentState, StorageProtocol
+from lifecycle_app.states import COMMANDS, AckResult, CommandAction, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.errors import AlreadyExists, FailedPrecondition, UpstreamFailed
@@ -165,7 +165,7 @@ class TestNothingIsSentAgainAfterSubmitting:
         orphaned(site, 2, S.RESERVED)
         asked = site.play.asked()
         recovered = site.recover()
-        assert (recovered.unknown, recovered.released) == (1, 1)
+        assert (recovered["unknown"], recovered["released"]) == (1, 1)
         assert (site.state(1), site.shown(1)) == ("UNKNOWN", "SUBMIT_UNKNOWN")
         assert site.intent(1).operation_id == submitting.operation_id
         assert not site.has_intent(2) and site.row(2) is None
@@ -178,7 +178,7 @@ class TestNothingIsSentAgainAfterSubmitting:
         orphaned(site, 1, S.SUBMITTING)
         site.recover()
         before = rows_of("orbit_operation_intent")
-        assert site.recover().total == 0
+        assert site.recover().total() == 0
         assert rows_of("orbit_operation_intent") == before
 
 
@@ -273,7 +273,7 @@ class TestNoTaskWithoutMetering:
             def meanwhile(self, gid):
                 try:
                     site.put(gid, owner_incarnation=ids.new_id(process_now_us()))
-                    assert site.recover().unknown == 1
+                    assert site.recover()["unknown"] == 1
                 finally:
                     connection.close()
 
@@ -286,10 +286,10 @@ class TestAFailedDeleteKeepsTheRecord:
 
     def test_failure_keeps_row_and_intent_retry_has_the_same_id_success_clears_all_but_the_tombstone(self, site: Site):
         """删除失败保留任务行与意图,重试复用同一删除 ID;成功后清收藏、删行、留墓碑."""
-        from lifecycle_app.domain import favorites
+        from lifecycle_app.domain import operations
 
         site.submitted(GID)
-        favorites.add(site.namespace_id, GID, "ana")
+        operations.add_favorite(site.namespace_id, GID, "ana")
         node = site.connect()
         site.told(node)
         delete_id = site.delete(GID).delete_operation_id
@@ -334,13 +334,10 @@ class TestAFailedDeleteKeepsTheRecord:
 
     def test_a_release_clears_only_the_generation_it_names(self, site: Site):
         """释放预占只清匹配世代的记录与占位行."""
-        from lifecycle_app.domain.transitions import Why
-        from tasks_app.transactions import unit
 
         orphaned(site, GID, S.RESERVED)
-        request = creation.CreateRequest(gid=GID, name="n", requester="ana")
-        stale = creation.Generation(site.namespace_id, request, site.owner, ACTOR, ids.new_id(process_now_us()))
-        unit(lambda tx: stale.release_in(tx, {S.RESERVED}, Why(ACTOR, "x")))
+        stale = creation.Generation(site.namespace_id, GID, "n", "ana", site.owner, ACTOR)
+        stale._release(S.RESERVED)
         assert site.state(GID) == "RESERVED" and site.row(GID) is not None
         site.recover()
 
@@ -520,7 +517,7 @@ class TestNotificationsAfterTheCommit:
         points.once("lifecycle.report.before_commit", fail)
         assert site.report(node, progress(GID, intent.operation_id, 4)) is None
         assert site.told_people(GID) == told
-        assert [due.attempts for due in notifications.take_due()] == [1]
+        assert [due.status for due in notifications.take_due()] == ["SUBMITTED"]
 
     def test_the_life_of_a_gid_is_told_once_per_status(self, site: Site):
         intent = site.submitted(GID)
@@ -554,7 +551,7 @@ class TestOnlyWhatIsCertainIsDispatched:
 
     @pytest.mark.parametrize("state", [state for state in S if state is not S.SUBMITTED])
     def test_the_resolver_lets_nothing_else_be_downloaded(self, state):
-        assert delivery.deliverable(state) is (CommandAction.DELETE if state is S.DELETE_PENDING else None)
+        assert COMMANDS.get(state) is (CommandAction.DELETE if state is S.DELETE_PENDING else None)
 
     @pytest.mark.parametrize("status", [DisplayStatus.SUBMITTING, DisplayStatus.SUBMIT_UNKNOWN])
     def test_the_database_itself_refuses_an_uncertain_row_that_waits_for_delivery(self, site: Site, status):
@@ -616,7 +613,7 @@ class TestStartUpOrder:
 
             def meanwhile(self):
                 try:
-                    return site.recover().total
+                    return site.recover().total()
                 finally:
                     connection.close()
 
@@ -631,7 +628,7 @@ class TestStartUpOrder:
         with pytest.raises(RuntimeError):
             site.create(GID)
         assert site.state(GID) == "SUBMITTING"
-        assert site.recover().unknown == 1
+        assert site.recover()["unknown"] == 1
 
     def test_a_generation_that_began_since_the_orphan_was_seen_is_not_recovered(self, site: Site):
         """Seen, settled by somebody else, and created anew, all before its turn: the id that was seen decides."""
@@ -641,7 +638,7 @@ class TestStartUpOrder:
         site.recover()
         site.reconcile(GID, Decision.NOT_SUBMITTED)
         living = orphaned(site, GID, S.SUBMITTING)  # as if it were in flight
-        assert recovery._recover(site.namespace_id, GID, seen.operation_id, site.owner).total == 0
+        assert recovery._recover(seen, site.owner) is None
         assert site.state(GID) == "SUBMITTING"
         assert site.intent(GID).operation_id == living.operation_id
         site.recover()
@@ -659,7 +656,7 @@ class TestStartUpOrder:
         def recover(owner: Owner) -> int:
             barrier.wait()
             try:
-                return recovery.recover_at_start(owner).unknown
+                return recovery.sweep(owner)["unknown"]
             finally:
                 connection.close()
 

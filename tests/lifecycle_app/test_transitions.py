@@ -33,7 +33,7 @@ def deleting(tx: Tx, intent: OperationIntent) -> None:
 
 
 def noting(tx: Tx, intent: OperationIntent) -> None:
-    transitions.note(tx, intent, last_revision=9)
+    transitions.update(tx, intent, last_revision=9)
 
 
 def releasing(tx: Tx, intent: OperationIntent) -> None:

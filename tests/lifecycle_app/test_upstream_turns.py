@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from lifecycle_app.upstream.concurrency import NoTurn, UpstreamTurns
+from lifecycle_app.upstream.concurrency import UpstreamTurns
+from tasks_app.errors import Unavailable
 
 LONG_SECONDS = 60.0
 
@@ -36,7 +37,7 @@ def test_nobody_waits_for_a_slow_one():
     turns = UpstreamTurns(2, slow_seconds=0, wait_seconds_max=LONG_SECONDS)
     with turns.turn(), turns.turn():
         for _ in range(3):
-            with pytest.raises(NoTurn), turns.turn():
+            with pytest.raises(Unavailable), turns.turn():
                 pass
     with turns.turn(), turns.turn():  # what was refused holds no place
         pass
@@ -44,7 +45,7 @@ def test_nobody_waits_for_a_slow_one():
 
 def test_the_wait_has_an_end_however_quick_the_others_are():
     turns = UpstreamTurns(1, slow_seconds=LONG_SECONDS, wait_seconds_max=0)
-    with turns.turn(), pytest.raises(NoTurn), turns.turn():
+    with turns.turn(), pytest.raises(Unavailable), turns.turn():
         pass
 
 

@@ -6,8 +6,7 @@ from typing import Final
 
 from lifecycle_app.domain.metering import iso_week
 from lifecycle_app.evidence import Kind, with_entry
-from lifecycle_app.models import LifecycleTask, OperationIntent, StorageNode, UsageEntry, WeeklyUsage
-from lifecycle_app.models.intents import Delivery
+from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, StorageNode, UsageEntry, WeeklyUsage
 from lifecycle_app.states import IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.instants import US_PER_SECOND, to_datetime

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from lifecycle_app.composition import configured_upstream
-from lifecycle_app.domain import ownership
+from lifecycle_app.maintenance import set_owner
 from tasks_app.api.authentication import failures
 from tests.lifecycle_app.site import Site
 from tests.tasks_app.api.callers import Caller
@@ -18,13 +17,11 @@ from tests.tasks_app.api.callers import Caller
 @pytest.fixture(autouse=True)
 def configured(site: Site, settings: Any) -> Iterator[None]:
     failures.cache_clear()
-    configured_upstream.cache_clear()
     settings.ORBIT = dataclasses.replace(
         settings.ORBIT, upstream_url=site.play.adapter.url, upstream_timeout_ms=site.play.adapter.timeout_ms
     )
-    ownership.register(site.owner)
+    set_owner(site.owner)
     yield
-    configured_upstream.cache_clear()
     failures.cache_clear()
 
 

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from django.urls import resolve
 
-from lifecycle_app.composition import configured_upstream
 from lifecycle_app.models import LifecycleTask
 from lifecycle_app.states import IntentState
 from tasks_app import ids
@@ -92,7 +91,6 @@ class TestCreate:
 
     def test_without_an_upstream_it_is_503(self, caller: Caller, settings):
         settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=None)
-        configured_upstream.cache_clear()
         answer = create(caller).expect(503, "UNAVAILABLE")
         assert answer.headers["Retry-After"]
 

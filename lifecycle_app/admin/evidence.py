@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.utils.functional import Promise
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
@@ -14,9 +12,9 @@ from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import SHOWN, NodeStatus
+from tasks_app.admin.verbs import Words
 from tasks_app.instants import parse_rfc3339, to_datetime
 
-Words = str | Promise
 Entry = dict[str, Any]
 
 _KINDS: dict[str, Words] = {
@@ -58,8 +56,7 @@ _VALUES: dict[tuple[str, object], Words] = {
 }
 
 
-@dataclass(frozen=True)
-class Line:
+class Line(NamedTuple):
     """One entry of the evidence. `at` is in UTC, by the second."""
 
     at: str
@@ -69,14 +66,12 @@ class Line:
 
 def line(entry: Entry) -> Line:
     kind: str = entry["kind"]
-    named = {name: entry[name] for name in _FACTS if name in entry}
-    others = {name: value for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")}
-    facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, value)) for name, value in named.items()]
+    facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry]
     if "status" in entry:
         facts.insert(1 if "request" in entry else 0, _status(kind, entry["status"]))
-    facts += [(name, str(value)) for name, value in others.items()]
+    facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]
     at = to_datetime(parse_rfc3339(entry["at"]))
-    return Line(f"{at:%Y-%m-%d %H:%M:%S}", _KINDS[kind] if kind in _KINDS else kind, facts)
+    return Line(f"{at:%Y-%m-%d %H:%M:%S}", _KINDS.get(kind, kind), facts)
 
 
 def _status(kind: str, value: int) -> tuple[Words, Words]:
@@ -94,14 +89,14 @@ def _value(name: str, value: Any) -> Words:
 
 
 def caution(decision: Decision, entries: Sequence[Entry]) -> Words | None:
-    """What the upstream's latest word says against a decision; or that nobody has asked for it yet."""
+    """What the latest look-up says against a decision, or that there was none yet."""
     lookups = [entry for entry in entries if entry["kind"] == Kind.LOOKUP]
     if decision not in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
         return None
     if not lookups:
         return _("Nobody has asked the upstream yet. Ask it before you decide.")
-    found, another = bool(lookups[-1].get("found")), "known_generation" in lookups[-1]
-    if another:
+    found = lookups[-1].get("found")
+    if "known_generation" in lookups[-1]:
         return _("The upstream knows this gid from another generation; about this one it has said nothing.")
     if decision is Decision.NOT_SUBMITTED and found:
         return _("The upstream said, when it was asked last, that it does know this gid.")

@@ -28,7 +28,7 @@ from tools.lifecycle_fakes.upstream import FakeUpstream, start  # noqa: E402
 from tools.node import CHECKOUT, Node, free_port  # noqa: E402
 from tools.steps import run_program  # noqa: E402
 
-SCENE_SECONDS = 20  # from the moment that everybody stands on the stage; without a load it takes three
+SCENE_SECONDS = 20  # once all processes run; on an idle machine it takes three
 FIRST, SECOND = 4711, 4712
 
 # An ordinary call takes milliseconds, also where the machine is busy; the one that is lost takes all of this.
@@ -50,7 +50,7 @@ def main() -> None:
 
 
 def leave(number: int, frame: object) -> None:
-    """Out of time, or told to go: whoever stands on the stage is sent home on the way out."""
+    """On a time-out or SIGTERM. The exception stops what `stage` started."""
     raise SystemExit(f"lifecycle: {signal.Signals(number).name}, the story was not played to its end")
 
 
@@ -58,8 +58,8 @@ def create_and_progress(orbit: OrbitClient, node: FakeStorageNode) -> None:
     say("create", f"gid {FIRST}: reserve, look, persist SUBMITTING, and only then ask the upstream, once")
     operation = orbit.create_operation(FIRST, "gallery one", "ana")
     assert (operation.state, operation.status) == ("SUBMITTED", "SUBMITTED"), operation
-    told = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == FIRST)
-    assert told["operationId"] == operation.operation_id
+    command = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == FIRST)
+    assert command["operationId"] == operation.operation_id
     safe("the intent was committed before the upstream heard of it; the storage node was told what is certain")
 
     say("progress", "the storage node reports 40 %")
@@ -67,9 +67,8 @@ def create_and_progress(orbit: OrbitClient, node: FakeStorageNode) -> None:
     assert acknowledged(node, report) == "APPLIED"
     shown = orbit.get_operation(FIRST)
     assert (shown.status, shown.progress) == ("DOWNLOADING", 40)
-    safe(
-        f"revision {shown.last_revision} of this very generation: {shown.status_text['zh']} / {shown.status_text['en']}"
-    )
+    texts = shown.status_text
+    safe(f"revision {shown.last_revision} of this very generation: {texts['zh']} / {texts['en']}")
 
 
 def lose_an_acknowledgement(orbit: OrbitClient, node: FakeStorageNode) -> None:
@@ -95,7 +94,7 @@ def lose_an_outcome(orbit: OrbitClient, upstream: FakeUpstream) -> None:
         assert refused.code == "ALREADY_EXISTS"
     else:
         raise SystemExit("a second click was not refused")
-    assert submits(upstream, SECOND) == 1
+    assert upstream.submits(SECOND) == 1
     safe("nobody guessed: not metered, not dispatched, and a second click asked the upstream nothing")
 
 
@@ -106,19 +105,19 @@ def reconcile(orbit: OrbitClient, upstream: FakeUpstream, node: FakeStorageNode)
     assert looked_up.lookup is not None and looked_up.lookup["found"] is True
     orbit.reconcile_operation(SECOND, seen.operation_id, seen.state, "SUBMITTED", "the upstream has it")
     assert orbit.get_operation(SECOND).state == "SUBMITTED"
-    told = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == SECOND)
-    assert told["operationId"] == seen.operation_id
-    assert submits(upstream, SECOND) == 1
+    command = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == SECOND)
+    assert command["operationId"] == seen.operation_id
+    assert upstream.submits(SECOND) == 1
     safe("state, row and metering in one transaction; the same operation id; an audit entry with the reason")
 
 
 def delete_and_begin_anew(orbit: OrbitClient, node: FakeStorageNode) -> None:
     old = orbit.get_operation(FIRST)
     say("delete", f"gid {FIRST}: first the wish is committed, then the node is told, then the node confirms")
-    wished = orbit.delete_operation(FIRST)
-    assert wished.state == "DELETE_PENDING"
-    told = node.wait_for(lambda event: event["event"] == "command" and event["action"] == "DELETE")
-    assert told["operationId"] == wished.delete_operation_id
+    pending = orbit.delete_operation(FIRST)
+    assert pending.state == "DELETE_PENDING"
+    command = node.wait_for(lambda event: event["event"] == "command" and event["action"] == "DELETE")
+    assert command["operationId"] == pending.delete_operation_id
     assert acknowledged(node, node.report({"gid": FIRST, "deleted": True})) == "APPLIED"
     assert orbit.get_operation(FIRST).state == "DELETED"
     safe("the row went only when the files were gone; the tombstone stays")
@@ -140,20 +139,12 @@ def acknowledged(node: FakeStorageNode, report_id: str) -> str:
     return str(answer["result"])
 
 
-def submits(upstream: FakeUpstream, gid: int) -> int:
-    """How often the upstream was asked to take a gid."""
-    return sum(entry["step"] == "submit" and entry["gid"] == str(gid) for entry in upstream.journal)
-
-
 def say(step: str, what: str) -> None:
     print(f"{step:>15}  {what}", flush=True)
 
 
 def safe(why: str) -> None:
     print(f"{'safe because':>15}  {why}", flush=True)
-
-
-# -- The stage: an Orbit node, the upstream, a storage node
 
 
 @contextlib.contextmanager

@@ -1,10 +1,10 @@
 """A scriptable storage node: `python -m tools.lifecycle_fakes.storage_node --port N --name NAME --token T [--legacy]`.
 
-As a process it takes one JSON order a line on its input and tells what happens as one JSON event a line. An order names
+As a process it reads one JSON order a line and prints what happens as one JSON event a line. An order names
 a method of the node in "do", with its arguments beside it:
 
     {"do": "report", "tasks": [{"gid": 5, "status": 1, "progress": 10}]}   with report id, revision and operation ids
-    {"do": "connect"}      {"do": "disconnect"}      {"do": "lose_acks", "count": 1}      {"do": "send_held"}
+    {"do": "connect"}      {"do": "disconnect"}      {"do": "lose_acks", "count": 1}
 
     events: connected · hello · command · ack · ack_lost · sent · closed
 
@@ -22,24 +22,14 @@ import socket
 import struct
 import sys
 import threading
-import time
 from collections.abc import Callable
-from typing import Any, Protocol
+from dataclasses import dataclass
+from typing import Any
 
 IDENTITY, DOWNLOAD_POST, DELETE_GALLERY, GALLERY_STATUS = 0, 1, 2, 3
 HELLO, COMMAND, REPORT, ACK = 10, 11, 12, 13
 
 Event = dict[str, Any]
-
-
-class _Transport(Protocol):
-    def send(self, data: bytes) -> None: ...
-
-    def receive(self) -> bytes:
-        """Some bytes; none at the end."""
-        ...
-
-    def close(self) -> None: ...
 
 
 class _Tcp:
@@ -64,7 +54,7 @@ class _WebSocket:
     """One message per `send`: whole frames, as the protocol wants them."""
 
     def __init__(self, url: str, token: str) -> None:
-        from websockets.sync.client import connect
+        from websockets.sync.client import connect  # here, so that TCP needs the standard library only
 
         opening = connect(url, additional_headers={"Authorization": f"Bearer {token}"}, compression=None)
         self._open = contextlib.ExitStack()
@@ -88,48 +78,44 @@ class _WebSocket:
         self._open.close()
 
 
-def frame(code: int, body: dict[str, Any]) -> bytes:
-    data = json.dumps(body, ensure_ascii=False).encode()
+def frame(code: int, body: object) -> bytes:
+    """`body` as JSON, bytes as they are."""
+    data = body if isinstance(body, bytes) else json.dumps(body, ensure_ascii=False).encode()
     return struct.pack(">BI", code, len(data)) + data
 
 
+@dataclass(kw_only=True, eq=False)
 class FakeStorageNode:
     """One node, its holdings and its unacknowledged reports; they outlive its connections."""
 
-    def __init__(
-        self,
-        *,
-        name: str,
-        token: str,
-        host: str = "127.0.0.1",
-        port: int = 0,
-        url: str | None = None,
-        speaks_v2: bool = True,
-        auto: bool = False,
-        on_event: Callable[[Event], None] | None = None,
-    ) -> None:
-        self.name, self.token, self.host, self.port, self.url = name, token, host, port, url
-        self.speaks_v2, self.auto = speaks_v2, auto
+    name: str
+    token: str
+    host: str = "127.0.0.1"
+    port: int = 0
+    url: str | None = None  # over WebSocket instead of TCP
+    speaks_v2: bool = True
+    auto: bool = False
+    on_event: Callable[[Event], None] | None = None
+
+    def __post_init__(self) -> None:
         self.holdings: dict[int, str | None] = {}  # gid -> operation id of the DOWNLOAD that brought it
-        self.deleting: dict[int, str] = {}
+        self.deleting: dict[int, str | None] = {}  # the same of a DELETE
         self.unacknowledged: dict[str, bytes] = {}
         self.events: list[Event] = []
-        self._held: list[tuple[str, bytes]] = []
         self._acks_to_lose = self._deletes_to_fail = 0
         self._revision = 0
-        self._transport: _Transport | None = None
+        self._transport: _Tcp | _WebSocket | None = None
         self._sending = threading.Lock()
         self._changed = threading.Condition()
-        self._on_event = on_event
 
     # -- Connection
 
     def connect(self) -> None:
         """Connects, says who it is, and reads in a thread until the connection ends."""
-        transport: _Transport = _Tcp(self.host, self.port) if self.url is None else _WebSocket(self.url, self.token)
+        transport = _Tcp(self.host, self.port) if self.url is None else _WebSocket(self.url, self.token)
         self._transport = transport
         transport.send(frame(IDENTITY, {"name": self.name, "token": "" if self.url else self.token}))
-        self._tell({"event": "connected"})
+        self._record({"event": "connected"})
         threading.Thread(target=self._read, args=(transport,), name=f"fake-node-{self.name}", daemon=True).start()
 
     def disconnect(self) -> None:
@@ -143,18 +129,13 @@ class FakeStorageNode:
 
     def wait_for(self, test: Callable[[Event], bool], *, seconds: float = 10, after: int = 0) -> Event:
         """The first event from position `after` on that passes; raises TimeoutError with what happened instead."""
-        deadline = time.monotonic() + seconds
         with self._changed:
-            while True:
-                for event in self.events[after:]:
-                    if test(event):
-                        return event
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    raise TimeoutError(f"node {self.name}: no such event within {seconds} s; saw {self.events[after:]}")
-                self._changed.wait(left)
+            found = self._changed.wait_for(lambda: next(filter(test, self.events[after:]), None), seconds)
+        if found is None:
+            raise TimeoutError(f"node {self.name}: no such event within {seconds} s; saw {self.events[after:]}")
+        return found
 
-    # -- What a node says
+    # -- Sending
 
     def report(
         self,
@@ -162,7 +143,6 @@ class FakeStorageNode:
         report_id: str | None = None,
         revision: int | None = None,
         operation_ids: dict[str, str] | None = None,
-        hold: bool = False,
     ) -> str:
         """Sends a type 12 report of `tasks`; keeps it until it is acknowledged. Returns its id."""
         with self._changed:
@@ -172,25 +152,13 @@ class FakeStorageNode:
         if operation_ids is None:
             operation_ids = {str(task["gid"]): known for task in tasks if (known := self._operation_id_of(task))}
         body = {"reportId": report_id, "revision": number, "galleryTasks": list(tasks), "operationIds": operation_ids}
-        data = frame(REPORT, body)
-        self.unacknowledged[report_id] = data
-        if hold:
-            self._held.append((report_id, data))
-        else:
-            self._send(data, {"event": "sent", **body})
+        data = self.unacknowledged[report_id] = frame(REPORT, body)
+        self._send(data, {"event": "sent", **body})
         return report_id
 
-    def send_held(self, *, backwards: bool = False) -> None:
-        held, self._held = self._held, []
-        for report_id, data in reversed(held) if backwards else held:
-            self._send(data, {"event": "sent", "reportId": report_id})
-
-    def repeat(self, report_id: str) -> None:
-        self._send(self.unacknowledged[report_id], {"event": "sent", "reportId": report_id, "again": True})
-
     def resend_unacknowledged(self) -> None:
-        for report_id in list(self.unacknowledged):
-            self.repeat(report_id)
+        for report_id, data in list(self.unacknowledged.items()):
+            self._send(data, {"event": "sent", "reportId": report_id, "again": True})
 
     def legacy_status(self, gid: int, status: int) -> None:
         body = {"galleryTasks": [{"gid": gid, "status": status}]}
@@ -208,46 +176,41 @@ class FakeStorageNode:
         deletes = task.get("deleted") or task.get("error") is not None
         return self.deleting.get(gid) if deletes else self.holdings.get(gid)
 
-    # -- What a node hears
+    # -- Receiving
 
-    def _read(self, transport: _Transport) -> None:
+    def _read(self, transport: _Tcp | _WebSocket) -> None:
         buffer = b""
         try:
             while data := transport.receive():
                 buffer += data
                 while len(buffer) >= 5 and len(buffer) >= 5 + (length := int.from_bytes(buffer[1:5], "big")):
-                    self._heard(buffer[0], json.loads(buffer[5 : 5 + length]))
+                    self._handle(buffer[0], json.loads(buffer[5 : 5 + length]))
                     buffer = buffer[5 + length :]
         except OSError as error:
-            self._tell({"event": "closed", "error": type(error).__name__})
+            self._record({"event": "closed", "error": type(error).__name__})
         else:
-            self._tell({"event": "closed", "code": getattr(transport, "close_code", None)})
+            self._record({"event": "closed", "code": getattr(transport, "close_code", None)})
 
-    def _heard(self, code: int, body: dict[str, Any]) -> None:
+    def _handle(self, code: int, body: dict[str, Any]) -> None:
         if code == HELLO:
             if self.speaks_v2:
                 self.send_raw(frame(HELLO, {"protocolVersion": 2, "features": ["reliable-task-v2"]}))
-            self._tell({"event": "hello", **body})  # from here on a report may leave
+            self._record({"event": "hello", **body})  # from here on a report may leave
             if self.speaks_v2:
                 self.resend_unacknowledged()
         elif code in (COMMAND, DOWNLOAD_POST, DELETE_GALLERY):
             action = body.get("action", "DELETE" if code == DELETE_GALLERY else "DOWNLOAD")
-            self._commanded(action, body["gid"], body.get("operationId"))
-            self._tell({"event": "command", "type": code, **body})
+            known = self.holdings if action == "DOWNLOAD" else self.deleting
+            known[body["gid"]] = body.get("operationId")
+            self._record({"event": "command", "type": code, **body})
             if self.auto and self.speaks_v2:
                 threading.Thread(target=self._work, args=(action, body["gid"]), daemon=True).start()
         elif code == ACK and self._acks_to_lose > 0:
             self._acks_to_lose -= 1
-            self._tell({"event": "ack_lost", **body})
+            self._record({"event": "ack_lost", **body})
         elif code == ACK:
             self.unacknowledged.pop(body["reportId"], None)
-            self._tell({"event": "ack", **body})
-
-    def _commanded(self, action: str, gid: int, operation_id: str | None) -> None:
-        if action == "DOWNLOAD":
-            self.holdings[gid] = operation_id
-        elif operation_id is not None:
-            self.deleting[gid] = operation_id
+            self._record({"event": "ack", **body})
 
     def _work(self, action: str, gid: int) -> None:
         if action == "DOWNLOAD":
@@ -260,18 +223,16 @@ class FakeStorageNode:
             self.report({"gid": gid, "deleted": True})
             self.holdings.pop(gid, None)
 
-    # -- Telling
-
     def _send(self, data: bytes, event: Event) -> None:
-        self._tell(event)
+        self._record(event)
         with contextlib.suppress(OSError):  # a report that cannot leave is sent again at the next connection
             self.send_raw(data)
 
-    def _tell(self, event: Event) -> None:
+    def _record(self, event: Event) -> None:
         with self._changed:
             self.events.append(event)
-            if self._on_event is not None:
-                self._on_event(event)
+            if self.on_event is not None:
+                self.on_event(event)
             self._changed.notify_all()
 
 
@@ -286,12 +247,10 @@ def main() -> None:
     parser.add_argument("--auto", action="store_true", help="download and delete without being told how")
     options = parser.parse_args()
 
-    def told(event: Event) -> None:
-        sys.stdout.write(json.dumps(event) + "\n")
-        sys.stdout.flush()
-
     speaks_v2 = not vars(options).pop("legacy")
-    node = FakeStorageNode(**vars(options), speaks_v2=speaks_v2, on_event=told)
+    node = FakeStorageNode(
+        **vars(options), speaks_v2=speaks_v2, on_event=lambda event: print(json.dumps(event), flush=True)
+    )
     for line in sys.stdin:
         order = json.loads(line)
         getattr(node, order.pop("do"))(*order.pop("tasks", ()), **order)

@@ -60,12 +60,8 @@ class FakeUpstream:
     def next_word(self, step: str, gid: str, **facts: str) -> str:
         """What to do with this call; writes it down first, as a server's access log would."""
         with self._lock:
-            for key in ((step, gid), (step, "*")):
-                if self._scripts[key]:
-                    word = self._scripts[key].popleft()
-                    break
-            else:
-                word = _DEFAULTS[step]
+            script = self._scripts[step, gid] or self._scripts[step, "*"]
+            word = script.popleft() if script else _DEFAULTS[step]
             self._write({"step": step, "gid": gid, "word": word, **facts})
             return word
 
@@ -77,6 +73,10 @@ class FakeUpstream:
     def acting_on(self, gid: str) -> threading.Lock:
         """Held from the moment that a submission is taken until it has its effect: a look-up waits for that."""
         return self._late.setdefault(gid, threading.Lock())
+
+    def submits(self, gid: int) -> int:
+        """How often it was asked to submit the gid, whatever came of that."""
+        return sum(entry["step"] == "submit" and entry["gid"] == str(gid) for entry in self.journal)
 
     def snapshot(self) -> dict[str, Any]:
         with self._lock:
@@ -95,33 +95,26 @@ class _Handler(BaseHTTPRequestHandler):
     upstream: FakeUpstream
 
     def do_GET(self) -> None:
-        parts = self.path.strip("/").split("/")
-        if self.path == "/control":
-            self._answer(200, self.upstream.snapshot())
-        elif not self._authorised():
-            self._answer(401, {"error": "token"})
-        elif parts[0] == "galleries" and len(parts) == 2:
-            self._prepare(parts[1])
-        elif parts[0] == "submissions" and len(parts) == 2:
-            self._lookup(parts[1])
-        else:
-            self._answer(404, {"error": "path"})
-
-    def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or b"{}")
-        if self.path == "/control":
-            self.upstream.script(body)
-            self._answer(200, {})
-        elif not self._authorised():
-            self._answer(401, {"error": "token"})
-        elif self.path == "/submissions":
-            self._submit(str(body["gid"]), body["operation_id"])
-        else:
-            self._answer(404, {"error": "path"})
+        token = self.upstream.token
+        match [self.command, *self.path.strip("/").split("/")]:
+            case ["GET", "control"]:
+                self._answer(200, self.upstream.snapshot())
+            case ["POST", "control"]:
+                self.upstream.script(body)
+                self._answer(200, {})
+            case _ if token is not None and self.headers.get("Authorization") != f"Bearer {token}":
+                self._answer(401, {"error": "token"})
+            case ["GET", "galleries", gid]:
+                self._prepare(gid)
+            case ["GET", "submissions", gid]:
+                self._lookup(gid)
+            case ["POST", "submissions"]:
+                self._submit(str(body["gid"]), body["operation_id"])
+            case _:
+                self._answer(404, {"error": "path"})
 
-    def _authorised(self) -> bool:
-        expected = self.upstream.token
-        return expected is None or self.headers.get("Authorization") == f"Bearer {expected}"
+    do_POST = do_GET
 
     def _prepare(self, gid: str) -> None:
         word, _, argument = self.upstream.next_word("prepare", gid).partition(":")
@@ -200,34 +193,22 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _drip(self) -> None:
         """One header byte at a time, for as long as the other side listens."""
-        try:
-            for byte in b"HTTP/1.1 201 Created\r\nX-Drip: " + b"x" * 1000:
-                self.wfile.write(bytes([byte]))
-                self.wfile.flush()
-                time.sleep(0.05)
-        except OSError:
-            self.close_connection = True
+        for byte in b"HTTP/1.1 201 Created\r\nX-Drip: " + b"x" * 1000:
+            self.wfile.write(bytes([byte]))
+            time.sleep(0.05)
 
     def _reset(self) -> None:
         self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close_connection = True
         self.connection.close()
 
-    def finish(self) -> None:
-        try:
-            super().finish()
-        except OSError:
-            self.close_connection = True  # the socket was reset on purpose
-
     def log_message(self, format: str, *args: Any) -> None:
         """The journal is the log."""
 
 
 class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A caller that went away is part of the play."""
+        """Callers that go away, and sockets that were reset on purpose, are no errors."""
 
 
 def start(upstream: FakeUpstream, *, host: str = "127.0.0.1", port: int = 0) -> tuple[_Server, str]:
@@ -245,8 +226,7 @@ def main() -> None:
     parser.add_argument("--journal", type=Path)
     options = parser.parse_args()
     _, url = start(FakeUpstream(token=options.token, journal_file=options.journal), port=options.port)
-    sys.stdout.write(json.dumps({"event": "listening", "url": url}) + "\n")
-    sys.stdout.flush()
+    print(json.dumps({"event": "listening", "url": url}), flush=True)
     sys.stdin.read()  # until whoever started it lets go
 
 

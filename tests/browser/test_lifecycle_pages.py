@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,22 +12,15 @@ from lifecycle_app.domain import operations, recovery
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import Decision, StorageProtocol
 from tests.browser.test_operators_jobs import overflow
-from tests.lifecycle_app.conftest import site as lifecycle_site
-from tests.lifecycle_app.conftest import upstream_play
-from tests.lifecycle_app.site import Site, failure, progress, rows_of
+from tests.lifecycle_app.conftest import site, upstream_play
+from tests.lifecycle_app.site import Site, failure, progress
 
-__all__ = ["lifecycle_site", "upstream_play"]
+__all__ = ["site", "upstream_play"]
 
 pytestmark = pytest.mark.slow
 GID = 4711
 LIST = "admin:lifecycle_app_operationintent_changelist"
 ANSWERED = "text=/Decided: |Nothing was done/"  # the answer to the last click, whichever request was served first
-
-
-@pytest.fixture
-def site(lifecycle_site: Site, settings: Any) -> Iterator[Site]:
-    settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=lifecycle_site.play.adapter.url)
-    yield lifecycle_site
 
 
 def change(row: Any) -> str:
@@ -51,11 +43,10 @@ def a_full_house(site: Site) -> dict[str, str]:
     site.unknown(GID + 1, "drop_before_effect")
     for gid in range(GID + 2, GID + 6):
         site.submitted(gid)
-    site.told(node), site.told(legacy, StorageProtocol.LEGACY)
+    site.commands(node), site.commands(legacy, StorageProtocol.LEGACY)
     for gid in (GID + 3, GID + 4):
         site.delete(gid)
     row = site.row(GID + 4)
-    assert row is not None
     given = node if row.storage_node_id == node.storage_node_id else legacy
     site.report(given, failure(GID + 4, site.intent(GID + 4).delete_operation_id, "the files are in use by a backup"))
     site.deleted(GID + 7)
@@ -95,13 +86,17 @@ def test_every_page_fits_the_window_and_throws_nothing(
         assert page.faults == [], name
 
 
-def fill(page: Any, reason: str = "I looked") -> None:
+def fill(page: Any) -> None:
     page.check("input[name=checked]")
-    page.fill("textarea[name=reason]", reason)
+    page.fill("textarea[name=reason]", "I looked")
 
 
-def decided() -> list[Any]:
-    return rows_of("orbit_audit_entry", "action = 'operation.reconcile'")
+def filled_form(site: Site, log_in: Callable[..., Any], decision: Decision) -> Any:
+    """An operator's page of the decision, about an intent that it fits, ready to be sent."""
+    address, page = decide(site.fit_for(GID, decision), decision), log_in("operator")
+    page.goto(address)
+    fill(page)
+    return page
 
 
 def test_the_way_from_the_list_to_a_decision(site: Site, log_in: Callable[..., Any]):
@@ -122,27 +117,17 @@ def test_the_way_from_the_list_to_a_decision(site: Site, log_in: Callable[..., A
 
 
 def test_a_double_click_decides_once(site: Site, log_in: Callable[..., Any]):
-    intent = site.unknown(GID)
-    page = log_in("operator")
-    page.goto(decide(intent, Decision.SUBMITTED))
-    fill(page)
+    page = filled_form(site, log_in, Decision.SUBMITTED)
     page.dblclick("button[type=submit]:has-text('It was submitted')")
     page.wait_for_selector(ANSWERED)
-    assert (site.state(GID), site.used(), len(decided())) == ("SUBMITTED", 1, 1)
+    assert (site.state(GID), site.used(), len(site.decisions())) == ("SUBMITTED", 1, 1)
 
 
 def test_a_double_click_gives_a_row_away_once(site: Site, log_in: Callable[..., Any]):
-    intent = site.submitted(GID)
-    site.told(site.connect("first"))
-    second = site.connect("second")
-    page = log_in("operator")
-    page.goto(decide(intent, Decision.REASSIGN))
-    fill(page)
+    page = filled_form(site, log_in, Decision.REASSIGN)
     page.dblclick("button[type=submit]:has-text('Give it to another storage node')")
     page.wait_for_selector(ANSWERED)
-    row = site.row(GID)
-    assert row is not None
-    assert (row.storage_node_id, len(decided())) == (second.storage_node_id, 1)
+    assert (site.row(GID).storage_node.name, len(site.decisions())) == ("second", 1)
 
 
 def test_a_tab_that_was_left_open_forgets_no_later_generation(site: Site, log_in: Callable[..., Any]):
@@ -160,29 +145,23 @@ def test_a_tab_that_was_left_open_forgets_no_later_generation(site: Site, log_in
     left_open.click("button:has-text('It was not submitted')")
     left_open.wait_for_selector("text=Nothing was done.")
     assert site.intent(GID).operation_id == later.operation_id
-    assert (site.state(GID), len(decided())) == ("UNKNOWN", 1)
+    assert (site.state(GID), len(site.decisions())) == ("UNKNOWN", 1)
 
 
 def test_the_back_button_after_a_decision_leads_to_nothing(site: Site, log_in: Callable[..., Any]):
-    intent = site.unknown(GID)
-    page = log_in("operator")
-    page.goto(decide(intent, Decision.NOT_SUBMITTED))
-    fill(page)
+    page = filled_form(site, log_in, Decision.NOT_SUBMITTED)
     page.click("button:has-text('It was not submitted')")
     page.wait_for_selector("text=Decided: It was not submitted.")
     later = site.unknown(GID)
     page.go_back()
     page.wait_for_selector("text=It is not there any more")
     assert site.intent(GID).operation_id == later.operation_id
-    assert (site.state(GID), len(decided())) == ("UNKNOWN", 1)
+    assert (site.state(GID), len(site.decisions())) == ("UNKNOWN", 1)
 
 
 def test_reloading_the_answer_of_a_decision_repeats_nothing(site: Site, log_in: Callable[..., Any]):
-    intent = site.unknown(GID)
-    page = log_in("operator")
-    page.goto(decide(intent, Decision.SUBMITTED))
-    fill(page)
+    page = filled_form(site, log_in, Decision.SUBMITTED)
     page.click("button[type=submit]:has-text('It was submitted')")
     page.wait_for_selector("text=Decided")
     page.reload()
-    assert (site.used(), len(decided()), site.play.submits(GID)) == (1, 1, 1)
+    assert (site.used(), len(site.decisions()), site.play.submits(GID)) == (1, 1, 1)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
-from pathlib import Path
+from typing import Any
 
 import pytest
 
 from lifecycle_app.domain import invariants
-from tests.lifecycle_app.processes import forget_lifecycle, upstream_process
+from lifecycle_app.maintenance import set_owner
 from tests.lifecycle_app.site import Site, UpstreamPlay, make_site
 from tests.lifecycle_app.world import World
 from tests.support.fixtures import migrated_database
@@ -31,22 +32,28 @@ def world_database() -> Iterator[tuple[str, Credentials]]:
         yield url, bootstrap(url, application="tests", namespace="lifecycle")
 
 
-@pytest.fixture
-def world(world_database: tuple[str, Credentials], tmp_path: Path) -> Iterator[World]:
-    """Processes over sockets; what an earlier test left in the database is gone."""
-    url, credentials = world_database
-    forget_lifecycle(url)
-    with upstream_process(tmp_path.name) as upstream:
-        world = World(url, credentials, upstream)
-        try:
-            yield world
-        finally:
-            world.stop()
+@pytest.fixture(scope="class")
+def world(world_database: tuple[str, Credentials]) -> Iterator[World]:
+    """A world without operations. The tests of a class share one; any other test has its own."""
+    with World(*world_database) as world:
+        yield world
 
 
 @pytest.fixture
-def site(database: None, upstream_play: UpstreamPlay) -> Iterator[Site]:
+def serving(world: World) -> Iterator[World]:
+    """The world with an ordinary Orbit node, which the tests of a class share, and without operations."""
+    if not world.servers:
+        world.start()
+    yield world
+    world.forget()
+
+
+@pytest.fixture
+def site(database: None, upstream_play: UpstreamPlay, settings: Any) -> Iterator[Site]:
     """A namespace, an Orbit node that lives, and the upstream. Whatever a test did, the books must balance."""
     upstream_play.forget()
-    yield make_site(upstream_play)
+    settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=upstream_play.adapter.url)
+    site = make_site(upstream_play)
+    set_owner(site.owner)
+    yield site
     assert invariants.broken_rules() == {}

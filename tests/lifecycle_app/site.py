@@ -4,66 +4,75 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
-from django.db import connection
+from django.db import DatabaseError
+from django.db.models import F
 
-from lifecycle_app.domain import deletion, delivery, ownership, recovery, reporting, storage_nodes
-from lifecycle_app.domain import reconciliation as reconciliations
+from lifecycle_app.domain import deletion, delivery, ownership, reconciliation, recovery, reporting, storage_nodes
 from lifecycle_app.domain.creation import Generation
 from lifecycle_app.domain.ownership import Owner
-from lifecycle_app.domain.reconciliation import Verdict
 from lifecycle_app.domain.storage_nodes import Connected
-from lifecycle_app.models import LifecycleTask, OperationIntent
+from lifecycle_app.evidence import entries_of
+from lifecycle_app.models import LifecycleTask, Notification, OperationIntent, UsageEntry, WeeklyUsage
 from lifecycle_app.node_protocol.messages import Command, ReportedTask, TaskReport
 from lifecycle_app.states import AckResult, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 from lifecycle_app.upstream.client import HttpUpstream, Upstream
 from tasks_app import ids
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tenants import credentials
-from tasks_app.instants import process_now_us
-from tasks_app.models import ActorKind, Namespace, Node
-from tasks_app.states import Action
-from tests.tasks_app.factories import Tenant, make_tenant
+from tasks_app.instants import US_PER_SECOND, process_now_us
+from tasks_app.models import ActorKind, AuditEntry, Namespace, Node
+from tests.tasks_app.concurrency import beside
+from tests.tasks_app.factories import Tenant, make_tenant, rows_of
 from tools.lifecycle_fakes import upstream as fake
 
 _numbers = itertools.count(1)
 ACTOR = Actor(ActorKind.CREDENTIAL, "tests")
-SECOND_US = 1_000_000
+GID = 7
 
 
-class UpstreamPlay:
-    """The scripted upstream of this test process, and the adapter that talks to it."""
+class UpstreamPlay(fake.FakeUpstream):
+    """The scripted upstream, served by a thread of this process, and the adapter that talks to it."""
 
     def __enter__(self) -> UpstreamPlay:
-        self.fake = fake.FakeUpstream()
-        self._server, url = fake.start(self.fake)
-        self.adapter = HttpUpstream(url=url, timeout_ms=1000)
+        self._server, url = fake.start(self)
+        self.adapter = HttpUpstream(url=url, timeout_ms=10_000, token=self.token)
         return self
 
     def __exit__(self, *unused: object) -> None:
         self._server.shutdown()
         self._server.server_close()
 
-    def forget(self) -> None:
-        self.fake.forget()
-
-    def script(self, step: str, gid: int, *words: str) -> None:
-        self.fake.script({step: {str(gid): list(words)}})
-
-    def submits(self, gid: int) -> int:
-        """How often the upstream was asked to submit it, whatever became of that."""
-        return sum(e["step"] == "submit" and e["gid"] == str(gid) for e in self.fake.journal)
+    def will(self, step: str, gid: int, word: str) -> None:
+        self.script({step: {str(gid): [word]}})
 
     def asked(self) -> list[tuple[str, str]]:
-        return [(entry["step"], entry["gid"]) for entry in self.fake.journal if entry["step"] != "effect"]
+        return [(entry["step"], entry["gid"]) for entry in self.journal if entry["step"] != "effect"]
+
+    def effects(self, gid: int) -> list[str]:
+        return list(self.submissions.get(str(gid), []))
+
+    control = fake.FakeUpstream.snapshot
+
+    def meanwhile(self, **actions: Callable[[], object]) -> Any:
+        """An adapter that runs an action, on another database connection, before the call that it is named after."""
+
+        def calling(step: str) -> Callable[..., Any]:
+            def call(*arguments: Any, **more: Any) -> Any:
+                if step in actions:
+                    beside(actions[step]).result()
+                return getattr(self.adapter, step)(*arguments, **more)
+
+            return call
+
+        return SimpleNamespace(prepare=calling("prepare"), submit=calling("submit"))
 
 
-@dataclass(frozen=True)
+@dataclass
 class Site:
     """One namespace on one Orbit node."""
 
@@ -77,50 +86,30 @@ class Site:
 
     # -- Verbs
 
-    def create(
-        self, gid: int, *, requester: str = "ana", name: str | None = None, upstream: Upstream | None = None
-    ) -> IntentState:
+    def create(self, gid: int, *, requester: str = "ana", name: str = "", upstream: Upstream | None = None) -> str:
         generation = Generation(self.namespace_id, gid, name or f"gallery {gid}", requester, self.owner, ACTOR)
         return generation.create(upstream or self.play.adapter)
 
-    def submitted(self, gid: int, **more: Any) -> OperationIntent:
-        assert self.create(gid, **more) is IntentState.SUBMITTED
-        return self.intent(gid)
-
-    def unknown(self, gid: int, word: str = "drop_after_effect", **more: Any) -> OperationIntent:
-        self.play.script("submit", gid, word)
-        assert self.create(gid, **more) is IntentState.UNKNOWN
-        return self.intent(gid)
-
-    def delete(self, gid: int) -> OperationIntent:
+    def delete(self, gid: int) -> str | None:
+        """Returns the id of the delete."""
         deletion.request_delete(self.namespace_id, gid, actor=ACTOR)
-        return self.intent(gid)
+        return self.intent(gid).delete_operation_id
 
-    def deleted(self, gid: int) -> OperationIntent:
-        """A gid that was submitted, deleted and confirmed."""
-        self.submitted(gid)
-        node = self.connect()
-        delivery.assign_waiting([self.namespace_id])
-        delete_id = self.delete(gid).delete_operation_id
-        assert self.report(node, confirm(gid, delete_id)) is AckResult.APPLIED
-        return self.intent(gid)
-
-    def reconcile(self, gid: int, decision: Decision, *, reason: str = "looked at it", **seen: Any) -> Any:
+    def verdict(self, gid: int, decision: Decision, reason: str = "looked", **seen: Any) -> reconciliation.Verdict:
         intent = self.intent(gid)
-        verdict = Verdict(
-            self.namespace_id,
-            gid,
-            seen.get("operation_id", intent.operation_id),
-            seen.get("state", IntentState(intent.state)),
-            decision,
-            reason,
-        )
-        return reconciliations.reconcile(verdict, upstream=self.play.adapter, actor=ACTOR)
+        operation_id, state = seen.get("operation_id", intent.operation_id), seen.get("state", intent.state)
+        return reconciliation.Verdict(self.namespace_id, gid, operation_id, IntentState(state), decision, reason)
+
+    def reconcile(self, gid: int, decision: Decision, **more: Any) -> Any:
+        return reconciliation.reconcile(self.verdict(gid, decision, **more), upstream=self.play.adapter, actor=ACTOR)
 
     def recover(self) -> Counter[str]:
         return recovery.sweep(self.owner)
 
-    # -- Storage nodes
+    def take_for_dead(self, gid: int) -> Counter[str]:
+        """Recovery judges the intent as if its owner were gone."""
+        self.put(gid, owner_incarnation=new_id())
+        return self.recover()
 
     def connect(
         self, name: str = "node-1", *, protocol: StorageProtocol = StorageProtocol.V2, owner: Owner | None = None
@@ -129,8 +118,8 @@ class Site:
         assert storage_nodes.negotiated(connected, protocol)
         return connected
 
-    def told(self, node: Connected, protocol: StorageProtocol = StorageProtocol.V2) -> list[Command]:
-        """What the node is told now."""
+    def commands(self, node: Connected, protocol: StorageProtocol = StorageProtocol.V2) -> list[Command]:
+        """What the node is sent now."""
         delivery.assign_waiting([self.namespace_id])
         return delivery.take_commands(node, protocol)
 
@@ -140,85 +129,124 @@ class Site:
         identity = f"report-{next(_numbers)}" if report_id == "" else report_id
         return reporting.apply_report(node, TaskReport(identity, revision, tasks))
 
-    # -- Looking
-
-    def intent(self, gid: int) -> OperationIntent:
-        return OperationIntent.objects.get(namespace_id=self.namespace_id, gid=gid)
-
-    def has_intent(self, gid: int) -> bool:
-        return OperationIntent.objects.filter(namespace_id=self.namespace_id, gid=gid).exists()
-
-    def row(self, gid: int) -> LifecycleTask | None:
-        return LifecycleTask.objects.filter(namespace_id=self.namespace_id, gid=gid).first()
-
-    def shown(self, gid: int) -> str:
-        row = self.row(gid)
-        assert row is not None, f"gid {gid} has no row"
-        return row.status
-
-    def state(self, gid: int) -> str:
-        return self.intent(gid).state
-
-    def usage(self, gid: int) -> list[SimpleNamespace]:
-        return rows_of("orbit_usage_entry", "gid = %s AND namespace_id = %s", [gid, self.namespace_id])
-
-    def used(self, requester: str = "ana") -> int:
-        rows = rows_of("orbit_weekly_usage", "requester = %s AND namespace_id = %s", [requester, self.namespace_id])
-        return sum(row.quantity for row in rows)
-
-    def told_people(self, gid: int) -> list[str]:
-        """The notifications of a gid, in order."""
-        where = "gid = %s AND namespace_id = %s ORDER BY notification_id"
-        return [row.status for row in rows_of("orbit_notification", where, [gid, self.namespace_id])]
-
-    def audited(self, gid: int) -> list[str]:
-        where = "object_type = 'operation' AND object_id = %s AND namespace_id = %s ORDER BY audit_id"
-        return [row.action for row in rows_of("orbit_audit_entry", where, [str(gid), self.namespace_id])]
-
-    def limit(self, per_week: int | None) -> None:
+    def limit(self, per_week: int) -> None:
         Namespace.objects.filter(namespace_id=self.namespace_id).update(weekly_limit=per_week)
 
     def put(self, gid: int, **columns: Any) -> None:
         """Changes an intent behind the domain's back: what a crash or an older site left."""
-        OperationIntent.objects.filter(namespace_id=self.namespace_id, gid=gid).update(**columns)
+        OperationIntent.objects.of(self.namespace_id, gid).update(**columns)
+
+    # -- A gid in each of its states
+
+    def submitted(self, gid: int, **more: Any) -> OperationIntent:
+        assert self.create(gid, **more) is IntentState.SUBMITTED
+        return self.intent(gid)
+
+    def unknown(self, gid: int, word: str = "drop_after_effect", **more: Any) -> OperationIntent:
+        self.play.will("submit", gid, word)
+        assert self.create(gid, **more) is IntentState.UNKNOWN
+        return self.intent(gid)
+
+    def delivered(self, gid: int, name: str = "node-1") -> tuple[str, Connected]:
+        """Submitted and sent to a storage node that connects now; its operation id, and the node."""
+        operation_id, node = self.submitted(gid).operation_id, self.connect(name)
+        assert self.commands(node)
+        return operation_id, node
+
+    def deleted(self, gid: int) -> OperationIntent:
+        _, node = self.delivered(gid)
+        assert self.report(node, confirm(gid, self.delete(gid))) is AckResult.APPLIED
+        return self.intent(gid)
+
+    def fit_for(self, gid: int, decision: Decision) -> OperationIntent:
+        """An intent that the decision fits; a certain one is on the storage node "first", and "second" is idle."""
+        if decision not in (Decision.DELETED, Decision.REASSIGN):
+            return self.unknown(gid)
+        self.delivered(gid, "first")
+        self.connect("second")
+        if decision is Decision.DELETED:
+            self.delete(gid)
+        return self.intent(gid)
+
+    def old_row(self, gid: int, **columns: Any) -> None:
+        """A row that an older site left: it never had an intent."""
+        now = process_now_us()
+        columns = {"name": "old", "requester": "ana", "status": "COMPLETE", "progress": 100, **columns}
+        LifecycleTask.objects.create(
+            task_id=new_id(), namespace_id=self.namespace_id, gid=gid, created_at=now, updated_at=now, **columns
+        )
+
+    # -- Looking
+
+    def intent(self, gid: int) -> OperationIntent:
+        return OperationIntent.objects.of(self.namespace_id, gid).get()
+
+    def row(self, gid: int) -> LifecycleTask:
+        return LifecycleTask.objects.of(self.namespace_id, gid).get()
+
+    def has_intent(self, gid: int) -> bool:
+        return OperationIntent.objects.of(self.namespace_id, gid).exists()
+
+    def has_row(self, gid: int) -> bool:
+        return LifecycleTask.objects.of(self.namespace_id, gid).exists()
+
+    def has_nothing(self, gid: int) -> bool:
+        return not (self.has_intent(gid) or self.has_row(gid))
+
+    def shown(self, gid: int) -> str:
+        return self.row(gid).status
+
+    def state(self, gid: int) -> str:
+        return self.intent(gid).state
+
+    def evidence(self, gid: int) -> list[dict[str, Any]]:
+        return entries_of(self.intent(gid).evidence)
+
+    def usage(self, gid: int) -> list[UsageEntry]:
+        return list(UsageEntry.objects.filter(namespace_id=self.namespace_id, gid=gid))
+
+    def used(self) -> int:
+        return sum(week.quantity for week in WeeklyUsage.objects.filter(namespace=self.namespace_id, requester="ana"))
+
+    def notified(self, gid: int) -> list[str]:
+        return [one.status for one in Notification.objects.filter(namespace=self.namespace_id, gid=gid).order_by("pk")]
+
+    def audited(self, gid: int) -> list[str]:
+        entries = AuditEntry.objects.filter(namespace_id=self.namespace_id, object_type="operation", object_id=gid)
+        return [entry.action for entry in entries.order_by("pk")]
+
+    def decisions(self) -> list[AuditEntry]:
+        return list(AuditEntry.objects.filter(action="operation.reconcile"))
+
+    def everything(self) -> list[object]:
+        """What a refusal must leave as it was."""
+        tables = "operation_intent lifecycle_task usage_entry weekly_usage favorite audit_entry notification".split()
+        return [self.play.asked(), *(rows_of(f"orbit_{table}") for table in tables)]
 
 
 def make_site(play: UpstreamPlay) -> Site:
-    owner = alive(Owner(f"orbit-{next(_numbers)}", ids.new_id(process_now_us())))
-    return Site(make_tenant(actions=Action.values), owner, play)
+    return Site(make_tenant(), alive(), play)
 
 
-def alive(owner: Owner, *, seconds_ago: int = 0) -> Owner:
-    """An Orbit node that beat then."""
+def alive(owner: Owner | None = None, *, seconds_ago: int = 0) -> Owner:
+    """An Orbit node, a new one unless it is given, that had its heartbeat then."""
+    owner = owner or Owner(f"orbit-{next(_numbers)}", new_id())
     ownership.beat(owner, roles="api nodes", take_name=True)
     if seconds_ago:
-        with connection.cursor() as cursor:
-            cursor.execute(
-                "UPDATE orbit_node SET heartbeat_at = heartbeat_at - %s WHERE node_id = %s",
-                [seconds_ago * SECOND_US, owner.node_id],
-            )
+        Node.objects.filter(pk=owner.node_id).update(heartbeat_at=F("heartbeat_at") - seconds_ago * US_PER_SECOND)
     return owner
 
 
-def dead(owner: Owner) -> None:
-    Node.objects.filter(node_id=owner.node_id).delete()
+def new_id() -> str:
+    return ids.new_id(process_now_us())
 
 
-def new_owner() -> Owner:
-    return Owner(f"orbit-{next(_numbers)}", ids.new_id(process_now_us()))
+def database_fails() -> None:
+    """For a crash point."""
+    raise DatabaseError("the disk is full")
 
 
-def other_namespace() -> Tenant:
-    return make_tenant()
-
-
-def principal_with(site: Site, actions: Iterable[str]) -> credentials.Principal:
-    from tests.tasks_app.factories import make_credential
-
-    return make_credential(site.tenant, actions=actions)
-
-
-# -- What nodes say
+# -- Entries of reports
 
 
 def progress(gid: int, operation_id: str | None, status: int = 1, percent: int | None = None) -> ReportedTask:
@@ -231,15 +259,3 @@ def confirm(gid: int, delete_operation_id: str | None) -> ReportedTask:
 
 def failure(gid: int, delete_operation_id: str | None, error: str = "the files are in use") -> ReportedTask:
     return ReportedTask(gid, error=error, operation_id=delete_operation_id)
-
-
-def rows_of(table: str, where: str = "1 = 1", params: Iterable[Any] = ()) -> list[SimpleNamespace]:
-    """Raw rows, instants as integers."""
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT * FROM {table} WHERE {where}", list(params))
-        names = [column[0] for column in cursor.description]
-        return [SimpleNamespace(**dict(zip(names, values, strict=True))) for values in cursor.fetchall()]
-
-
-def count(table: str) -> int:
-    return len(rows_of(table))

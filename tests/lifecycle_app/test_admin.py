@@ -13,7 +13,7 @@ import pytest
 from django.apps import apps
 from django.contrib.auth.models import Permission, User
 from django.core.cache import cache
-from django.db import connection
+from django.db.models import F
 from django.test import Client
 from django.urls import reverse
 from django.utils import translation
@@ -22,23 +22,23 @@ from lifecycle_app.admin.decisions import DECISION_VERBS
 from lifecycle_app.admin.intents import OperationIntentAdmin
 from lifecycle_app.domain import operations, storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
-from lifecycle_app.models import OperationIntent
+from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.admin.verbs import Verb
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import operators
-from tests.lifecycle_app.site import Site, alive, new_owner, progress, rows_of
+from tests.lifecycle_app.site import GID, Site, alive, failure, progress
+from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant
 
-GID = 7
 LIST = "admin:lifecycle_app_operationintent_changelist"
+LACKING = [{"reason": ""}, {"reason": "   "}, {"checked": None}, {"reason": "x" * 1001}]
 _names = itertools.count(1)
 
 
 @pytest.fixture(autouse=True)
-def configured(site: Site, settings: Any) -> Iterator[None]:
-    settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=site.play.adapter.url)
+def tidy(site: Site) -> Iterator[None]:
     yield
     translation.deactivate()  # a request in Chinese leaves its language to the thread
     User.objects.filter(username__startswith="lifecycle-").delete()
@@ -66,6 +66,11 @@ def client(operator: User) -> Client:
     return client_of(operator)
 
 
+@pytest.fixture
+def intent(site: Site) -> OperationIntent:
+    return site.unknown(GID)
+
+
 def decide_address(intent: OperationIntent, decision: Decision) -> str:
     return reverse("admin:lifecycle_app_operationintent_verb", args=[intent.intent_id, verb_of(decision).name])
 
@@ -78,8 +83,10 @@ def detail_address(intent: OperationIntent) -> str:
     return reverse("admin:lifecycle_app_operationintent_change", args=[intent.intent_id])
 
 
-def said(intent: OperationIntent, **more: Any) -> dict[str, Any]:
-    return {"seen": DECISION_VERBS[0].seen(intent), "key": "k", "reason": "I looked", "checked": "on", **more}
+def form_of(intent: OperationIntent, **more: Any) -> dict[str, Any]:
+    """What the page of a decision sends; None leaves a field out."""
+    form = {"seen": DECISION_VERBS[0].seen(intent), "key": "k", "reason": "I looked", "checked": "on", **more}
+    return {name: value for name, value in form.items() if value is not None}
 
 
 def text(response: Any) -> str:
@@ -113,9 +120,7 @@ class TestLooking:
 
     def test_a_storage_node_that_is_away_with_unfinished_rows_needs_a_person(self, site: Site):
         """Nobody else works on its rows until somebody gives them to another one."""
-        intent = site.submitted(GID)
-        node = site.connect("away")
-        site.told(node)
+        operation_id, node = site.delivered(GID, "away")
         here = site.connect("here")
         tenants = frozenset({site.tenant.application_id})
         address = reverse("admin:lifecycle_app_storagenode_changelist")
@@ -128,18 +133,17 @@ class TestLooking:
         assert away() == (0, False)
         storage_nodes.disconnected(node)
         assert away() == (0, False)  # it may be restarting
-        with connection.cursor() as cursor:
-            cursor.execute("UPDATE orbit_storage_node SET disconnected_at = disconnected_at - 61000000")
+        StorageNode.objects.update(disconnected_at=F("disconnected_at") - 61_000_000)
         assert away() == (1, True)
         assert away_storage_nodes(frozenset({make_tenant().application_id})).count == 0
         site.reconcile(GID, Decision.REASSIGN)
-        assert site.report(here, progress(GID, intent.operation_id, 4)) is AckResult.APPLIED
+        assert site.report(here, progress(GID, operation_id, 4)) is AckResult.APPLIED
         assert away() == (0, False)
 
     def test_the_page_of_a_storage_node_leads_to_what_it_has_not_finished(self, site: Site):
         node = site.connect("first")
         done, _ = site.submitted(1), site.submitted(2)
-        site.told(node)
+        site.commands(node)
         site.report(node, progress(1, done.operation_id, 4))
         site.connect("second"), site.unknown(3)
         client = client_of(user(superuser=True))
@@ -149,7 +153,7 @@ class TestLooking:
         assert re.findall(r'class="field-gid[^>]*>.*?>(\d+)<', listed, re.S) == ["2"]
 
     def test_a_storage_node_is_not_shown_as_connected_to_a_process_that_was_killed(self, site: Site):
-        gone = alive(new_owner())
+        gone = alive()
         site.connect("here"), site.connect("there", owner=gone)
         address = reverse("admin:lifecycle_app_storagenode_changelist")
 
@@ -171,39 +175,31 @@ class TestLooking:
         for decision in Decision:
             assert (decide_address(intent, decision) in page) == (decision in DECISIONS[IntentState.UNKNOWN])
 
-    @pytest.mark.parametrize(("language", "word"), [("en", "Submission unknown"), ("zh-hans", "提交未知")])
-    def test_statuses_are_shown_in_the_readers_language(self, site: Site, operator: User, language, word):
-        site.unknown(GID)
-        assert word in text(client_of(operator, language=language).get(reverse(LIST)))
-
-    @pytest.mark.parametrize(("language", "words"), [("en", "Reported status"), ("zh-hans", "上报的状态")])
-    def test_evidence_is_told_in_the_readers_language(self, site: Site, operator: User, language, words):
-        intent = site.unknown(GID, "slow:1500")
+    def test_statuses_and_evidence_are_shown_in_the_readers_language(self, site: Site, operator: User):
+        intent = site.unknown(GID, "slow:3000", upstream=dataclasses.replace(site.play.adapter, timeout_ms=1000))
         site.report(site.connect(), progress(GID, intent.operation_id, 4), revision=3)
-        page = text(client_of(operator, language=language).get(detail_address(intent)))
-        assert words in page
-        assert {"en": "the time was over", "zh-hans": "已超时"}[language] in page
-        assert {"en": "Complete", "zh-hans": "下载完成"}[language] in page
+        for language, (status, *evidence) in {
+            "en": ("Submission unknown", "Reported status", "the time was over", "Complete"),
+            "zh-hans": ("提交未知", "上报的状态", "已超时", "下载完成"),
+        }.items():
+            client = client_of(operator, language=language)
+            assert status in text(client.get(reverse(LIST)))
+            page = text(client.get(detail_address(intent)))
+            assert all(words in page for words in evidence)
 
     def test_evidence_is_text_whatever_the_upstream_or_a_node_said(self, site: Site, client: Client):
-        intent = site.submitted(GID)
-        node = site.connect("<b>node</b>")
-        site.told(node)
-        from tests.lifecycle_app.site import failure
-
-        site.report(node, failure(GID, site.delete(GID).delete_operation_id, "<script>alert(1)</script>"))
-        page = text(client.get(detail_address(intent)))
+        _, node = site.delivered(GID, "<b>node</b>")
+        site.report(node, failure(GID, site.delete(GID), "<script>alert(1)</script>"))
+        page = text(client.get(detail_address(site.intent(GID))))
         assert "<script>alert(1)" not in page and "&lt;script&gt;" in page
         assert "<b>node</b>" not in page
 
     def test_every_page_of_every_model_opens(self, site: Site):
         everything = client_of(user(superuser=True))
         site.limit(5)
-        intent = site.submitted(GID)
+        operation_id, node = site.delivered(GID)
         operations.add_favorite(site.namespace_id, GID, "ana")
-        node = site.connect()
-        site.told(node)
-        site.report(node, progress(GID, intent.operation_id, 1))
+        site.report(node, progress(GID, operation_id, 1))
         for model in apps.get_app_config("lifecycle_app").get_models():
             name = f"admin:lifecycle_app_{model._meta.model_name}"
             assert everything.get(reverse(f"{name}_changelist")).status_code == 200
@@ -213,40 +209,32 @@ class TestLooking:
 
 
 class TestDeciding:
-    @pytest.mark.parametrize("decision", list(Decision))
-    def test_a_get_changes_nothing(self, site: Site, client: Client, decision: Decision):
-        intent = site.unknown(GID)
-        before = rows_of("orbit_operation_intent"), rows_of("orbit_lifecycle_task"), site.play.asked()
+    @in_turn("decision", list(Decision))
+    def test_a_get_changes_nothing(self, site: Site, client, decision: Decision, intent):
+        before = site.everything()
         page = text(client.get(decide_address(intent, decision)))
-        assert (rows_of("orbit_operation_intent"), rows_of("orbit_lifecycle_task"), site.play.asked()) == before
+        assert site.everything() == before
         assert ('<form method="post" novalidate' in page) == (decision in DECISIONS[IntentState.UNKNOWN])
 
-    @pytest.mark.parametrize("lacking", [{"reason": ""}, {"reason": "   "}, {"checked": ""}, {"reason": "x" * 1001}])
-    @pytest.mark.parametrize("decision", [Decision.SUBMITTED, Decision.NOT_SUBMITTED])
-    def test_without_a_reason_and_a_tick_nothing_happens(self, site: Site, client: Client, decision, lacking):
-        intent = site.unknown(GID)
-        sent = {key: value for key, value in said(intent, **lacking).items() if value != "" or key != "checked"}
-        response = client.post(decide_address(intent, decision), sent)
+    @in_turn(("decision", "lacking"), itertools.product([Decision.SUBMITTED, Decision.NOT_SUBMITTED], LACKING))
+    def test_without_a_reason_and_a_tick_nothing_happens(self, site: Site, client, decision, lacking, intent):
+        response = client.post(decide_address(intent, decision), form_of(intent, **lacking))
         assert response.status_code == 200
         assert site.state(GID) == "UNKNOWN"
         assert site.used() == 0
 
-    def test_submitted_meters_once_however_often_the_button_is_pressed(
-        self, site: Site, client: Client, operator: User
-    ):
-        intent = site.unknown(GID)
-        form = said(intent)
+    def test_submitted_meters_once_however_often_the_button_is_pressed(self, site: Site, client, operator, intent):
+        form = form_of(intent)
         for _ in range(3):
             client.post(decide_address(intent, Decision.SUBMITTED), form, follow=True)
         assert site.state(GID) == "SUBMITTED"
         assert site.used() == 1
         assert site.play.submits(GID) == 1
-        (entry,) = rows_of("orbit_audit_entry", "action = 'operation.reconcile'")
+        (entry,) = site.decisions()
         assert (entry.actor_kind, entry.actor, entry.reason) == ("USER", operator.username, "I looked")
 
-    def test_not_submitted_forgets_it_and_goes_back_to_the_list(self, site: Site, client: Client):
-        intent = site.unknown(GID)
-        form = said(intent)
+    def test_not_submitted_forgets_it_and_goes_back_to_the_list(self, site: Site, client, intent):
+        form = form_of(intent)
         response = client.post(decide_address(intent, Decision.NOT_SUBMITTED), form)
         assert response.status_code == 302 and response["Location"] == reverse(LIST)
         assert not site.has_intent(GID)
@@ -255,15 +243,13 @@ class TestDeciding:
 
     def test_a_look_up_shows_what_the_upstream_said_and_warns_before_forgetting(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_after_effect")
-        sent = {key: value for key, value in said(intent).items() if key != "checked"}
-        page = text(client.post(decide_address(intent, Decision.LOOKUP), sent, follow=True))
+        page = text(client.post(decide_address(intent, Decision.LOOKUP), form_of(intent, checked=None), follow=True))
         assert "The upstream knows this gid." in page
         assert site.state(GID) == "UNKNOWN"
         assert "it does know this gid" in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
         assert "it does know this gid" not in text(client.get(decide_address(intent, Decision.SUBMITTED)))
 
-    def test_before_anybody_asked_the_upstream_the_page_says_so(self, site: Site, client: Client):
-        intent = site.unknown(GID)
+    def test_before_anybody_asked_the_upstream_the_page_says_so(self, site: Site, client, intent):
         for decision in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
             assert "Nobody has asked the upstream yet" in text(client.get(decide_address(intent, decision)))
         assert "Nobody has asked" not in text(client.get(decide_address(intent, Decision.LOOKUP)))
@@ -278,15 +264,13 @@ class TestDeciding:
         """The upstream remembers the one that was deleted."""
         site.deleted(GID)
         intent = site.unknown(GID, "drop_before_effect")
-        sent = {key: value for key, value in said(intent).items() if key != "checked"}
-        page = text(client.post(decide_address(intent, Decision.LOOKUP), sent, follow=True))
+        page = text(client.post(decide_address(intent, Decision.LOOKUP), form_of(intent, checked=None), follow=True))
         assert "from another generation" in page
         for decision in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
             assert "about this one it has said nothing" in text(client.get(decide_address(intent, decision)))
 
-    def test_a_stale_view_is_drawn_again_with_what_changed(self, site: Site, client: Client):
-        intent = site.unknown(GID)
-        form = said(intent)
+    def test_a_stale_view_is_drawn_again_with_what_changed(self, site: Site, client, intent):
+        form = form_of(intent)
         site.reconcile(GID, Decision.SUBMITTED)
         page = text(client.post(decide_address(intent, Decision.NOT_SUBMITTED), form))
         assert "it was “Unknown · " in page and "and is “Submitted · " in page and "Nothing was done." in page
@@ -296,7 +280,7 @@ class TestDeciding:
     def test_a_later_generation_is_not_decided_by_a_view_of_an_earlier_one(self, site: Site, client: Client):
         site.deleted(GID)
         first = site.unknown(GID)
-        form = said(first)
+        form = form_of(first)
         site.reconcile(GID, Decision.NOT_SUBMITTED)
         second = site.unknown(GID)
         assert first.intent_id == second.intent_id
@@ -304,21 +288,17 @@ class TestDeciding:
         assert "Nothing was done" in page
         assert second.operation_id in page
         assert site.state(GID) == "UNKNOWN"
-        client.post(decide_address(second, Decision.NOT_SUBMITTED), said(second))
+        client.post(decide_address(second, Decision.NOT_SUBMITTED), form_of(second))
         assert site.state(GID) == "DELETED"
 
     def test_a_row_is_given_away_once_however_often_the_form_is_sent(self, site: Site, client: Client):
         """Sent again it would go back to the node that it was taken from, and begin from nothing there."""
-        intent = site.submitted(GID)
-        site.told(site.connect("first"))
-        second = site.connect("second")
-        address = decide_address(intent, Decision.REASSIGN)
+        address = decide_address(site.fit_for(GID, Decision.REASSIGN), Decision.REASSIGN)
         form = dict(re.findall(r'name="(seen|key)" value="([^"]+)"', text(client.get(address))))
         form |= {"reason": "it is broken", "checked": "on"}
         assert client.post(address, form).status_code == 302
         assert "Submitted · second · " in text(client.post(address, form))
-        row = site.row(GID)
-        assert row is not None and row.storage_node_id == second.storage_node_id
+        assert site.row(GID).storage_node.name == "second"
 
     @pytest.mark.parametrize(
         ("language", "words"), [("en", "no other storage node"), ("zh-hans", "没有其他已连接的存储节点")]
@@ -327,27 +307,24 @@ class TestDeciding:
         intent = site.submitted(GID)
         client = client_of(operator, language=language)
         with translation.override(language):
-            form = said(intent)
+            form = form_of(intent)
         assert words in text(client.post(decide_address(intent, Decision.REASSIGN), form))
 
-    def test_an_unknown_decision_is_not_found(self, site: Site, client: Client):
-        intent = site.unknown(GID)
+    def test_an_unknown_decision_is_not_found(self, site: Site, client, intent):
         address = decide_address(intent, Decision.LOOKUP).replace("lookup", "forget")
         assert client.get(address).status_code == 404
 
 
 class TestRights:
-    def test_who_may_only_look_decides_nothing(self, site: Site):
-        intent = site.unknown(GID)
+    def test_who_may_only_look_decides_nothing(self, site: Site, intent):
         viewer = client_of(user("view_operationintent"))
         page = text(viewer.get(detail_address(intent)))
         assert "POST /submissions" in page and "/do/" not in page
         for method in (viewer.get, viewer.post):
-            assert method(decide_address(intent, Decision.NOT_SUBMITTED), said(intent)).status_code == 403
+            assert method(decide_address(intent, Decision.NOT_SUBMITTED), form_of(intent)).status_code == 403
         assert site.state(GID) == "UNKNOWN"
 
-    def test_who_may_not_look_sees_nothing(self, site: Site):
-        intent = site.unknown(GID)
+    def test_who_may_not_look_sees_nothing(self, site: Site, intent):
         stranger = client_of(user())
         assert stranger.get(reverse(LIST)).status_code == 403
         assert stranger.get(detail_address(intent)).status_code in (302, 403)
@@ -361,29 +338,27 @@ class TestTenants:
         elsewhere = frozenset({make_tenant().application_id})
         operators.tie(operator.pk, operator.username, elsewhere, actor=SYSTEM)
 
-    def test_its_intents_and_decisions_are_not_there(self, site: Site, client: Client):
-        intent = site.unknown(GID)
+    def test_its_intents_and_decisions_are_not_there(self, site: Site, client, intent):
         assert f">{GID}<" not in text(client.get(reverse(LIST), {"waiting": "all"}))
         assert client.get(detail_address(intent)).status_code == 302
         for decision in Decision:
             for method in (client.get, client.post):
-                assert method(decide_address(intent, decision), said(intent)).status_code == 302
+                assert method(decide_address(intent, decision), form_of(intent)).status_code == 302
         assert site.state(GID) == "UNKNOWN"
         assert "operation.reconcile" not in site.audited(GID)
 
-    @pytest.mark.parametrize("decision", [Decision.SUBMITTED, Decision.NOT_SUBMITTED, Decision.LOOKUP])
-    def test_a_page_that_forgot_to_look_can_do_no_harm(self, site: Site, client: Client, monkeypatch, decision):
+    @in_turn("decision", [Decision.SUBMITTED, Decision.NOT_SUBMITTED, Decision.LOOKUP])
+    def test_a_page_that_forgot_to_look_can_do_no_harm(self, site: Site, client, intent, monkeypatch, decision):
         monkeypatch.setattr(OperationIntentAdmin, "tenant_path", NOBODYS)
-        intent, asked = site.unknown(GID), site.play.asked()
-        page = client.post(decide_address(intent, decision), said(intent))
+        asked = site.play.asked()
+        page = client.post(decide_address(intent, decision), form_of(intent))
         assert "no such operation" in text(page)
         assert (site.state(GID), site.play.asked()) == ("UNKNOWN", asked)
         assert "operation.reconcile" not in site.audited(GID)
 
 
-@pytest.mark.parametrize("decision", list(Decision))
-def test_every_decision_is_explained_in_chinese_too(site: Site, operator: User, decision: Decision):
-    intent = site.unknown(GID)
+@in_turn("decision", list(Decision))
+def test_every_decision_is_explained_in_chinese_too(site: Site, operator: User, decision: Decision, intent):
     client = client_of(operator, language="zh-hans")
     page = text(client.get(decide_address(intent, decision)))
     verb = verb_of(decision)

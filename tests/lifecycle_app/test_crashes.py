@@ -9,164 +9,103 @@ revived, nothing acknowledged before its commit. `before_…` stands just before
 from __future__ import annotations
 
 import contextlib
-import itertools
-import json
 import re
 import signal
-import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 import httpx2
 import pytest
 
-from tests.lifecycle_app.processes import NodeProcess
-from tests.lifecycle_app.running import is_ack, is_command
-from tests.lifecycle_app.world import World, create, operation, reconcile
-from tests.support.api import Api
+from tests.lifecycle_app.peers import Peer
+from tests.lifecycle_app.world import World
+from tests.support.receiver import Receiver
 from tests.support.server import ROOT, ServerProcess
 from tests.support.waiting import eventually
 
 
-class Webhook:
-    """Keeps the ids and statuses that it was told."""
-
-    def __init__(self) -> None:
-        self.told: list[tuple[str, str, str]] = []
-        webhook = self
-
-        class Handler(BaseHTTPRequestHandler):
-            def do_POST(self) -> None:
-                body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                webhook.told.append((body["id"], body["operation_id"], body["status"]))
-                self.send_response(204)
-                self.end_headers()
-
-            def log_message(self, *unused: object) -> None:
-                """Quiet."""
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self.url = f"http://127.0.0.1:{self._server.server_address[1]}/"
-        threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
-
-    def close(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
-
-
 @dataclass
 class Play:
-    """One run: the world, its storage nodes, and the next gid."""
+    """What leads to a crash point. Each step is about `gid`."""
 
     world: World
-    webhook: Webhook
-    numbers: Iterator[int]
-    nodes: dict[str, NodeProcess] = field(default_factory=dict)
     gid: int = 0
+    nodes: dict[str, Peer] = field(default_factory=dict)
 
-    def start(self, fault: str | None, *, wait: bool = True) -> ServerProcess:
-        name, _, passing = (fault or "").partition(":")
-        settings = {"ORBIT_TEST_FAULT_POINT": f"{name}:kill:{passing or 1}"} if fault else {}
-        return self.world.start(ORBIT_NODE_ID="the-node", ORBIT_NOTIFY_URL=self.webhook.url, wait=wait, **settings)
+    def node(self, name: str = "node-1") -> Peer:
+        """A storage node, connected to the Orbit node that runs now."""
+        if name in self.nodes:
+            return self.nodes[name].join()
+        self.nodes[name] = Peer(name=name, token=self.world.credentials.token, port=self.world.node_port)
+        self.world.nodes.append(self.nodes[name])
+        return self.nodes[name].join()
 
-    def node(self, name: str = "node-1") -> NodeProcess:
-        """A storage node, connected to the node that runs now."""
-        if name not in self.nodes:
-            self.nodes[name] = NodeProcess(name, self.world.token, "--port", str(self.world.node_port))
-            self.world.nodes.append(self.nodes[name])
-        self.nodes[name].connect()
-        return self.nodes[name]
+    @contextlib.contextmanager
+    def awaiting(self, event: str, node: str = "node-1", **members: Any) -> Iterator[None]:
+        """Waits behind the block for that event, or for the end of the connection: the Orbit node was killed."""
+        wanted, after = {"event": event, **members}.items(), len(self.nodes[node].events)
+        yield
+        self.nodes[node].wait_for(
+            lambda one: wanted <= one.items() or one["event"] == "closed", seconds=60, after=after
+        )
 
-    # -- What leads to a crash point
-
-    def create(self, word: str | None = None, step: str = "submit", status: int = 201) -> None:
-        self.gid = next(self.numbers)
-        if word is not None:
-            self.world.upstream.script(step, self.gid, word)
-        with self.world.api() as api:
-            create(api, self.gid, status)
+    def create(self, word: str = "accept", step: str = "submit", status: int = 201) -> None:
+        self.world.upstream.will(step, self.gid, word)
+        self.world.created(self.gid, status)
 
     def deliver(self) -> None:
-        node = self.node()
-        after = len(node.events)
-        self.create()
-        hear(node, is_command(self.gid), after)
+        self.node()
+        with self.awaiting("command", gid=self.gid):
+            self.create()
 
-    def node_of(self, api: Api, gid: int) -> NodeProcess:
-        """The storage node that the row was given to, once it was."""
-        eventually(lambda: "storage_node" in operation(api, gid))
-        return self.nodes[operation(api, gid)["storage_node"]]
-
-    def tell(self, name: str, **entry: Any) -> None:
-        """The node reports, and waits for the answer."""
-        node = self.nodes["node-1"]
-        report_id, after = f"{name}-{self.gid}", len(node.events)
-        node.tell(do="report", tasks=[{"gid": self.gid, **entry}], report_id=report_id)
-        hear(node, is_ack(report_id), after)
+    def send(self, name: str, **entry: Any) -> None:
+        with self.awaiting("ack", reportId=f"{name}-{self.gid}"):
+            self.nodes["node-1"].report({"gid": self.gid, **entry}, report_id=f"{name}-{self.gid}")
 
     def report(self) -> None:
         self.deliver()
-        self.tell("report", status=1, progress=10)
+        self.send("report", status=1, progress=10)
 
     def delete(self) -> None:
         self.report()
-        after = len(self.nodes["node-1"].events)
-        with self.world.api() as api:
-            api.call("DELETE", f"/v1/operations/{self.gid}").expect(202)
-        hear(self.nodes["node-1"], is_command(self.gid, "DELETE"), after)
+        with self.awaiting("command", gid=self.gid, action="DELETE"):
+            self.world.delete_operation(self.gid)
 
     def confirm(self) -> None:
         self.delete()
-        self.tell("gone", deleted=True)
+        self.send("gone", deleted=True)
 
     def fail_to_delete(self) -> None:
         self.delete()
-        self.tell("failed", error="the files are in use")
+        self.send("failed", error="the files are in use")
 
-    def create_again(self, word: str | None = None, status: int = 201) -> None:
+    def create_again(self, word: str = "accept", status: int = 201) -> None:
         """A second generation, on a tombstone."""
         self.confirm()
-        if word is not None:
-            self.world.upstream.script("submit", self.gid, word)
-        with self.world.api() as api:
-            create(api, self.gid, status)
+        self.create(word, status=status)
 
     def reconcile(self, decision: str) -> None:
         self.create("drop_after_effect" if decision == "SUBMITTED" else "drop_before_effect", status=202)
-        with self.world.api() as api:
-            reconcile(api, self.gid, decision)
+        self.world.decided(self.gid, decision)
 
     def reconcile_deleted(self) -> None:
         self.create()
-        with self.world.api() as api:
-            api.call("DELETE", f"/v1/operations/{self.gid}").expect(202)
-            reconcile(api, self.gid, "DELETED")
+        self.world.delete_operation(self.gid)
+        self.world.decided(self.gid, "DELETED")
 
     def reassign(self) -> None:
         self.deliver()
-        second = self.node("node-2")
-        after = len(second.events)
-        with self.world.api() as api:
-            reconcile(api, self.gid, "REASSIGN")
-        hear(second, is_command(self.gid), after)
+        self.node("node-2")
+        with self.awaiting("command", "node-2", gid=self.gid):
+            self.world.decided(self.gid, "REASSIGN")
 
     def adopt(self, *, report: bool) -> None:
         """A row from before gets its first generation, by a report or by its delete."""
-        self.gid = next(self.numbers)
-        self.world.row_from_before(self.gid)
+        self.world.old_row(self.gid)
         self.node()
-        if report:
-            self.tell("adopted", status=3)
-            return
-        with self.world.api() as api:
-            api.call("DELETE", f"/v1/operations/{self.gid}").expect(202)
-
-
-def hear(node: NodeProcess, test: Callable[[dict[str, Any]], bool], after: int) -> None:
-    """What comes, or the end of the connection: the node at the other side was killed."""
-    node.wait_for(lambda event: test(event) or event["event"] == "closed", after=after)
+        self.send("adopted", status=3) if report else self.world.delete_operation(self.gid)
 
 
 Lead = Callable[[Play], Any] | None
@@ -257,47 +196,51 @@ def test_no_crash_point_is_left_out():
     assert named == {point.partition(":")[0] for story in STORIES.values() for point, _ in story}
 
 
-@pytest.fixture
-def webhook() -> Iterator[Webhook]:
-    one = Webhook()
-    yield one
-    one.close()
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("story", STORIES)
 def test_killed_at_every_commit_boundary_nothing_is_doubled_revived_or_acknowledged_early(
-    world: World, webhook: Webhook, weekly_limit: None, story: str
+    world: World, weekly_limit: None, story: str
 ):
-    play = Play(world, webhook, itertools.count(1))
-    for fault, lead in STORIES[story]:
-        server = play.start(fault, wait=lead is not None)
-        if lead is not None:
-            with contextlib.suppress(httpx2.HTTPError, AssertionError):
-                lead(play)
-        assert_killed(server, fault)
+    play = Play(world)
+    with Receiver() as webhook:
+        server = start_crashing(world, [fault for fault, _ in STORIES[story]], ORBIT_NOTIFY_URL=webhook.url)
+        for play.gid, (_fault, lead) in enumerate(STORIES[story], start=1):
+            if lead is not None:
+                eventually(lambda: server.readiness() == 200 or len(deaths(server)) == play.gid, 120)
+                with contextlib.suppress(httpx2.HTTPError, AssertionError, OSError):
+                    lead(play)
+            assert_killed(server, times=play.gid)
+            world.assert_sound()
+            server.signal(signal.SIGUSR1)
+        eventually(server.is_ready_or_dead, 120)
+        bring_to_rest(play)
         world.assert_sound()
-    play.start(None)
-    bring_to_rest(play)
-    world.assert_sound()
-    assert_told_after_all(world, webhook)
+        assert_notified_after_all(world, webhook)
 
 
 @pytest.fixture
 def weekly_limit(world: World) -> Iterator[None]:
     """With a limit a create has one more commit: it makes the requester's row of the week."""
-    world.outside.execute("UPDATE orbit_namespace SET weekly_limit = 1000000 WHERE name = 'lifecycle'")
+    world.outside.rows("UPDATE orbit_namespace SET weekly_limit = 1000000 WHERE name = 'lifecycle'")
     yield
-    world.outside.execute("UPDATE orbit_namespace SET weekly_limit = NULL WHERE name = 'lifecycle'")
+    world.outside.rows("UPDATE orbit_namespace SET weekly_limit = NULL WHERE name = 'lifecycle'")
 
 
-def assert_killed(server: ServerProcess, fault: str) -> None:
+def start_crashing(world: World, faults: list[str], **settings: str) -> ServerProcess:
+    points = " ".join(f"{name}:kill:{passing or 1}" for name, _, passing in (one.partition(":") for one in faults))
+    program = (str(Path(__file__).with_name("crashing_node.py")),)
+    return world.start(program=program, wait=False, CRASH_POINTS=points, ORBIT_NODE_ID="the-node", **settings)
+
+
+def deaths(server: ServerProcess) -> list[int]:
+    return [line["life_ended"] for line in server.log_events() if "life_ended" in line] if server.log.exists() else []
+
+
+def assert_killed(server: ServerProcess, *, times: int) -> None:
     """The armed point was passed: the process killed itself."""
-    assert server.process is not None
-    process = server.process
-    eventually(lambda: process.poll() is not None, 30, describe=lambda: (fault, server.log_tail(5)))
-    assert process.returncode == -signal.SIGKILL, f"{fault}: {process.returncode}\n{server.log_tail()}"
+    eventually(lambda: len(deaths(server)) == times, describe=lambda: (times, server.log_tail(5)))
+    assert deaths(server)[-1] == -signal.SIGKILL, server.log_tail()
 
 
 def bring_to_rest(play: Play) -> None:
@@ -306,66 +249,61 @@ def bring_to_rest(play: Play) -> None:
     assert set(world.outside.states().values()) <= {"SUBMITTED", "UNKNOWN", "DELETE_PENDING", "DELETED"}
     for name in play.nodes or ["node-1"]:
         play.node(name)
-    with world.api() as api:
-        for gid, state in world.outside.states().items():
-            if state == "UNKNOWN":
-                operation_id = operation(api, gid)["operation_id"]
-                lookup = reconcile(api, gid, "LOOKUP")["lookup"]
-                found = lookup.get("operation_id") == operation_id
-                assert found is (operation_id in world.upstream.effects(gid))
-                reconcile(api, gid, "SUBMITTED" if found else "NOT_SUBMITTED")
-        assert "UNKNOWN" not in world.outside.states().values()
-        for gid in sorted({*world.outside.states(), *world.outside.shown()}):
-            finish(play, api, gid)
+    for gid, state in world.outside.states().items():
+        if state == "UNKNOWN":
+            operation_id = world.operation(gid)["operation_id"]
+            found = world.decided(gid, "LOOKUP")["lookup"].get("operation_id") == operation_id
+            assert found is (operation_id in world.upstream.effects(gid))
+            world.decided(gid, "SUBMITTED" if found else "NOT_SUBMITTED")
+    assert "UNKNOWN" not in world.outside.states().values()
+    for gid in sorted({*world.outside.states(), *world.outside.shown()}):
+        finish(play, gid)
     assert set(world.outside.states().values()) <= {"DELETED"}
     assert world.outside.shown() == {}
 
 
-def finish(play: Play, api: Api, gid: int) -> None:
+def finish(play: Play, gid: int) -> None:
     """A row that is alive is downloaded and deleted; each command reaches its node, under the id that is known."""
-    now = operation(api, gid)
-    if now["state"] == "SUBMITTED":
-        if now["status"] == "SUBMITTED":
-            play.node_of(api, gid).wait_for(
-                lambda event: is_command(gid)(event) and event["operationId"] == now["operation_id"]
-            )
-        api.call("DELETE", f"/v1/operations/{gid}").expect(202)
-    elif now.get("status") == "DELETE_FAILED":
-        api.call("DELETE", f"/v1/operations/{gid}").expect(202)
-    if now["state"] != "DELETED":
-        delete_id = operation(api, gid)["delete_operation_id"]
-        node = play.node_of(api, gid)
-        node.wait_for(lambda event: is_command(gid, "DELETE")(event) and event["operationId"] == delete_id)
-        node.tell(do="report", tasks=[{"gid": gid, "deleted": True}], report_id=f"rest-{gid}")
-        node.wait_for(is_ack(f"rest-{gid}"))
+    world = play.world
+
+    def its_node() -> Peer:
+        return play.nodes[eventually(lambda: world.operation(gid).get("storage_node"))]
+
+    now = world.operation(gid)
+    if now["state"] == "DELETED":
+        return
+    if now["status"] == "SUBMITTED":
+        its_node().command(gid, operationId=now["operation_id"])
+    if now["status"] != "DELETE_PENDING":
+        now = world.delete_operation(gid)
+    node = its_node()
+    node.command(gid, "DELETE", operationId=now["delete_operation_id"])
+    node.ack(node.report({"gid": gid, "deleted": True}))
 
 
-def assert_told_after_all(world: World, webhook: Webhook) -> None:
+def assert_notified_after_all(world: World, webhook: Receiver) -> None:
     """Every notification reaches the receiver, under one id, however often it was sent."""
-    expected = {
-        (row[0], row[1], row[2])
-        for row in world.outside.rows("SELECT notification_id, operation_id, status FROM orbit_notification")
-    }
-    eventually(lambda: set(webhook.told) == expected, 60, describe=lambda: expected ^ set(webhook.told))
-    by_meaning = [(operation_id, status) for _, operation_id, status in set(webhook.told)]
-    assert len(by_meaning) == len(set(by_meaning)), "one generation told one status under two ids"
+
+    def received() -> set[tuple[str, str, str]]:
+        return {(body["id"], body["operation_id"], body["status"]) for body in webhook.bodies}
+
+    expected = set(world.outside.rows("SELECT notification_id, operation_id, status FROM orbit_notification"))
+    # One that a killed node had taken waits 20 s for its sender.
+    world.outside.rows("UPDATE orbit_notification SET next_attempt_at = 0 WHERE next_attempt_at IS NOT NULL")
+    eventually(lambda: received() == expected, describe=lambda: expected ^ received())
+    assert len({one[1:] for one in expected}) == len(expected), "one status of one generation has two ids"
 
 
 @pytest.mark.slow
-def test_a_delete_whose_confirmation_dies_with_the_node_is_confirmed_again(world: World, webhook: Webhook):
-    play = Play(world, webhook, itertools.count(1))
-    server = play.start(None)
-    play.delete()
-    storage = play.nodes["node-1"]
-    server.kill()
-    server = play.start("lifecycle.report.before_commit")
-    play.node()
-    storage.tell(do="report", tasks=[{"gid": play.gid, "deleted": True}], report_id="gone")
-    assert_killed(server, "lifecycle.report.before_commit")
-    assert world.outside.states()[play.gid] == "DELETE_PENDING"
-    assert "gone" not in storage.acknowledged()
-    play.start(None)
-    play.node()  # keeps what was not acknowledged, and sends it again
-    storage.wait_for(is_ack("gone"))
-    assert world.outside.states()[play.gid] == "DELETED"
+def test_a_delete_whose_confirmation_dies_with_the_node_is_confirmed_again(world: World):
+    play, server = Play(world, gid=1), start_crashing(world, ["lifecycle.report.before_commit:2"])
+    eventually(server.is_ready_or_dead, 120)
+    play.confirm()
+    assert_killed(server, times=1)
+    assert world.outside.states() == {1: "DELETE_PENDING"}
+    assert "gone-1" not in play.nodes["node-1"].acknowledged()
+    server.signal(signal.SIGUSR1)
+    eventually(server.is_ready_or_dead, 120)
+    play.node().ack("gone-1")  # it keeps what was not acknowledged, and sends it again
+    assert world.outside.states() == {1: "DELETED"}
     world.assert_sound()

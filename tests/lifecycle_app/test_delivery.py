@@ -7,27 +7,21 @@ from django.db.models import F
 
 from lifecycle_app.domain import delivery, storage_nodes
 from lifecycle_app.domain.ownership import Owner
-from lifecycle_app.models import StorageNode
+from lifecycle_app.models import LifecycleTask, StorageNode
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
-from tasks_app import ids
-from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tenants import credentials
 from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.instants import process_now_us
-from tasks_app.transactions import unit
-from tests.lifecycle_app.site import Site, alive, dead, make_site, new_owner, principal_with, progress
-from tests.tasks_app.factories import make_tenant
+from tasks_app.models import Credential, Node
+from tests.lifecycle_app.site import Site, alive, make_site, new_id, progress
+from tests.support.in_turn import in_turn
+from tests.tasks_app.factories import make_tenant, revoke
 
-V2, LEGACY = StorageProtocol.V2, StorageProtocol.LEGACY
+V2 = StorageProtocol.V2
 
 
 def assigned(site: Site) -> dict[int, str | None]:
     delivery.assign_waiting([site.namespace_id])
-    names = dict(StorageNode.objects.values_list("storage_node_id", "name"))
-    from lifecycle_app.models import LifecycleTask
-
-    rows = LifecycleTask.objects.filter(namespace_id=site.namespace_id).order_by("gid")
-    return {row.gid: names.get(row.storage_node_id or "") for row in rows}
+    return dict(LifecycleTask.objects.filter(namespace_id=site.namespace_id).values_list("gid", "storage_node__name"))
 
 
 class TestChoosingTheNode:
@@ -56,44 +50,29 @@ class TestChoosingTheNode:
         storage_nodes.disconnected(a)
         b = site.connect("b")
         assert assigned(site) == {1: "a"}
-        assert site.told(b) == []
+        assert site.commands(b) == []
 
     def test_nobody_connected_means_that_the_row_waits(self, site: Site):
         site.submitted(1)
         assert assigned(site) == {1: None}
         node = site.connect("late")
-        assert [command.gid for command in site.told(node)] == [1]
+        assert [command.gid for command in site.commands(node)] == [1]
 
-    def test_a_connection_that_died_with_its_orbit_node_is_none(self, site: Site):
-        gone = alive(new_owner())
-        site.connect("a", owner=gone)
-        dead(gone)
+    def test_no_node_is_chosen_whose_orbit_node_is_gone_silent_or_restarted_nor_one_of_another_namespace(self, site):
+        gone, silent, restarted = alive(), alive(seconds_ago=31), alive()
+        for owner in (gone, silent, restarted):
+            site.connect(f"on {owner.node_id}", owner=owner)
+        Node.objects.filter(node_id=gone.node_id).delete()
+        alive(Owner(restarted.node_id, new_id()))
+        make_site(site.play).connect("of another namespace")
         site.submitted(1)
         assert assigned(site) == {1: None}
 
-    def test_a_connection_of_an_orbit_node_that_is_silent_for_thirty_seconds_is_none(self, site: Site):
-        silent = alive(new_owner(), seconds_ago=31)
-        site.connect("a", owner=silent)
+    def test_a_row_that_is_deleted_before_it_was_sent_gets_a_node_and_is_only_deleted(self, site: Site):
         site.submitted(1)
-        assert assigned(site) == {1: None}
-
-    def test_a_restarted_orbit_node_holds_none_of_the_old_connections(self, site: Site):
-        site.connect("a")
-        site.submitted(1)
-        alive(Owner(site.owner.node_id, ids.new_id(process_now_us())))
-        assert assigned(site) == {1: None}
-
-    def test_nodes_of_another_namespace_are_not_asked(self, site: Site):
-        other = make_site(site.play)
-        other.connect("a")
-        site.submitted(1)
-        assert assigned(site) == {1: None}
-
-    def test_a_row_whose_delete_waits_gets_a_node_too(self, site: Site):
-        site.submitted(1)
-        delete_id = site.delete(1).delete_operation_id
+        delete_id = site.delete(1)
         node = site.connect()
-        assert [(c.action, c.operation_id) for c in site.told(node)] == [(CommandAction.DELETE, delete_id)]
+        assert [(c.action, c.operation_id) for c in site.commands(node)] == [(CommandAction.DELETE, delete_id)]
 
 
 class TestSending:
@@ -106,16 +85,11 @@ class TestSending:
         assert delivery.take_commands(busy, V2)
         assert delivery.with_work([a, b]) == []
 
-    def test_a_row_that_is_deleted_before_it_was_sent_is_only_deleted(self, site: Site):
-        site.submitted(1)
-        site.delete(1)
-        assert [c.action for c in site.told(site.connect())] == [CommandAction.DELETE]
-
     def test_a_connection_that_was_replaced_takes_nothing(self, site: Site):
         site.submitted(1)
         old, new = site.connect("a"), site.connect("a")
-        assert site.told(old) == []
-        assert [command.gid for command in site.told(new)] == [1]
+        assert site.commands(old) == []
+        assert [command.gid for command in site.commands(new)] == [1]
 
     def test_more_than_a_batch_leaves_in_batches(self, site: Site, monkeypatch):
         monkeypatch.setattr(delivery, "DELIVERY_BATCH", 2)
@@ -123,7 +97,7 @@ class TestSending:
             site.submitted(gid)
         node = site.connect()
         sent = []
-        while commands := site.told(node):
+        while commands := site.commands(node):
             assert len(commands) <= 2
             sent += [command.gid for command in commands]
         assert sent == [1, 2, 3, 4, 5]
@@ -152,7 +126,7 @@ class TestConnections:
     def test_a_connection_that_its_process_does_not_have_is_ended_and_gets_no_rows(self, site: Site):
         """Its end could not be written down, because the database was away."""
         ghost, young, had = (site.connect(name) for name in ("a-ghost", "b-young", "c-had"))
-        elsewhere = storage_nodes.connect(site.tenant.principal, "d-elsewhere", token="", owner=alive(new_owner()))
+        elsewhere = site.connect("d-elsewhere", owner=alive())
         StorageNode.objects.exclude(name="b-young").update(connected_at=F("connected_at") - 11_000_000)
         storage_nodes.forget_ghosts(site.owner, [had])
         connections = dict(StorageNode.objects.values_list("name", "connection_id"))
@@ -161,23 +135,15 @@ class TestConnections:
             "d-elsewhere": elsewhere.connection_id,
         }  # fmt: skip
         site.submitted(7)
-        assert site.told(ghost) == []
-        row = site.row(7)
-        assert row is not None and row.storage_node_id != ghost.storage_node_id
+        assert site.commands(ghost) == []
+        assert site.row(7).storage_node_id != ghost.storage_node_id
 
     def test_without_the_action_nobody_connects(self, site: Site):
-        principal = principal_with(site, ["tasks:read", "operations:write"])
-        token = unit(
-            lambda tx: credentials.issue_credential(
-                tx, namespace_id=principal.namespace_id, actions=["tasks:read"], queue_ids=None,
-                expires_in_seconds=None, actor=SYSTEM,
-            )
-        ).token  # fmt: skip
         with pytest.raises(PermissionDenied):
-            storage_nodes.authenticate_node(token)
+            storage_nodes.authenticate_node(make_tenant(actions=["tasks:read", "operations:write"]).token)
         assert StorageNode.objects.count() == 0
 
-    @pytest.mark.parametrize("token", ["", "orbit_nonsense"])
+    @in_turn("token", ["", "orbit_nonsense"])
     def test_without_a_valid_token_nobody_connects(self, site: Site, token):
         with pytest.raises(Unauthenticated):
             storage_nodes.authenticate_node(token)
@@ -190,8 +156,15 @@ class TestConnections:
     def test_a_revoked_credential_ends_the_connection(self, site: Site):
         connected = site.connect()
         assert storage_nodes.without_credential([connected]) == set()
-        unit(lambda tx: credentials.revoke_credential(tx, site.tenant.credential_id, actor=SYSTEM))
+        revoke(site.tenant)
         assert storage_nodes.without_credential([connected]) == {connected}
+
+    def test_an_expired_credential_ends_it_too(self, site: Site):
+        connected = site.connect()
+        for seconds, ended in ((60, set()), (-1, {connected})):
+            expiry = {"created_at": 0, "expires_at": process_now_us() + seconds * 1_000_000}
+            Credential.objects.filter(pk=connected.credential_id).update(**expiry)
+            assert storage_nodes.without_credential([connected]) == ended
 
     def test_the_same_gid_reported_by_another_namespaces_node_is_unknown(self, site: Site):
         intent = site.submitted(7)

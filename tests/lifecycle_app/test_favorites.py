@@ -4,17 +4,18 @@ import pytest
 
 from lifecycle_app.domain import operations
 from tasks_app.errors import NotFound
-from tests.lifecycle_app.site import Site, confirm, count
+from tests.lifecycle_app.site import Site, confirm
+from tests.tasks_app.factories import rows_of
 
 
 def test_marking_and_taking_back_may_be_repeated(site: Site):
     site.submitted(7)
     made_now = [operations.add_favorite(site.namespace_id, 7, requester)[1] for requester in ("ana", "ana", "Ana")]
     assert made_now == [True, False, True]
-    assert count("orbit_favorite") == 2
+    assert len(rows_of("orbit_favorite")) == 2
     operations.remove_favorite(site.namespace_id, 7, "ana")
     operations.remove_favorite(site.namespace_id, 7, "ana")
-    assert count("orbit_favorite") == 1
+    assert len(rows_of("orbit_favorite")) == 1
 
 
 def test_what_is_not_there_cannot_be_liked(site: Site):
@@ -26,13 +27,11 @@ def test_what_is_not_there_cannot_be_liked(site: Site):
 
 
 def test_they_go_when_the_delete_is_confirmed_and_not_before(site: Site):
-    site.submitted(7)
+    _, node = site.delivered(7)
     site.submitted(8)
     operations.add_favorite(site.namespace_id, 7, "ana")
     operations.add_favorite(site.namespace_id, 8, "ana")
-    node = site.connect()
-    site.told(node)
-    delete_id = site.delete(7).delete_operation_id
-    assert count("orbit_favorite") == 2
+    delete_id = site.delete(7)
+    assert len(rows_of("orbit_favorite")) == 2
     site.report(node, confirm(7, delete_id))
-    assert count("orbit_favorite") == 1
+    assert len(rows_of("orbit_favorite")) == 1

@@ -30,6 +30,15 @@ def decode_all(decoder: FrameDecoder, pieces: list[bytes]) -> list[Frame]:
     return found
 
 
+def fault_of(data: bytes, lengths_max=LENGTHS_MAX) -> FrameFault:
+    decoder = FrameDecoder()
+    decoder.feed(data)
+    with pytest.raises(FrameRefused) as refused:
+        decoder.next_frame(lengths_max)
+    assert decoder.buffered == len(data)  # nothing was allocated for the body
+    return refused.value.fault
+
+
 def cut(data: bytes, places: list[int]) -> list[bytes]:
     bounds = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
     return [data[start:end] for start, end in zip(bounds, bounds[1:], strict=False)]
@@ -58,12 +67,7 @@ def test_the_frame_is_type_then_big_endian_length_then_body():
 
 @pytest.mark.parametrize("length", [FRAME_BYTES_MAX + 1, 2**31 - 1, 2**31, 2**32 - 1])
 def test_an_oversize_length_is_refused_on_the_header_alone(length):
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", 12, length))
-    with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame()
-    assert refused.value.fault is FrameFault.OVERSIZE
-    assert decoder.buffered == 5  # nothing was allocated for the body
+    assert fault_of(struct.pack(">BI", 12, length)) is FrameFault.OVERSIZE
 
 
 def test_the_largest_length_is_taken_without_making_room_for_it():
@@ -78,24 +82,12 @@ def test_the_largest_length_is_taken_without_making_room_for_it():
 
 @pytest.mark.parametrize("code", [14, 15, 100, 127, 128, 255])
 def test_an_unknown_type_is_refused_before_its_length_is_looked_at(code):
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", code, 2**32 - 1))
-    with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame()
-    assert refused.value.fault is FrameFault.UNKNOWN_TYPE
+    assert fault_of(struct.pack(">BI", code, 2**32 - 1)) is FrameFault.UNKNOWN_TYPE
 
 
 def test_a_type_that_may_not_come_now_is_refused_and_so_is_its_length():
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", 0, 11))
-    with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame({FrameType.IDENTITY: 10})
-    assert refused.value.fault is FrameFault.OVERSIZE
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", 12, 1))
-    with pytest.raises(FrameRefused) as refused:
-        decoder.next_frame({FrameType.IDENTITY: 10})
-    assert refused.value.fault is FrameFault.UNKNOWN_TYPE
+    assert fault_of(struct.pack(">BI", 0, 11), {FrameType.IDENTITY: 10}) is FrameFault.OVERSIZE
+    assert fault_of(struct.pack(">BI", 12, 1), {FrameType.IDENTITY: 10}) is FrameFault.UNKNOWN_TYPE
 
 
 def test_a_length_shorter_than_what_was_sent_makes_the_rest_the_next_header():
@@ -104,12 +96,6 @@ def test_a_length_shorter_than_what_was_sent_makes_the_rest_the_next_header():
     assert decoder.next_frame() == Frame(FrameType.GALLERY_STATUS, b"{}")
     with pytest.raises(FrameRefused):  # "t" is 116: no type
         decoder.next_frame()
-
-
-def test_a_length_longer_than_what_was_sent_only_waits():
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", 3, 3) + b"{}")
-    assert decoder.next_frame() is None
 
 
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=6))

@@ -6,27 +6,26 @@ import socket
 
 import pytest
 
-from tests.lifecycle_app.world import World
 from tests.support.server import manage
 
 pytestmark = pytest.mark.slow
 
 
-def test_without_an_address_it_says_what_is_missing(world: World):
-    done = manage(world.database_url, "orbit_node_gateway", check=False)
+def test_without_an_address_it_says_what_is_missing(world_database):
+    done = manage(world_database[0], "orbit_node_gateway", check=False)
     assert done.returncode == 2
     assert "give --bind HOST:PORT or set ORBIT_NODE_ADDR" in done.stderr
 
 
-def test_an_address_that_is_none_is_refused(world: World):
-    done = manage(world.database_url, "orbit_node_gateway", "--bind=127.0.0.1:70000", check=False)
+def test_an_address_that_is_none_is_refused(world_database):
+    done = manage(world_database[0], "orbit_node_gateway", "--bind=127.0.0.1:70000", check=False)
     assert done.returncode == 2
     assert "--bind" in done.stderr
 
 
-def test_an_address_that_is_taken_is_told(world: World):
+def test_an_address_that_is_taken_is_told(world_database):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        done = manage(world.database_url, "orbit_node_gateway", "--bind", address, check=False)
+        done = manage(world_database[0], "orbit_node_gateway", "--bind", address, check=False)
     assert done.returncode == 1
     assert f"cannot listen on {address}" in done.stderr

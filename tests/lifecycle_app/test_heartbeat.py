@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError
@@ -30,12 +30,9 @@ def row() -> tuple[str, str]:
 def test_a_node_that_starts_while_the_database_is_away_takes_its_name_when_it_is_back(monkeypatch: pytest.MonkeyPatch):
     node("1").recover_first()
 
-    def away(*_: Any, **__: Any) -> bool:
-        raise OperationalError(2003, "cannot connect")
-
     second = node("2")
     with monkeypatch.context() as outage:
-        outage.setattr(maintenance.ownership, "beat", away)
+        outage.setattr(maintenance.ownership, "beat", Mock(side_effect=OperationalError(2003, "cannot connect")))
         second.recover_first()
     assert row() == ("1", NodeState.STARTING)
     second._beat()
@@ -46,22 +43,16 @@ def test_a_node_that_starts_while_the_database_is_away_takes_its_name_when_it_is
     ("code", "problem"),
     [
         (1114, "the database takes no changes (error 1114)"),  # no room left
-        (
-            1290,
-            None,
-        ),  # a replica now, as 2006, gone: the check of the database itself says so, and takes it back at once
+        (1290, None),  # a replica now: the check of the database itself says so, and takes it back at once
         (1205, None),  # a lock was waited for
     ],
 )
 def test_a_database_that_refuses_changes_is_a_problem_until_it_takes_them(
     code: int, problem: str | None, monkeypatch: pytest.MonkeyPatch
 ):
-    def refuse(*_: Any, **__: Any) -> bool:
-        raise OperationalError(code, "no")
-
     one = node("1")
     with monkeypatch.context() as outage:
-        outage.setattr(maintenance.ownership, "beat", refuse)
+        outage.setattr(maintenance.ownership, "beat", Mock(side_effect=OperationalError(code, "no")))
         one._beat()
     assert one.problem() == problem
     one._beat()

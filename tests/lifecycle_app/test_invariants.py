@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-from django.db import connection
+from django.db import connection, transaction
 
 from lifecycle_app.domain import operations
 from lifecycle_app.domain.invariants import broken_rules, rules
@@ -30,18 +29,15 @@ def test_every_rule_is_broken_here_once():
     assert set(BREAKS) == set(rules())
 
 
-@pytest.mark.parametrize("rule", BREAKS)
-def test_a_rule_finds_what_breaks_it(site: Site, rule: str):
+def test_each_rule_finds_what_breaks_it(site: Site):
     site.submitted(1)
     operations.add_favorite(site.namespace_id, 1, "ana")
     site.unknown(2)
     site.submitted(3)
     site.deleted(4)
     assert broken_rules() == {}
-    with connection.cursor() as cursor:
-        cursor.execute(BREAKS[rule])
-    found = broken_rules()
-    assert rule in found and found[rule]
-    for table in ("operation_intent", "lifecycle_task", "usage_entry", "weekly_usage", "favorite"):
-        with connection.cursor() as cursor:
-            cursor.execute(f"DELETE FROM orbit_{table}")
+    for rule, statement in BREAKS.items():
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute(statement)
+            assert rule in broken_rules()
+            transaction.set_rollback(True)

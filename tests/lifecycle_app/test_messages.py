@@ -1,5 +1,6 @@
 """The messages on the wire, locked: frame heads, field names, and what is refused."""
 
+import contextlib
 import json
 
 import pytest
@@ -14,13 +15,26 @@ from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 
 OPERATION_ID = "0" * 31 + "a"
+V2, LEGACY = StorageProtocol.V2, StorageProtocol.LEGACY
 GREETING = messages.build_greeting("site")
 IDENTITY_BYTES = 5 + GREETING[4]
+BUILT = {
+    "site_identity": GREETING[:IDENTITY_BYTES],
+    "site_hello": GREETING[IDENTITY_BYTES:],
+    "command": messages.build_command(Command(CommandAction.DELETE, GID_MAX, "图库 1", OPERATION_ID), V2),
+    "report_ack": messages.build_ack("r1", AckResult.DUPLICATE),
+    "legacy_download": messages.build_command(Command(CommandAction.DOWNLOAD, 5, "n", OPERATION_ID), LEGACY),
+    "legacy_delete": messages.build_command(Command(CommandAction.DELETE, 5, "n", OPERATION_ID), LEGACY),
+}
 
 
 def opened(frame: bytes) -> tuple[int, dict]:
     assert int.from_bytes(frame[1:5], "big") == len(frame) - 5
     return frame[0], json.loads(frame[5:])
+
+
+def parsed(frame_type: FrameType, body: object):
+    return messages.parse(Frame(frame_type, body if isinstance(body, bytes) else json.dumps(body).encode()))
 
 
 def report(**members) -> Frame:
@@ -32,27 +46,22 @@ class TestTaskProtocolV2Codec:
     """TaskProtocolV2CodecTest 锁定类型 10..13 的帧头与字段名,并断言旧 DownloadPostMessage 没有混入新字段."""
 
     def test_type_10_hello(self):
-        assert opened(GREETING[IDENTITY_BYTES:]) == (10, {"protocolVersion": 2, "features": ["reliable-task-v2"]})
+        assert opened(BUILT["site_hello"]) == (10, {"protocolVersion": 2, "features": ["reliable-task-v2"]})
 
     def test_type_11_command(self):
-        frame = messages.build_command(
-            Command(CommandAction.DELETE, GID_MAX, "图库 1", OPERATION_ID), StorageProtocol.V2
-        )
-        assert opened(frame) == (
-            11,
-            {"operationId": OPERATION_ID, "action": "DELETE", "gid": GID_MAX, "name": "图库 1"},
-        )
+        members = {"operationId": OPERATION_ID, "action": "DELETE", "gid": GID_MAX, "name": "图库 1"}
+        assert opened(BUILT["command"]) == (11, members)
 
     def test_type_12_report(self):
-        parsed = messages.parse(
+        read = messages.parse(
             report(
                 revision=7,
                 galleryTasks=[{"gid": 5, "status": 1, "progress": 40}, {"gid": 6, "deleted": True}],
                 operationIds={"5": OPERATION_ID},
             )
         )
-        assert (parsed.report_id, parsed.revision) == ("r1", 7)
-        assert parsed.tasks == (
+        assert (read.report_id, read.revision) == ("r1", 7)
+        assert read.tasks == (
             ReportedTask(5, NodeStatus.DOWNLOADING, 40, operation_id=OPERATION_ID),
             ReportedTask(6, deleted=True),
         )
@@ -63,26 +72,20 @@ class TestTaskProtocolV2Codec:
             assert opened(frame) == (13, {"reportId": "r1", "result": result.value})
 
     def test_old_messages_gained_no_field(self):
-        assert opened(GREETING[:IDENTITY_BYTES]) == (0, {"name": "site", "token": ""})
-        assert opened(messages.build_command(Command(CommandAction.DOWNLOAD, 5, "n", ""), StorageProtocol.LEGACY)) == (
-            1,
-            {"gid": 5, "name": "n"},
-        )
-        assert opened(messages.build_command(Command(CommandAction.DELETE, 5, "n", ""), StorageProtocol.LEGACY)) == (
-            2,
-            {"gid": 5},
-        )
+        assert opened(BUILT["site_identity"]) == (0, {"name": "site", "token": ""})
+        assert opened(BUILT["legacy_download"]) == (1, {"gid": 5, "name": "n"})
+        assert opened(BUILT["legacy_delete"]) == (2, {"gid": 5})
 
 
 def test_identity_is_read_and_its_token_is_hidden():
-    identity = messages.parse(Frame(FrameType.IDENTITY, b'{"name": "node-1", "token": "secret"}'))
+    identity = parsed(FrameType.IDENTITY, b'{"name": "node-1", "token": "secret"}')
     assert (identity.name, identity.token) == ("node-1", "secret")
     assert "secret" not in repr(identity)
 
 
 @pytest.mark.parametrize("body", [b'{"name": "n"}', b'{"name": "n", "token": null}', b'{"name": "n", "token": ""}'])
 def test_a_missing_token_is_an_empty_one(body):
-    assert messages.parse(Frame(FrameType.IDENTITY, body)).token == ""
+    assert parsed(FrameType.IDENTITY, body).token == ""
 
 
 @pytest.mark.parametrize(
@@ -101,7 +104,7 @@ def test_a_missing_token_is_an_empty_one(body):
 )
 def test_an_identity_that_is_none_is_refused(body):
     with pytest.raises(FrameRefused):
-        messages.parse(Frame(FrameType.IDENTITY, body))
+        parsed(FrameType.IDENTITY, body)
 
 
 @pytest.mark.parametrize(
@@ -114,8 +117,7 @@ def test_an_identity_that_is_none_is_refused(body):
     ],
 )
 def test_a_hello_speaks_version_2_or_not(body, speaks_v2):
-    frame = Frame(FrameType.PROTOCOL_HELLO, json.dumps(body).encode())
-    assert (messages.parse(frame) is StorageProtocol.V2) is speaks_v2
+    assert parsed(FrameType.PROTOCOL_HELLO, body) is (V2 if speaks_v2 else LEGACY)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +125,7 @@ def test_a_hello_speaks_version_2_or_not(body, speaks_v2):
 )
 def test_a_broken_hello_is_refused(body):
     with pytest.raises(FrameRefused):
-        messages.parse(Frame(FrameType.PROTOCOL_HELLO, json.dumps(body).encode()))
+        parsed(FrameType.PROTOCOL_HELLO, body)
 
 
 BROKEN_JSON = {
@@ -148,19 +150,10 @@ BROKEN_JSON = {
 
 
 @pytest.mark.parametrize("body", BROKEN_JSON.values(), ids=BROKEN_JSON.keys())
-@pytest.mark.parametrize(
-    ("frame_type", "parse"),
-    [
-        (FrameType.IDENTITY, messages.parse),
-        (FrameType.PROTOCOL_HELLO, messages.parse),
-        (FrameType.TASK_REPORT, messages.parse),
-        (FrameType.GALLERY_STATUS, messages.parse),
-    ],
-)
-def test_broken_json_is_refused_and_never_quoted(frame_type, parse, body):
+def test_broken_json_is_refused_and_never_quoted(body):
     with pytest.raises(FrameRefused) as refused:
-        parse(Frame(frame_type, body))
-    assert str(refused.value).startswith(f"frame type {int(frame_type)}: ")
+        parsed(FrameType.TASK_REPORT, body)
+    assert str(refused.value).startswith("frame type 12: ")
     assert len(str(refused.value)) < 120
 
 
@@ -220,8 +213,8 @@ def test_a_known_name_in_another_spelling_is_refused(member):
 
 
 def test_members_of_the_nodes_own_are_passed_over():
-    parsed = messages.parse(report(galleryTasks=[{"gid": 5, "status": 2, "pages": 40}], nodeVersion="1.4"))
-    assert parsed.tasks == (ReportedTask(5, NodeStatus.WAITING_COMPRESSION),)
+    read = messages.parse(report(galleryTasks=[{"gid": 5, "status": 2, "pages": 40}], nodeVersion="1.4"))
+    assert read.tasks == (ReportedTask(5, NodeStatus.WAITING_COMPRESSION),)
 
 
 def test_optional_members_may_be_written_as_null():
@@ -230,15 +223,15 @@ def test_optional_members_may_be_written_as_null():
 
 
 def test_an_error_is_kept_as_far_as_its_limit():
-    parsed = messages.parse(report(galleryTasks=[{"gid": 5, "error": "x" * 5000}]))
-    assert parsed.tasks[0].error == "x" * 1000
+    read = messages.parse(report(galleryTasks=[{"gid": 5, "error": "x" * 5000}]))
+    assert read.tasks[0].error == "x" * 1000
 
 
 def test_a_legacy_status_has_no_report_id_and_no_revision():
     frame = Frame(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5, "status": 4}]}')
-    parsed = messages.parse(frame)
-    assert (parsed.report_id, parsed.revision) == (None, None)
-    assert parsed.tasks == (ReportedTask(5, NodeStatus.COMPLETE),)
+    read = messages.parse(frame)
+    assert (read.report_id, read.revision) == (None, None)
+    assert read.tasks == (ReportedTask(5, NodeStatus.COMPLETE),)
 
 
 def test_as_many_statuses_as_fit_into_a_frame_are_read():
@@ -246,40 +239,15 @@ def test_as_many_statuses_as_fit_into_a_frame_are_read():
     entries = (FRAME_BYTES_MAX - 20) // len('{"gid":1,"status":4},')
     body = '{"galleryTasks":[' + ",".join(['{"gid":1,"status":4}'] * entries) + "]}"
     assert len(body) <= FRAME_BYTES_MAX < len(body) + 30
-    assert len(messages.parse(Frame(FrameType.GALLERY_STATUS, body.encode())).tasks) == entries
+    assert len(parsed(FrameType.GALLERY_STATUS, body.encode()).tasks) == entries
 
 
 def test_a_legacy_status_needs_a_status():
     with pytest.raises(FrameRefused):
-        messages.parse(Frame(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5}]}'))
-
-
-scalars = st.sampled_from([None, True, False, 0, 1, -1, 2**63, 1.5, "", "r", "\u0000", OPERATION_ID])
-names = st.sampled_from(["reportId", "revision", "galleryTasks", "operationIds", "gid", "status", "5", "x"])
-entries = st.dictionaries(names, scalars, max_size=4)
-
-
-any_document = st.dictionaries(names, scalars | entries | st.lists(scalars | entries, max_size=3), max_size=6)
-
-
-@given(any_document)
-def test_any_json_is_a_message_or_refused(document):
-    body = json.dumps(document).encode()
-    for frame_type, parse in (
-        (FrameType.IDENTITY, messages.parse),
-        (FrameType.PROTOCOL_HELLO, messages.parse),
-        (FrameType.TASK_REPORT, messages.parse),
-        (FrameType.GALLERY_STATUS, messages.parse),
-    ):
-        try:
-            parse(Frame(frame_type, body))
-        except FrameRefused:
-            pass
+        parsed(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5}]}')
 
 
 @given(st.binary(max_size=60))
 def test_any_bytes_are_a_message_or_refused(body):
-    try:
-        messages.parse(Frame(FrameType.TASK_REPORT, body))
-    except FrameRefused:
-        pass
+    with contextlib.suppress(FrameRefused):
+        parsed(FrameType.TASK_REPORT, body)

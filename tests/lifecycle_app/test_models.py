@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 from django.apps import apps
 from django.db import IntegrityError, OperationalError, connection, models
 
-from lifecycle_app.models import (
-    Favorite,
-    LifecycleTask,
-    Notification,
-    OperationIntent,
-    ReportReceipt,
-    StorageNode,
-    UsageEntry,
-    WeeklyUsage,
-)
-from tests.lifecycle_app.site import Site
+from lifecycle_app import models as rows
 from tests.support.fixtures import empty_tables
 from tests.support.in_turn import in_turn
 
@@ -26,79 +17,31 @@ ID, OTHER = "0" * 31 + "1", "0" * 31 + "2"
 NOW = 1_800_000_000_000_000
 
 
-def task(site: Site, **columns: Any) -> LifecycleTask:
-    return LifecycleTask.objects.create(
-        **{
-            "task_id": ID, "namespace_id": site.namespace_id, "gid": 7, "name": "n", "requester": "r",
-            "status": "SUBMITTED", "created_at": NOW, "updated_at": NOW, **columns,
-        }
-    )  # fmt: skip
+def maker(model: type[models.Model], **valid: Any) -> Callable[..., Any]:
+    """Makes a row that is valid as it stands. No foreign key is checked, so it needs no others."""
+    names = {field.attname for field in model._meta.fields} - {"usage_id", "favorite_id"}
+    for name in names & {model._meta.pk.attname, "namespace_id", "operation_id", "credential_id", "storage_node_id"}:
+        valid[name] = ID
+    valid |= dict.fromkeys(names & {"created_at", "updated_at", "connected_at", "last_seen_at"}, NOW)
+    return lambda **columns: model._default_manager.create(**valid | columns)
 
 
-def intent(site: Site, **columns: Any) -> OperationIntent:
-    return OperationIntent.objects.create(
-        **{
-            "intent_id": ID, "namespace_id": site.namespace_id, "gid": 7, "operation_id": ID, "state": "SUBMITTED",
-            "task_id": ID, "owner_node_id": "-", "owner_incarnation": ID, "created_at": NOW, "updated_at": NOW,
-            "submitted_at": NOW, **columns,
-        }
-    )  # fmt: skip
-
-
-def storage_node(site: Site, **columns: Any) -> StorageNode:
-    return StorageNode.objects.create(
-        **{
-            "storage_node_id": ID, "namespace_id": site.namespace_id, "name": "n",
-            "credential_id": site.tenant.credential_id, "protocol": "V2", "orbit_node_id": "o", "orbit_incarnation": ID,
-            "connected_at": NOW, "last_seen_at": NOW, "created_at": NOW, **columns,
-        }
-    )  # fmt: skip
-
-
-def notification(site: Site, **columns: Any) -> Notification:
-    return Notification.objects.create(
-        **{
-            "notification_id": ID, "namespace_id": site.namespace_id, "gid": 7, "operation_id": ID,
-            "status": "SUBMITTED", "created_at": NOW, **columns,
-        }
-    )  # fmt: skip
-
-
-def usage(site: Site, **columns: Any) -> UsageEntry:
-    return UsageEntry.objects.create(
-        **{
-            "entry_id": ID, "operation_id": ID, "namespace_id": site.namespace_id, "gid": 7, "requester": "r",
-            "week": "2026-W48", "quantity": 1, "created_at": NOW, **columns,
-        }
-    )  # fmt: skip
-
-
-def week(site: Site, **columns: Any) -> WeeklyUsage:
-    return WeeklyUsage.objects.create(
-        **{"namespace_id": site.namespace_id, "requester": "r", "week": "2026-W48", "quantity": 0, **columns}
-    )
-
-
-def receipt(site: Site, **columns: Any) -> ReportReceipt:
-    return ReportReceipt.objects.create(
-        **{
-            "receipt_id": ID,
-            "storage_node_id": ID,
-            "report_id": "r1",
-            "result": "APPLIED",
-            "created_at": NOW,
-            **columns,
-        }
-    )
-
-
-def favorite(site: Site, **columns: Any) -> Favorite:
-    return Favorite.objects.create(
-        **{"namespace_id": site.namespace_id, "gid": 7, "requester": "r", "created_at": NOW, **columns}
-    )
-
-
-MAKERS = [task, intent, storage_node, notification, usage, week, receipt, favorite]
+task = maker(rows.LifecycleTask, gid=7, name="n", requester="r", status="SUBMITTED")
+intent = maker(
+    rows.OperationIntent,
+    gid=7,
+    state="SUBMITTED",
+    task_id=ID,
+    owner_node_id="-",
+    owner_incarnation=ID,
+    submitted_at=NOW,
+)
+storage_node = maker(rows.StorageNode, name="n", protocol="V2", orbit_node_id="o", orbit_incarnation=ID)
+notification = maker(rows.Notification, gid=7, status="SUBMITTED")
+usage = maker(rows.UsageEntry, gid=7, requester="r", week="2026-W48", quantity=1)
+week = maker(rows.WeeklyUsage, requester="r", week="2026-W48", quantity=0)
+receipt = maker(rows.ReportReceipt, report_id="r1", result="APPLIED")
+favorite = maker(rows.Favorite, gid=7, requester="r")
 
 REFUSED: list[tuple[str, Any, dict[str, Any]]] = [
     ("lifecycle_task_gid_positive", task, {"gid": 0}),
@@ -134,16 +77,10 @@ REFUSED: list[tuple[str, Any, dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.parametrize("make", MAKERS, ids=lambda make: make.__name__)
-def test_the_row_is_valid_as_it_stands(site: Site, make):
-    make(site)
-    empty_tables()  # a row alone need not add up to a whole life
-
-
 @in_turn(("name", "make", "columns"), REFUSED)
-def test_the_database_refuses(site: Site, name, make, columns):
+def test_the_database_refuses(database: None, name, make, columns):
     with pytest.raises((IntegrityError, OperationalError)) as refused:
-        make(site, **columns)
+        make(**columns)
     assert name in str(refused.value)
 
 
@@ -161,15 +98,13 @@ UNIQUE: list[tuple[str, Any, dict[str, Any], dict[str, Any]]] = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("name", "make", "again", "different"), UNIQUE, ids=[f"{n}-{sorted(d)}" for n, _, _, d in UNIQUE]
-)
-def test_an_identity_is_unique_byte_for_byte(site: Site, name, make, again, different):
-    make(site)
-    with pytest.raises(IntegrityError):
-        make(site, **again)
-    make(site, **{**again, **different})
+@in_turn(("name", "make", "again", "different"), UNIQUE)
+def test_an_identity_is_unique_byte_for_byte(database: None, name, make, again, different):
     empty_tables()
+    make()
+    with pytest.raises(IntegrityError):
+        make(**again)
+    make(**again | different)
 
 
 def test_every_constraint_has_its_test():
@@ -182,12 +117,11 @@ def test_every_constraint_has_its_test():
     assert named == tested
 
 
-def test_a_delete_id_stands_for_one_generation(site: Site):
+def test_a_delete_id_stands_for_one_generation(database: None):
     deleting = {"state": "DELETE_PENDING", "delete_operation_id": OTHER}
-    intent(site, **deleting)
+    intent(**deleting)
     with pytest.raises(IntegrityError):
-        intent(site, intent_id=OTHER, operation_id=OTHER, gid=8, **deleting)
-    OperationIntent.objects.all().delete()
+        intent(intent_id=OTHER, operation_id=OTHER, gid=8, **deleting)
 
 
 def test_every_column_says_what_it_holds():
@@ -196,7 +130,7 @@ def test_every_column_says_what_it_holds():
             assert field.db_comment, f"{model.__name__}.{field.name}"
 
 
-def test_no_foreign_key_locks_a_parent(site: Site):
+def test_no_foreign_key_locks_a_parent(database: None):
     for model in apps.get_app_config("lifecycle_app").get_models():
         for field in model._meta.local_fields:
             if isinstance(field, models.ForeignKey):

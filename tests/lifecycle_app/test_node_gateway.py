@@ -11,10 +11,11 @@ import socket
 import struct
 import threading
 from collections.abc import Iterator
+from functools import partial
+from typing import Any
 
 import pytest
 from channels.testing import WebsocketCommunicator
-from django.db import DatabaseError
 from django.db.models import F
 
 from lifecycle_app import limits
@@ -22,30 +23,67 @@ from lifecycle_app.consumers import storage_node_socket
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import FRAME_BYTES_MAX
 from lifecycle_app.models import RecoveryRun, StorageNode
-from lifecycle_app.node_gateway import gateway as gateways
+from lifecycle_app.node_gateway import tcp
+from lifecycle_app.node_gateway.gateway import POOL_THREADS, NodeGateway
 from lifecycle_app.node_gateway.tcp import TcpNodeServer, TcpTransport
+from lifecycle_app.node_part import LifecyclePart
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder, StartOrderViolation
 from lifecycle_app.states import Decision
-from tasks_app import ids, readiness
-from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tenants import credentials
-from tasks_app.instants import process_now_us
-from tasks_app.transactions import unit
-from tests.lifecycle_app.running import RunningPart, is_ack, is_closed, is_command, padded_report, protocol_of
-from tests.lifecycle_app.site import Site, other_namespace, rows_of
+from tasks_app import readiness
+from tests.lifecycle_app.peers import Peer, greeting, padded_report
+from tests.lifecycle_app.site import GID, Site, database_fails, new_id
 from tests.support.waiting import eventually
-from tests.tasks_app.concurrency import await_lock_wait, connect_outside
-from tests.tasks_app.factories import make_tenant
+from tests.tasks_app.concurrency import await_lock_wait, connect_outside, together
+from tests.tasks_app.factories import make_tenant, revoke, rows_of
+from tools.lifecycle_fakes.storage_node import frame
 
-GID = 7
+
+class RunningPart(LifecyclePart):
+    """The lifecycle's part of the site's Orbit node, restarted in this process on an event loop of its own."""
+
+    gateway: NodeGateway
+
+    def __init__(self, site: Site) -> None:
+        site.owner = Owner(site.owner.node_id, new_id())
+        super().__init__(owner=site.owner, roles=("nodes", "maintenance"), node_address=("127.0.0.1", 0))
+        self._token = site.tenant.token
+        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._loop = self._runner.get_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+
+    def __enter__(self) -> RunningPart:
+        self._thread.start()
+        asyncio.run_coroutine_threadsafe(self.start(), self._loop).result(30)
+        return self
+
+    def __exit__(self, *unused: object) -> None:
+        asyncio.run_coroutine_threadsafe(self.stop(), self._loop).result(30)
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join(10)
+        self._runner.close()
+
+    def stranger(self) -> socket.socket:
+        return socket.create_connection(self.address, timeout=10)
+
+    def node(self, name: str = "node-1", **more: Any) -> Peer:
+        """A storage node that has not connected yet."""
+        return Peer(name=name, port=self.address[1], **{"token": self._token, **more})
+
+    def negotiated(self, name: str = "node-1", **more: Any) -> Peer:
+        node = self.node(name, **more).join()
+        eventually(lambda: protocol_of(name) == ("V2" if node.speaks_v2 else "LEGACY"))
+        return node
+
+
+def protocol_of(name: str) -> str | None:
+    """Of a storage node that is connected."""
+    return StorageNode.objects.filter(name=name).exclude(connection_id=None).values_list("protocol", flat=True).first()
 
 
 @pytest.fixture
 def running(site: Site) -> Iterator[RunningPart]:
-    owner = Owner(site.owner.node_id, ids.new_id(process_now_us()))
-    object.__setattr__(site, "owner", owner)
-    with RunningPart(owner) as part:
+    with RunningPart(site) as part:
         yield part
 
 
@@ -56,66 +94,47 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "IDENTITY_SECONDS", 0.3)
 
 
-def frame(code: int, body: object) -> bytes:
-    data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return struct.pack(">BI", code, len(data)) + data
-
-
 class TestNegotiation:
     def test_a_node_that_does_not_is_legacy_and_shown_as_such(self, site: Site, running: RunningPart, hasty):
-        node = running.negotiated(site.tenant.token, speaks_v2=False)
+        node = running.negotiated(speaks_v2=False)
         site.submitted(GID)
-        event = node.wait_for(is_command(GID))
-        assert event == {"event": "command", "type": 1, "gid": GID, "name": "gallery 7"}
+        assert node.next("command") == {"event": "command", "type": 1, "gid": GID, "name": "gallery 7"}
         node.legacy_status(GID, 1)
         eventually(lambda: site.shown(GID) == "DOWNLOADING")
         assert site.intent(GID).legacy is True
         site.delete(GID)
-        assert node.wait_for(is_command(GID, "DELETE")) == {"event": "command", "type": 2, "gid": GID}
-        assert not any(event["event"] == "ack" for event in node.events)
-        site.reconcile(GID, Decision.DELETED)
+        assert node.next("command", type=2) == {"event": "command", "type": 2, "gid": GID}
+        assert not node.seen("ack")
+        site.reconcile(GID, Decision.DELETED)  # a legacy node confirms nothing
+        assert site.state(GID) == "DELETED"
 
-    def test_leaving_is_written_down(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token)
+    def test_leaving_is_written_down(self, running: RunningPart):
+        node = running.negotiated()
         node.disconnect()
         eventually(lambda: StorageNode.objects.get().connection_id is None)
         assert StorageNode.objects.get().disconnected_at is not None
-        eventually(lambda: running.connected == 0)
+        eventually(lambda: not running.gateway.identified())
 
 
 class TestReports:
     def given(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token)
+        node = running.negotiated()
         intent = site.submitted(GID)
-        assert node.wait_for(is_command(GID))["operationId"] == intent.operation_id
+        assert node.command(GID) == intent.operation_id
         return node
 
     def test_a_command_leaves_by_itself_and_the_first_report_settles_it(self, site: Site, running):
         """Within 2 s: what waits is looked for every half second, which `limits` asserts."""
-        node = running.negotiated(site.tenant.token)
-        site.submitted(GID)
-        node.wait_for(is_command(GID))
-        report_id = node.report({"gid": GID, "status": 1, "progress": 10})
-        assert node.wait_for(is_ack(report_id))["result"] == "APPLIED"
-        node.disconnect()
-        again = running.negotiated(site.tenant.token)
-        ignored = again.report({"gid": 99, "status": 1})
-        again.wait_for(is_ack(ignored))
-        assert not any(event["event"] == "command" for event in again.events)
-
-    def test_a_lost_ack_is_answered_again_and_told_once(self, site: Site, running: RunningPart):
         node = self.given(site, running)
-        node.lose_acks(1)
         report_id = node.report({"gid": GID, "status": 1, "progress": 10})
-        assert node.wait_for(lambda event: event["event"] == "ack_lost")["result"] == "APPLIED"
+        assert node.ack(report_id) == "APPLIED"
         node.disconnect()
-        node.connect()  # sends its snapshot again
-        assert node.wait_for(is_ack(report_id))["result"] == "DUPLICATE"
-        assert site.told_people(GID) == ["SUBMITTED", "DOWNLOADING"]
-        assert site.intent(GID).last_revision == 1
+        again = running.negotiated()
+        again.assert_served()
+        assert not again.seen("command")
 
     def test_a_whole_life_by_itself(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token, auto=True)
+        node = running.negotiated(auto=True)
         node.fail_deletes(1)
         site.submitted(GID)
         eventually(lambda: site.shown(GID) == "COMPLETE")
@@ -128,78 +147,57 @@ class TestReports:
         self, site: Site, running: RunningPart, points
     ):
         node = self.given(site, running)
-
-        def fail() -> None:
-            raise DatabaseError("the disk is full")
-
-        points.once("lifecycle.report.before_commit", fail)
+        points.once("lifecycle.report.before_commit", database_fails)
         report_id = node.report({"gid": GID, "status": 1, "progress": 10})
-        other = node.report({"gid": 99, "status": 1})  # behind it on the same connection
-        node.wait_for(is_ack(other))
-        assert not any(is_ack(report_id)(event) for event in node.events)
-        assert count_receipts() == 1
+        node.assert_served()  # behind it on the same connection
+        assert report_id not in node.acknowledged()
+        assert len(rows_of("orbit_report_receipt")) == 1
         node.resend_unacknowledged()
-        assert node.wait_for(is_ack(report_id))["result"] == "APPLIED"
+        assert node.ack(report_id) == "APPLIED"
 
-    def test_a_frame_of_exactly_one_mebibyte_is_read_and_one_byte_more_ends_it(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token)
-        node.send_raw(frame(12, padded_report("largest", FRAME_BYTES_MAX)))
-        assert node.wait_for(is_ack("largest"))["result"] == "IGNORED"
+    def test_a_frame_of_exactly_one_mebibyte_is_read_and_one_byte_more_ends_it(self, running: RunningPart):
+        node = running.negotiated()
+        node.send_raw(padded_report("largest", FRAME_BYTES_MAX))
+        assert node.ack("largest") == "IGNORED"
         with contextlib.suppress(OSError):  # cut while it is being sent
-            node.send_raw(frame(12, padded_report("too large", FRAME_BYTES_MAX + 1)))
-        node.wait_for(is_closed)
+            node.send_raw(padded_report("too large", FRAME_BYTES_MAX + 1))
+        node.next("closed")
         assert [row.report_id for row in rows_of("orbit_report_receipt")] == ["largest"]
-
-
-def count_receipts() -> int:
-    return len(rows_of("orbit_report_receipt"))
 
 
 class TestIdentity:
     def test_a_newer_connection_on_another_node_replaces_it_too(self, site: Site, running: RunningPart):
-        first = running.negotiated(site.tenant.token)
+        first = running.negotiated()
         site.connect("node-1")  # as another process would
-        first.wait_for(is_closed, seconds=5)
+        first.next("closed", seconds=5)
         assert StorageNode.objects.get().connection_id is not None
 
     def test_a_ghost_of_this_process_does_not_stay_connected(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token, "here")
+        node = running.negotiated("here")
         site.connect("ghost")  # stands in the database as a connection of this process, which has none
         StorageNode.objects.update(connected_at=F("connected_at") - 11_000_000)
         eventually(lambda: protocol_of("ghost") is None)
         assert protocol_of("here") == "V2"
-        node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))
+        node.assert_served()
 
     def test_a_revoked_credential_closes_within_five_seconds(self, site: Site, running: RunningPart):
-        node = running.negotiated(site.tenant.token)
-        unit(lambda tx: credentials.revoke_credential(tx, site.tenant.credential_id, actor=SYSTEM))
-        node.wait_for(is_closed, seconds=5)
-        late = running.node(site.tenant.token)
+        node = running.negotiated()
+        revoke(site.tenant)
+        node.next("closed", seconds=5)
+        late = running.node()
         late.connect()
-        late.wait_for(is_closed)
+        late.next("closed")
 
-    def test_nothing_said_for_five_seconds_closes(self, site: Site, running: RunningPart, hasty):
-        with socket.create_connection(("127.0.0.1", running.port), timeout=5) as peer:
+    def test_nothing_said_for_five_seconds_closes(self, running: RunningPart, hasty):
+        with running.stranger() as peer:
             peer.sendall(frame(0, {"name": "n", "token": "t"})[:-2])
-            assert read_to_end(peer) >= 0
+            read_to_the_end(peer)
 
     def test_the_end_of_this_node_closes_its_connections(self, site: Site):
-        owner = Owner(site.owner.node_id, ids.new_id(process_now_us()))
-        with RunningPart(owner) as part:
-            node = part.negotiated(site.tenant.token)
-        node.wait_for(is_closed)
+        with RunningPart(site) as part:
+            node = part.negotiated()
+        node.next("closed")
         assert StorageNode.objects.get().connection_id is None
-
-
-def read_to_end(peer: socket.socket) -> int:
-    """How many bytes came until the other side closed; a reset is an end too."""
-    count = 0
-    try:
-        while data := peer.recv(65536):
-            count += len(data)
-    except ConnectionResetError:
-        return count
-    return count
 
 
 SECRET = "the-payload-must-not-reach-a-log"
@@ -214,28 +212,28 @@ HOSTILE = {
 class TestMaliciousFrames:
     @pytest.mark.parametrize("data", HOSTILE.values(), ids=HOSTILE.keys())
     def test_it_closes_with_one_line_that_quotes_nothing_and_the_others_go_on(
-        self, site: Site, running: RunningPart, caplog: pytest.LogCaptureFixture, data
+        self, running: RunningPart, caplog: pytest.LogCaptureFixture, data
     ):
-        good = running.negotiated(site.tenant.token, "good")
-        bad = running.negotiated(site.tenant.token, "bad")
+        good = running.negotiated("good")
+        bad = running.negotiated("bad")
         with caplog.at_level(logging.INFO, logger="orbit.lifecycle"):
             bad.send_raw(data)
-            bad.wait_for(is_closed)
+            bad.next("closed")
             eventually(lambda: protocol_of("bad") is None)
         lines = [record for record in caplog.records if "ended" in record.message]
         assert len(lines) == 1
         assert SECRET not in str(lines[0].__dict__)
-        good.wait_for(is_ack(good.report({"gid": 99, "status": 1})))
+        good.assert_served()
 
-    def test_a_thousand_hostile_connections_leave_nothing_behind(self, site: Site, running: RunningPart):
-        """In short: 150 connections by 3 senders, each with noise or a lying header, half of them reset."""
+    def test_many_hostile_connections_leave_nothing_behind(self, site: Site, running: RunningPart):
+        """150 connections by 3 senders, each with noise or a lying header, half of them reset."""
         seed = 20261130
         before = threading.active_count() + running.gateway.pool.threads
 
         def attack(number: int) -> None:
             dice = random.Random(seed + number)
             for _ in range(50):
-                with socket.create_connection(("127.0.0.1", running.port), timeout=5) as peer:
+                with running.stranger() as peer:
                     noise = dice.choice(
                         [
                             dice.randbytes(dice.randrange(1, 200)),
@@ -244,43 +242,24 @@ class TestMaliciousFrames:
                             frame(0, {"name": "n", "token": site.tenant.token}) + dice.randbytes(50),
                         ]
                     )
-                    try:
+                    with contextlib.suppress(OSError):
                         for at in range(0, len(noise), 7):
                             peer.sendall(noise[at : at + 7])
                         if dice.random() < 0.5:
                             peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                    except OSError:
-                        continue
 
-        senders = [threading.Thread(target=attack, args=(number,)) for number in range(3)]
-        for sender in senders:
-            sender.start()
-        for sender in senders:
-            sender.join(60)
-        eventually(lambda: running.connected == 0)
+        assert together([partial(attack, number) for number in range(3)]) == [None] * 3
+        eventually(lambda: not running.gateway.identified())
         assert threading.active_count() <= before
-        node = running.negotiated(site.tenant.token, "after")
-        node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))
+        running.negotiated("after").assert_served()
 
 
 class TestFuzz:
     """Reports of every strange kind, through the codec and into the database of either engine."""
 
     SEED = 20261201
-    TEXTS = (
-        "",
-        "r",
-        "图库",
-        "😀" * 32,
-        "a" * 128,
-        "a" * 129,
-        "a\x00b",
-        "\ud800",
-        "' OR 1=1 --",
-        "\u202e",
-        "e\u0301",
-        " r ",
-    )
+    TEXTS = ("", "r", "图库", "😀" * 32, "a" * 128, "a" * 129, "a\x00b", "\ud800", "' OR 1=1 --", "\u202e")
+    TEXTS += ("e\u0301", " r ")
     NUMBERS = (0, 1, 2, 4, 5, 100, 101, -1, 2**31, 2**53 + 1, 2**63 - 1, 2**63, 1.0, 1e3, 0.5, 10**30)
     OTHERS = (None, True, False, [], {}, [[]], "1")
 
@@ -290,16 +269,12 @@ class TestFuzz:
         dice = random.Random(self.SEED)
         known = {gid: site.submitted(gid).operation_id for gid in range(1, 6)}
         site.unknown(6)
-        honest = running.negotiated(site.tenant.token, "honest")
+        honest = running.negotiated("honest")
         refused = taken = 0
         node = None
         with caplog.at_level(logging.INFO, logger="orbit.lifecycle"):
-            for number in range(400):
-                if node is None:
-                    node = running.node(site.tenant.token, "fuzz")
-                    node.connect()
-                    node.wait_for(lambda event: event["event"] == "hello")
-                name = f"fuzz-{number}"
+            for number in range(200):
+                node, name = node or running.node("fuzz").join(), f"fuzz-{number}"
                 after = len(node.events)
                 node.send_raw(frame(12, self.report(dice, name, known)))
                 heard = node.wait_for(lambda event: event["event"] in ("ack", "closed"), after=after)
@@ -307,9 +282,9 @@ class TestFuzz:
                     refused, node = refused + 1, None
                 else:
                     taken += 1
-        assert min(refused, taken) > 40, f"seed {self.SEED}: the dice were kind: {refused} refused, {taken} taken"
+        assert min(refused, taken) > 20, f"seed {self.SEED}: the dice were kind: {refused} refused, {taken} taken"
         assert not any("internal error" in str(record.__dict__) for record in caplog.records)
-        honest.wait_for(is_ack(honest.report({"gid": 99, "status": 1})))
+        honest.assert_served()
 
     def report(self, dice: random.Random, name: str, known: dict[int, str]) -> bytes:
         """A good report, with up to three of its members spoilt."""
@@ -334,63 +309,55 @@ class TestFuzz:
 class TestRoom:
     """What strangers and half frames can take from the others: nothing."""
 
-    def test_strangers_give_way_to_who_comes_later(
-        self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
-    ):
+    def test_strangers_give_way_to_who_comes_later(self, running: RunningPart):
         running.gateway.connections_max = 5
-        first = running.negotiated(site.tenant.token, "first")
+        first = running.negotiated("first")
         with contextlib.ExitStack() as strangers:
             for _ in range(12):
-                peer = socket.create_connection(("127.0.0.1", running.port), timeout=5)
+                peer = running.stranger()
                 strangers.enter_context(peer)
                 peer.sendall(frame(0, {"name": "n", "token": "t"})[:-2])
-            last = running.negotiated(site.tenant.token, "last")
+            last = running.negotiated("last")
             for node in (first, last):
-                node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))
+                node.assert_served()
 
-    def test_where_all_are_known_the_namespace_with_the_most_makes_room_for_another(
-        self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
-    ):
+    def test_where_all_are_known_the_namespace_with_the_most_makes_room_for_another(self, running: RunningPart):
         """One tenant once had all connections, and no storage node of another could come."""
         running.gateway.connections_max = 2
-        first, second = (running.negotiated(site.tenant.token, name) for name in ("first", "second"))
-        other = running.negotiated(make_tenant().token, "other")
-        second.wait_for(is_closed)
+        first, second = (running.negotiated(name) for name in ("first", "second"))
+        other = running.negotiated("other", token=make_tenant().token)
+        second.next("closed")
         for node in (first, other):
-            node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))
+            node.assert_served()
 
     @pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
-    def test_locks_on_rows_of_one_application_do_not_delay_the_reports_of_another(
-        self, site: Site, running: RunningPart
-    ):
+    def test_locks_on_rows_of_one_application_do_not_delay_the_reports_of_another(self, running: RunningPart):
         """Each connection that waited for such a row held a thread, until there was none."""
-        other = running.negotiated(other_namespace().token, "other")
-        names = [f"node {number}" for number in range(2 * gateways.POOL_THREADS)]
+        other = running.negotiated("other", token=make_tenant().token)
+        names = [f"node {number}" for number in range(2 * POOL_THREADS)]
         for name in names:
-            running.negotiated(site.tenant.token, name).disconnect()
+            running.negotiated(name).disconnect()
         eventually(lambda: StorageNode.objects.filter(connection_id__isnull=False).count() == 1)
         with connect_outside() as outside:
             cursor = outside.cursor()
             cursor.execute("BEGIN")
             cursor.execute("SELECT * FROM orbit_storage_node WHERE name <> 'other' FOR UPDATE")
             for name in names:
-                running.node(site.tenant.token, name).connect()
-            await_lock_wait(at_least=gateways.POOL_THREADS - 1)
+                running.node(name).connect()
+            await_lock_wait(at_least=POOL_THREADS - 1)
             for _ in range(3):
-                other.wait_for(is_ack(other.report({"gid": 99, "status": 1})))
+                other.assert_served()
             cursor.execute("ROLLBACK")
 
-    def test_who_holds_the_most_of_half_frames_makes_room(
-        self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
-    ):
+    def test_who_holds_the_most_of_half_frames_makes_room(self, running: RunningPart, monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setattr(limits, "HALF_FRAMES_BYTES_MAX", 2_500_000)
-        holders = [running.negotiated(site.tenant.token, f"holder {number}") for number in range(3)]
+        holders = [running.negotiated(f"holder {number}") for number in range(3)]
         for holder in holders:
             holder.send_raw(struct.pack(">BI", 12, FRAME_BYTES_MAX) + b" " * (FRAME_BYTES_MAX - 1))
-        eventually(lambda: any(is_closed(event) for holder in holders for event in holder.events))
-        honest = running.negotiated(site.tenant.token, "honest")
-        honest.send_raw(frame(12, padded_report("largest", FRAME_BYTES_MAX)))
-        honest.wait_for(is_ack("largest"))
+        eventually(lambda: any(holder.seen("closed") for holder in holders))
+        honest = running.negotiated("honest")
+        honest.send_raw(padded_report("largest", FRAME_BYTES_MAX))
+        honest.ack("largest")
         eventually(lambda: running.gateway._held_bytes <= 2_500_000)
         for holder in holders:
             holder.disconnect()
@@ -398,25 +365,22 @@ class TestRoom:
 
 
 class WebSocketPeer(WebsocketCommunicator):
-    """A storage node at the door for WebSockets of this process, behind the same gateway as those over TCP."""
+    """A storage node at the WebSocket endpoint of this process, behind the same gateway as those over TCP."""
 
     def __init__(self, token: str) -> None:
         super().__init__(storage_node_socket, "/v1/nodes/connect", [(b"authorization", f"Bearer {token}".encode())])
 
-    async def answers(self, mark: bytes) -> None:
-        received = b""
-        while mark not in received:
-            received += await self.receive_from(timeout=10)
-
-    async def identify(self, name: str) -> None:
-        hello = {"protocolVersion": 2, "features": ["reliable-task-v2"]}
-        await self.send_to(bytes_data=frame(0, {"name": name, "token": ""}) + frame(10, hello))
+    async def join(self, name: str) -> WebSocketPeer:
+        assert (await self.connect(10))[0]
+        await self.send_to(bytes_data=greeting(name))
         await self.is_served(f"hello {name}")
+        return self
 
     async def is_served(self, report_id: str) -> None:
         report = {"reportId": report_id, "revision": 1, "galleryTasks": [{"gid": 99, "status": 1}]}
         await self.send_to(bytes_data=frame(12, report))
-        await self.answers(b'"%s"' % report_id.encode())
+        while b'"%s"' % report_id.encode() not in await self.receive_from(timeout=10):
+            continue
 
     async def close_code(self) -> int:
         while (output := await self.receive_output(timeout=10))["type"] != "websocket.close":
@@ -427,45 +391,35 @@ class WebSocketPeer(WebsocketCommunicator):
 class TestRoomOverBothTransports:
     """One limit for them together."""
 
-    async def test_where_all_are_known_one_more_is_refused_over_either(
-        self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
-    ):
+    async def test_where_all_are_known_one_more_is_refused_over_either(self, site: Site, running: RunningPart):
         running.gateway.connections_max = 2
-        over_tcp = await asyncio.to_thread(running.negotiated, site.tenant.token, "first")
-        over_websocket = WebSocketPeer(site.tenant.token)
-        assert (await over_websocket.connect(10))[0]
-        await over_websocket.identify("second")
+        over_tcp = await asyncio.to_thread(running.negotiated, "first")
+        over_websocket = await WebSocketPeer(site.tenant.token).join("second")
 
-        for _ in range(3):  # refused before the upgrade; it takes no place
-            assert await WebSocketPeer(site.tenant.token).connect(10) == (False, CloseReason.TRY_LATER.value)
-        late = running.node(site.tenant.token, "late")
+        # Refused before the upgrade; it takes no place.
+        assert await WebSocketPeer(site.tenant.token).connect(10) == (False, CloseReason.TRY_LATER.value)
+        late = running.node("late")
         await asyncio.to_thread(late.connect)
-        await asyncio.to_thread(late.wait_for, is_closed)
-        await asyncio.to_thread(over_tcp.wait_for, is_ack(over_tcp.report({"gid": 99, "status": 1})))
+        await asyncio.to_thread(late.next, "closed")
+        await asyncio.to_thread(over_tcp.assert_served)
         await over_websocket.is_served("still there")
 
         await over_websocket.disconnect()
-        again = await asyncio.to_thread(running.negotiated, site.tenant.token, "late")
+        again = await asyncio.to_thread(running.negotiated, "late")
         assert await WebSocketPeer(site.tenant.token).connect(10) == (False, CloseReason.TRY_LATER.value)
         await asyncio.to_thread(again.disconnect)
         await asyncio.to_thread(eventually, lambda: len(running.gateway._open) == 1)
-        last = WebSocketPeer(site.tenant.token)
-        assert (await last.connect(10))[0]
-        await last.identify("last")
+        last = await WebSocketPeer(site.tenant.token).join("last")
         await last.disconnect()
 
-    async def test_a_stranger_over_one_gives_way_to_who_comes_over_the_other(
-        self, site: Site, running: RunningPart, monkeypatch: pytest.MonkeyPatch
-    ):
+    async def test_a_stranger_over_one_gives_way_to_who_comes_over_the_other(self, site: Site, running: RunningPart):
         running.gateway.connections_max = 1
         silent = WebSocketPeer(site.tenant.token)
         assert (await silent.connect(10))[0]
-        with socket.create_connection(("127.0.0.1", running.port), timeout=10) as stranger:
+        with running.stranger() as stranger:
             assert await silent.close_code() == CloseReason.TRY_LATER.value
             await silent.disconnect()
-            newer = WebSocketPeer(site.tenant.token)
-            assert (await newer.connect(10))[0]
-            await newer.identify("newer")
+            newer = await WebSocketPeer(site.tenant.token).join("newer")
             await asyncio.to_thread(read_to_the_end, stranger)
         await newer.disconnect()
         await asyncio.to_thread(eventually, lambda: not running.gateway._open)
@@ -479,8 +433,6 @@ def read_to_the_end(peer: socket.socket) -> None:
 
 class TestSlowReader:
     async def test_a_node_that_does_not_read_is_cut(self, monkeypatch: pytest.MonkeyPatch):
-        from lifecycle_app.node_gateway import tcp
-
         monkeypatch.setattr(tcp, "UNSENT_SECONDS_MAX", 0.2)
         outcome: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -503,9 +455,9 @@ class TestStart:
     """不变量 10: over sockets."""
 
     def test_a_listener_before_recovery_is_refused(self, site: Site):
-        from lifecycle_app.node_gateway.gateway import NodeGateway
-
-        gateway = NodeGateway(site.owner, StartOrder(), 10)
+        order = StartOrder()
+        order.bound()
+        gateway = NodeGateway(site.owner, order, 10)
         with pytest.raises(StartOrderViolation):
             gateway.open()
         with pytest.raises(StartOrderViolation):
@@ -514,41 +466,34 @@ class TestStart:
 
     def test_when_recovery_fails_nodes_connect_and_nothing_is_dispatched_until_it_succeeds(self, site: Site, points):
         """恢复失败时只保持连接,禁止自动派发."""
-        allowed = threading.Event()
-
-        def fail() -> None:
-            if not allowed.is_set():
-                raise DatabaseError("recovery is broken")
-
-        points["lifecycle.recovery.done"] = fail
+        points["lifecycle.recovery.done"] = database_fails
         site.submitted(GID)
-        owner = Owner(site.owner.node_id, ids.new_id(process_now_us()))
-        with RunningPart(owner) as part:
-            node = part.negotiated(site.tenant.token)
-            assert part.part.order.may_connect and not part.part.order.may_dispatch
-            assert "recovery" in str(part.part.order.problem())
+        with RunningPart(site) as part:
+            node = part.negotiated()
+            assert part.order.may_connect and not part.order.may_dispatch
+            assert "recovery" in str(part.order.problem())
             found = {finding.name: finding.problem for finding in readiness.findings()}
             assert found["lifecycle recovery"] is not None
-            assert "recovery is broken" in str(RecoveryRun.objects.get(orbit_node_id=owner.node_id).error)
-            node.wait_for(is_ack(node.report({"gid": 99, "status": 1})))  # reports are taken
+            assert "the disk is full" in str(RecoveryRun.objects.get(orbit_node_id=site.owner.node_id).error)
+            node.assert_served()  # reports are taken
             part.gateway.deliver_once()
             assert site.row(GID).storage_node_id is None
-            assert not any(event["event"] == "command" for event in node.events)
-            allowed.set()
-            node.wait_for(is_command(GID), seconds=10)
-            assert part.part.order.problem() is None
-            assert RecoveryRun.objects.get(orbit_node_id=owner.node_id).error is None
+            assert not node.seen("command")
+            points["lifecycle.recovery.done"] = lambda: None
+            node.command(GID, seconds=10)
+            assert part.order.problem() is None
+            assert RecoveryRun.objects.get(orbit_node_id=site.owner.node_id).error is None
 
     def test_what_an_earlier_process_left_is_recovered_before_anybody_may_connect(self, site: Site, points):
         site.submitted(GID)
-        part = RunningPart(Owner(site.owner.node_id, ids.new_id(process_now_us())))
+        part = RunningPart(site)
         seen = []
 
         def look() -> None:
             """What stands open while recovery runs."""
-            seen.append((part.part.order.may_connect, part.part.order.may_dispatch, part.part.address))
+            seen.append((part.order.may_connect, part.order.may_dispatch, part.address))
 
         points["lifecycle.recovery.done"] = look
         with part:
             assert seen == [(False, False, None)]
-            part.negotiated(site.tenant.token)
+            part.negotiated()

@@ -3,41 +3,22 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from hypothesis import given
+from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
-from lifecycle_app.limits import GID_MAX
-from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType
-from lifecycle_app.node_protocol.messages import Command
+from lifecycle_app.node_protocol.frames import FrameRefused, FrameType
 from lifecycle_app.node_protocol.schema import CHANNEL_ADDRESS, FROM_NODE, FROM_SITE, node_asyncapi
 from lifecycle_app.node_protocol.session import ALLOWED, RESERVED_TYPES, CloseReason
-from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
-from tests.lifecycle_app.test_messages import GREETING, IDENTITY_BYTES, any_document, opened, report
+from tests.lifecycle_app.test_messages import BUILT, OPERATION_ID, opened, parsed, report
 
-OPERATION_ID = "0" * 31 + "a"
 DOCUMENT = node_asyncapi()
 
-BUILT: dict[str, bytes] = {
-    "site_identity": GREETING[:IDENTITY_BYTES],
-    "site_hello": GREETING[IDENTITY_BYTES:],
-    "command": messages.build_command(
-        Command(CommandAction.DELETE, GID_MAX, "图库 1", OPERATION_ID), StorageProtocol.V2
-    ),
-    "report_ack": messages.build_ack(report_id="r1", result=AckResult.DUPLICATE),
-    "legacy_download": messages.build_command(Command(CommandAction.DOWNLOAD, 5, "n", ""), StorageProtocol.LEGACY),
-    "legacy_delete": messages.build_command(Command(CommandAction.DELETE, 5, "n", ""), StorageProtocol.LEGACY),
-}
-READERS: dict[str, tuple[FrameType, Callable[[Frame], Any]]] = {
-    "node_identity": (FrameType.IDENTITY, messages.parse),
-    "node_hello": (FrameType.PROTOCOL_HELLO, messages.parse),
-    "report": (FrameType.TASK_REPORT, messages.parse),
-    "legacy_status": (FrameType.GALLERY_STATUS, messages.parse),
-}
+READ = {message.name: message.frame_type for message in FROM_NODE}
 
 
 def fits(name: str, body: Any) -> bool:
@@ -46,9 +27,8 @@ def fits(name: str, body: Any) -> bool:
 
 
 def is_read(name: str, body: Any) -> bool:
-    frame_type, parse = READERS[name]
     try:
-        parse(Frame(frame_type, json.dumps(body).encode()))
+        parsed(READ[name], body)
     except FrameRefused:
         return False
     return True
@@ -83,7 +63,7 @@ def test_every_schema_is_a_valid_one(name):
 
 def test_both_directions_of_the_one_address_and_every_frame_type_are_there():
     assert {channel["address"] for channel in DOCUMENT["channels"].values()} == {CHANNEL_ADDRESS}
-    assert set(DOCUMENT["channels"]["node"]["messages"]) == set(READERS)
+    assert set(DOCUMENT["channels"]["node"]["messages"]) == {"node_identity", "node_hello", "report", "legacy_status"}
     assert set(DOCUMENT["channels"]["site"]["messages"]) == set(BUILT)
     accepted = {frame_type for allowed in ALLOWED.values() for frame_type in allowed} - RESERVED_TYPES
     assert {message.frame_type for message in FROM_NODE} == accepted
@@ -151,7 +131,13 @@ def test_what_a_node_may_send_is_what_the_codec_reads(name, body):
     assert fits(name, body) == is_read(name, body)
 
 
+scalars = st.sampled_from([None, True, False, 0, 1, -1, 2**63, 1.5, "", "r", "\u0000", OPERATION_ID])
+names = st.sampled_from(["reportId", "revision", "galleryTasks", "operationIds", "gid", "status", "5", "x"])
+entries = st.dictionaries(names, scalars, max_size=4)
+any_document = st.dictionaries(names, scalars | entries | st.lists(scalars | entries, max_size=3), max_size=6)
+
+
 @given(any_document)
 def test_whatever_a_node_sends_fits_exactly_when_it_is_read(document):
-    for name in READERS:
+    for name in READ:
         assert fits(name, document) == is_read(name, document), name

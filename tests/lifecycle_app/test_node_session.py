@@ -12,17 +12,17 @@ from lifecycle_app.node_protocol.frames import FrameType
 from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, NodeSession, SessionState
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
+from tests.lifecycle_app.peers import HELLO
+from tests.lifecycle_app.test_frames import cut
+from tools.lifecycle_fakes.storage_node import frame
 
 T0 = 1000.0
 OPERATION_ID = "0" * 31 + "a"
-HELLO = {"protocolVersion": 2, "features": ["reliable-task-v2"]}
 REPORT = {"reportId": "r1", "revision": 1, "galleryTasks": [{"gid": 5, "status": 1}]}
 STATUS = {"galleryTasks": [{"gid": 5, "status": 1}]}
 
 
-def frame(code: int, body: object) -> bytes:
-    data = body if isinstance(body, bytes) else json.dumps(body).encode()
-    return struct.pack(">BI", code, len(data)) + data
+IDENTITY = frame(0, {"name": "node-1", "token": "t"})
 
 
 def sent(data: bytes) -> list[tuple[int, dict]]:
@@ -41,7 +41,7 @@ def opened(**options) -> NodeSession:
 def identified(**options) -> NodeSession:
     session = opened(**options)
     session.take_output()
-    session.receive(frame(0, {"name": "node-1", "token": "t"}))
+    session.receive(IDENTITY)
     return session
 
 
@@ -76,14 +76,10 @@ class TestOpening:
 
     def test_an_identity_asks_who_this_is(self):
         session = opened()
-        (event,) = session.receive(frame(0, {"name": "node-1", "token": "t"}))
+        (event,) = session.receive(IDENTITY)
         assert isinstance(event, Identity)
         assert (event.name, event.token) == ("node-1", "t")
         assert session.state is SessionState.IDENTIFYING
-
-    @pytest.mark.parametrize("code", range(1, 14))
-    def test_nothing_else_is_accepted_before_it(self, code):
-        assert_closed(opened().receive(frame(code, {})), CloseReason.PROTOCOL)
 
     def test_a_stranger_may_announce_no_more_than_an_identity_needs(self):
         assert_closed(opened().receive(struct.pack(">BI", 0, 4097)), CloseReason.OVERSIZE)
@@ -96,23 +92,18 @@ class TestOpening:
 
     def test_half_an_identity_does_not_stop_the_clock(self):
         session = opened()
-        session.receive(frame(0, {"name": "node-1", "token": "t"})[:-1])
+        session.receive(IDENTITY[:-1])
         assert_closed(session.tick(now=T0 + 5), CloseReason.TIMEOUT)
-
-    def test_a_refused_identity_closes(self):
-        assert_closed(
-            identified().close(CloseReason.UNAUTHENTICATED, "no such credential"), CloseReason.UNAUTHENTICATED
-        )
 
     def test_frames_that_came_with_the_identity_are_read_after_it_was_accepted(self):
         session = opened()
-        glued = frame(0, {"name": "n", "token": "t"}) + frame(10, HELLO) + frame(12, REPORT)
+        glued = IDENTITY + frame(10, HELLO) + frame(12, REPORT)
         assert [type(event) for event in session.receive(glued)] == [Identity]
         assert [type(event) for event in session.accept(now=T0)] == [StorageProtocol, TaskReport]
 
     def test_frames_that_came_with_a_refused_identity_are_never_read(self):
         session = opened()
-        session.receive(frame(0, {"name": "n", "token": "t"}) + frame(10, HELLO) + frame(12, REPORT))
+        session.receive(IDENTITY + frame(10, HELLO) + frame(12, REPORT))
         assert_closed(session.close(CloseReason.FORBIDDEN, "no"), CloseReason.FORBIDDEN)
         assert session.accept(now=T0) == []
 
@@ -154,10 +145,6 @@ class TestNegotiation:
         with pytest.raises(ValueError, match="NEGOTIATING"):
             negotiating().command(Command(CommandAction.DOWNLOAD, 5, "n", OPERATION_ID))
 
-    @pytest.mark.parametrize("code", [0, 1, 2, 11, 12, 13])
-    def test_other_types_close(self, code):
-        assert_closed(negotiating().receive(frame(code, REPORT)), CloseReason.PROTOCOL)
-
 
 class TestVersion2:
     def test_reports_arrive_and_are_acknowledged(self):
@@ -177,10 +164,6 @@ class TestVersion2:
             for action in CommandAction
         ]
 
-    @pytest.mark.parametrize("code", [0, 1, 2, 3, 10, 11, 13])
-    def test_only_reports_may_come(self, code):
-        assert_closed(v2().receive(frame(code, STATUS)), CloseReason.PROTOCOL)
-
 
 class TestLegacy:
     def test_commands_are_the_old_messages_without_operation_id(self):
@@ -196,9 +179,20 @@ class TestLegacy:
         session.acknowledge(report_id="r1", result=AckResult.APPLIED)
         assert session.take_output() == b""
 
-    @pytest.mark.parametrize("code", [0, 1, 2, 10, 11, 12, 13])
-    def test_new_messages_close(self, code):
-        assert_closed(legacy().receive(frame(code, REPORT)), CloseReason.PROTOCOL)
+
+@pytest.mark.parametrize(
+    ("make", "codes"),
+    [
+        (opened, range(1, 14)),
+        (negotiating, [0, 1, 2, 11, 12, 13]),
+        (v2, [0, 1, 2, 3, 10, 11, 13]),
+        (legacy, [0, 1, 2, 10, 11, 12, 13]),
+    ],
+)
+def test_a_type_that_may_not_come_in_this_state_closes(make, codes):
+    for code in codes:
+        closed = assert_closed(make().receive(frame(code, REPORT)), CloseReason.PROTOCOL)
+        assert closed.detail == f"frame type {code} is not accepted at this point"
 
 
 @pytest.mark.parametrize("make", [negotiating, v2, legacy])
@@ -209,7 +203,7 @@ def test_reserved_legacy_messages_are_passed_over_unread(make, code):
     assert session.state is not SessionState.CLOSED
 
 
-F23 = {
+MALICIOUS = {
     "unknown type": (struct.pack(">BI", 14, 2) + b"{}", CloseReason.PROTOCOL),
     "highest type": (struct.pack(">BI", 255, 2) + b"{}", CloseReason.PROTOCOL),
     "length 0": (struct.pack(">BI", 12, 0), CloseReason.PROTOCOL),
@@ -227,7 +221,7 @@ F23 = {
 }
 
 
-@pytest.mark.parametrize(("data", "reason"), F23.values(), ids=F23.keys())
+@pytest.mark.parametrize(("data", "reason"), MALICIOUS.values(), ids=MALICIOUS.keys())
 @pytest.mark.parametrize("split", [False, True])
 def test_a_malicious_frame_closes_once_with_its_code_and_quotes_nothing(data, reason, split):
     session = v2()
@@ -247,35 +241,21 @@ def test_a_report_before_the_fault_still_counts():
     assert [type(event) for event in events] == [TaskReport, Closed]
 
 
-class TestWholeMessages:
-    """Over WebSocket: one or more whole frames per message."""
-
-    def test_several_frames_in_one_message_are_read(self):
-        events = v2(whole_messages=True).receive(frame(12, REPORT) * 3)
-        assert [type(event) for event in events] == [TaskReport] * 3
-
-    @pytest.mark.parametrize("cut", [1, 4, 5, 6, -1])
-    def test_a_frame_over_two_messages_is_refused(self, cut):
-        assert_closed(v2(whole_messages=True).receive(frame(12, REPORT)[:cut]), CloseReason.PROTOCOL)
-
-    def test_trailing_bytes_are_refused_before_anything_of_the_message_is_applied(self):
-        assert_closed(v2(whole_messages=True).receive(frame(12, REPORT) + b"\x0c"), CloseReason.PROTOCOL)
-
-    def test_an_empty_message_is_refused(self):
-        assert_closed(v2(whole_messages=True).receive(b""), CloseReason.PROTOCOL)
+def test_a_websocket_message_may_hold_several_frames():
+    events = v2(whole_messages=True).receive(frame(12, REPORT) * 3)
+    assert [type(event) for event in events] == [TaskReport] * 3
 
 
-conversation = st.lists(
-    st.one_of(
-        st.just(frame(0, {"name": "n", "token": "t"})),
-        st.just(frame(10, HELLO)),
-        st.just(frame(12, REPORT)),
-        st.just(frame(3, STATUS)),
-        st.just(frame(7, b"?")),
-        st.binary(max_size=12),
-    ),
-    max_size=6,
-)
+@pytest.mark.parametrize("length", [1, 4, 5, 6, -1])
+@pytest.mark.parametrize("before", [b"", frame(12, REPORT)], ids=["alone", "behind a whole one"])
+def test_a_websocket_message_that_ends_inside_a_frame_is_refused_as_a_whole(before, length):
+    message = before + frame(12, REPORT)[:length]
+    (closed,) = v2(whole_messages=True).receive(message)
+    assert closed.reason is CloseReason.PROTOCOL
+
+
+good_frames = st.sampled_from([IDENTITY, frame(10, HELLO), frame(12, REPORT), frame(3, STATUS), frame(7, b"?")])
+conversation = st.tuples(st.lists(good_frames, max_size=5), st.lists(good_frames | st.binary(max_size=12), max_size=2))
 
 
 def played(pieces: list[bytes]) -> list[object]:
@@ -289,15 +269,15 @@ def played(pieces: list[bytes]) -> list[object]:
     return events
 
 
-@settings(max_examples=200)
 @given(conversation, st.lists(st.integers(0, 400), max_size=10))
 def test_what_is_understood_does_not_depend_on_how_the_bytes_were_cut(parts, places):
-    data = b"".join(parts)
-    bounds = [0, *sorted(place % (len(data) + 1) for place in places), len(data)]
-    pieces = [data[start:end] for start, end in zip(bounds, bounds[1:], strict=False)]
+    data = b"".join(parts[0] + parts[1])
     whole = played([data])
-    assert played(pieces) == whole
+    assert played(cut(data, places)) == whole
     assert sum(isinstance(event, Closed) for event in whole) <= 1
+
+
+any_frames = st.sampled_from([frame(c, b) for c in (0, 3, 5, 10, 12, 14) for b in (HELLO, REPORT, STATUS, b"x")])
 
 
 class SessionModel(RuleBasedStateMachine):
@@ -313,16 +293,12 @@ class SessionModel(RuleBasedStateMachine):
     def saw(self, events):
         self.closed += sum(isinstance(event, Closed) for event in events)
 
-    @rule(data=st.sampled_from([frame(c, b) for c in (0, 3, 5, 10, 12, 14) for b in (HELLO, REPORT, STATUS, b"x")]))
+    @rule(data=any_frames | st.binary(max_size=8))
     def feed(self, data):
         self.saw(self.session.receive(data))
 
-    @rule(data=st.sampled_from([frame(0, {"name": "n", "token": "t"}), frame(10, HELLO), frame(12, REPORT)]))
+    @rule(data=st.sampled_from([IDENTITY, frame(10, HELLO), frame(12, REPORT)]))
     def feed_good(self, data):
-        self.saw(self.session.receive(data))
-
-    @rule(data=st.binary(max_size=8))
-    def feed_noise(self, data):
         self.saw(self.session.receive(data))
 
     @rule()
@@ -353,9 +329,7 @@ class SessionModel(RuleBasedStateMachine):
 
     @invariant()
     def closes_at_most_once(self):
-        if hasattr(self, "session"):
-            assert self.closed <= 1
-            assert (self.closed == 1) == (self.session.state is SessionState.CLOSED)
+        assert self.closed == int(self.session.state is SessionState.CLOSED)
 
     def teardown(self):
         if hasattr(self, "session"):

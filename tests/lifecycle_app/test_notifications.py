@@ -8,8 +8,10 @@ import pytest
 from django.db import connection
 
 from lifecycle_app.domain import notifications
-from tests.lifecycle_app.site import SECOND_US, Site, rows_of
+from tests.lifecycle_app.site import Site
+from tests.support.in_turn import in_turn
 from tests.support.receiver import Receiver
+from tests.tasks_app.factories import rows_of
 
 
 @pytest.fixture
@@ -21,7 +23,7 @@ def receiver(settings):
 
 def time_passes(seconds: int) -> None:
     with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_notification SET next_attempt_at = next_attempt_at - %s", [seconds * SECOND_US])
+        cursor.execute("UPDATE orbit_notification SET next_attempt_at = next_attempt_at - %s", [seconds * 1_000_000])
 
 
 def test_the_receiver_hears_what_happened_after_the_commit(site: Site, receiver: Receiver):
@@ -71,12 +73,10 @@ def test_two_senders_do_not_send_one_twice_at_once(site: Site, receiver: Receive
 
 def test_without_a_receiver_nothing_piles_up_to_be_sent(site: Site):
     site.submitted(7)
-    assert site.told_people(7) == ["SUBMITTED"]  # the operators' pages show it
+    assert site.notified(7) == ["SUBMITTED"]  # the operators' pages show it
     assert notifications.take_due() == []
 
 
-@pytest.mark.parametrize(
-    ("attempts", "ms"), [(1, 1_000), (2, 2_000), (5, 16_000), (9, 256_000), (10, 300_000), (99, 300_000)]
-)
+@in_turn(("attempts", "ms"), [(1, 1_000), (2, 2_000), (5, 16_000), (9, 256_000), (10, 300_000), (99, 300_000)])
 def test_back_off_doubles_up_to_five_minutes(attempts, ms):
     assert notifications.backoff_ms(attempts) == ms

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from lifecycle_app.domain.reconciliation import Right, Verdict, reconcile_as_operator
@@ -9,55 +11,36 @@ from lifecycle_app.states import Decision, IntentState
 from tasks_app.domain.operations.operators import Operator
 from tasks_app.domain.operations.operators import Right as TaskRight
 from tasks_app.errors import NotFound, PermissionDenied
-from tests.lifecycle_app.site import Site, rows_of
+from tests.lifecycle_app.site import GID, Site
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, make_tenant
 
-GID = 7
 S, D = IntentState, Decision
 EVERYTHING_ELSE = frozenset(right.value for right in TaskRight) | {"lifecycle_app.view_operationintent"}
 
 
-def given(site: Site, decision: Decision) -> None:
-    """An intent that the decision fits."""
-    if decision in (D.SUBMITTED, D.NOT_SUBMITTED, D.LOOKUP):
-        site.unknown(GID)
-        return
-    site.submitted(GID)
-    site.told(site.connect("first"))
-    site.connect("second")
-    if decision is D.DELETED:
-        site.delete(GID)
-
-
 def decide(site: Site, decision: Decision, operator: Operator) -> None:
-    intent = site.intent(GID)
-    verdict = Verdict(site.namespace_id, GID, intent.operation_id, IntentState(intent.state), decision, "I looked")
-    reconcile_as_operator(operator, verdict, upstream=site.play.adapter)
-
-
-def everything() -> list[object]:
-    tables = ("operation_intent", "lifecycle_task", "usage_entry", "weekly_usage", "audit_entry", "notification")
-    return [rows_of(f"orbit_{table}") for table in tables]
+    reconcile_as_operator(operator, site.verdict(GID, decision, "因为 I looked"), upstream=site.play.adapter)
 
 
 @pytest.mark.parametrize("decision", list(Decision))
 def test_without_the_right_no_decision_is_taken_and_nobody_is_asked(site: Site, decision: Decision):
-    given(site, decision)
-    before, asked = everything(), site.play.asked()
+    site.fit_for(GID, decision)
+    before = site.everything()
     with pytest.raises(PermissionDenied) as refused:
         decide(site, decision, Operator("eve", EVERYTHING_ELSE))
     assert refused.value.details[0]["right"] == Right.RECONCILE.value
-    assert (everything(), site.play.asked()) == (before, asked)
+    assert site.everything() == before
 
 
 @pytest.mark.parametrize("decision", list(Decision))
-def test_with_the_right_it_is_taken_in_the_operators_name(site: Site, decision: Decision):
-    given(site, decision)
+def test_with_the_right_it_is_taken_in_the_operators_name_and_audited_with_its_reason(site: Site, decision: Decision):
+    site.fit_for(GID, decision)
     request_id = "0" * 31 + "a"
     decide(site, decision, Operator("bob", frozenset({Right.RECONCILE.value}), request_id))
-    (entry,) = rows_of("orbit_audit_entry", "action = 'operation.reconcile'")
+    (entry,) = site.decisions()
     assert (entry.actor_kind, entry.actor, entry.request_id) == ("USER", "bob", request_id)
+    assert (entry.reason, json.loads(entry.data)["decision"]) == ("因为 I looked", decision)
 
 
 def of(*tenants: Tenant) -> Operator:
@@ -68,18 +51,18 @@ def of(*tenants: Tenant) -> Operator:
 
 @pytest.mark.parametrize("decision", list(Decision))
 def test_an_intent_of_another_tenant_is_not_there(site: Site, decision: Decision):
-    given(site, decision)
+    site.fit_for(GID, decision)
     other = make_tenant()
-    before, asked = everything(), site.play.asked()
+    before = site.everything()
     with pytest.raises(NotFound) as theirs:
         decide(site, decision, of(other))
-    assert (everything(), site.play.asked()) == (before, asked)
+    assert site.everything() == before
     with pytest.raises(NotFound) as absent:
         verdict = Verdict(site.namespace_id, GID + 1, "a" * 32, S.UNKNOWN, D.SUBMITTED, "I looked")
         reconcile_as_operator(of(site.tenant), verdict, upstream=None)
     assert theirs.value.as_json() == absent.value.as_json()
     decide(site, decision, of(other, site.tenant))
-    assert len(rows_of("orbit_audit_entry", "action = 'operation.reconcile' AND actor = 'bob'")) == 1
+    assert [entry.actor for entry in site.decisions()] == ["bob"]
 
 
 @in_turn(

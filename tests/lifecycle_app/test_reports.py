@@ -39,71 +39,62 @@ def deleted(operation_id=OPERATION_ID, **members) -> ReportedTask:
 
 
 def decided(known, said, *, row=..., revision=4, node=NODE, adoptable=True):
-    return decide(
-        intent=known,
-        task=task() if row is ... else row,
-        entry=said,
-        revision=revision,
-        storage_node_id=node,
-        adoptable=adoptable,
-    )
+    return decide(known, task() if row is ... else row, said, revision, node, adoptable=adoptable)
 
+
+DELETING, D = intent(S.DELETE_PENDING), DisplayStatus
 
 # What is known, what is said, and what comes of it; the words are those of the published rules.
 ROWS = {
     "未知 gid 忽略但回执": (None, entry(), {"row": None}, B.UNKNOWN_GID),
-    "待删除任务的上报被丢弃": (intent(S.DELETE_PENDING), entry(), {}, B.DELETE_PENDING),
+    "待删除任务的上报被丢弃": (DELETING, entry(), {}, B.DELETE_PENDING),
     "progress of another generation while a delete waits": (
-        intent(S.DELETE_PENDING), entry(operation_id=OTHER_ID), {}, B.DELETE_PENDING
+        DELETING, entry(operation_id=OTHER_ID), {}, B.DELETE_PENDING
     ),
-    "progress without an id while a delete waits": (
-        intent(S.DELETE_PENDING), entry(operation_id=None), {}, B.DELETE_PENDING
-    ),
+    "progress without an id while a delete waits": (DELETING, entry(operation_id=None), {}, B.DELETE_PENDING),
     "progress under the delete's own id is no confirmation": (
-        intent(S.DELETE_PENDING), entry(operation_id=DELETE_ID), {}, B.DELETE_PENDING
+        DELETING, entry(operation_id=DELETE_ID), {}, B.DELETE_PENDING
     ),
-    "删除意图 ID 不匹配时不得完成删除": (intent(S.DELETE_PENDING), deleted(OTHER_ID), {}, B.DELETE_PENDING),
-    "a confirmation of the generation": (intent(S.DELETE_PENDING), deleted(), {}, B.DELETE_PENDING),
-    "a confirmation without an id": (intent(S.DELETE_PENDING), deleted(None), {}, B.DELETE_PENDING),
+    "删除意图 ID 不匹配时不得完成删除": (DELETING, deleted(OTHER_ID), {}, B.DELETE_PENDING),
+    "a confirmation of the generation": (DELETING, deleted(), {}, B.DELETE_PENDING),
+    "a confirmation without an id": (DELETING, deleted(None), {}, B.DELETE_PENDING),
     "the confirmation ends the delete whatever the revision": (
         intent(S.DELETE_PENDING, last_revision=99), deleted(DELETE_ID), {"revision": 1}, DeleteAnswer.CONFIRMED
     ),
     "a confirmation from a node that was not told": (
-        intent(S.DELETE_PENDING), deleted(DELETE_ID), {"node": OTHER_NODE}, B.OTHER_STORAGE_NODE
+        DELETING, deleted(DELETE_ID), {"node": OTHER_NODE}, B.OTHER_STORAGE_NODE
     ),
     "a failure keeps the row": (
-        intent(S.DELETE_PENDING), entry(status=None, error="read-only", operation_id=DELETE_ID), {},
+        DELETING, entry(status=None, error="read-only", operation_id=DELETE_ID), {},
         DeleteAnswer.FAILED,
     ),
     "confirmation and failure at once are a failure": (
-        intent(S.DELETE_PENDING), deleted(DELETE_ID, error="half"), {}, DeleteAnswer.FAILED
+        DELETING, deleted(DELETE_ID, error="half"), {}, DeleteAnswer.FAILED
     ),
     "files that a node lost take no row with them": (intent(), deleted(), {}, B.NOT_DELETING),
     "an entry that says nothing": (intent(), entry(status=None), {}, B.NOTHING_SAID),
     "新 v2 已知世代缺归属的上报仍被拒": (intent(), entry(operation_id=None), {}, B.NO_OPERATION_ID),
     "旧节点不带 operationId 的连续上报保持可接受": (
-        intent(legacy=True), entry(operation_id=None, progress=20), {}, Move(DisplayStatus.DOWNLOADING, 20, 4)
+        intent(legacy=True), entry(operation_id=None, progress=20), {}, Move(D.DOWNLOADING, 20, 4)
     ),
     "an old node that counts no revisions": (
-        intent(legacy=True), entry(operation_id=None), {"revision": None}, Move(DisplayStatus.DOWNLOADING, 10, 3)
+        intent(legacy=True), entry(operation_id=None), {"revision": None}, Move(D.DOWNLOADING, 10, 3)
     ),
     "status, progress and revision move": (
-        intent(), entry(status=NodeStatus.COMPRESSING, progress=80), {}, Move(DisplayStatus.COMPRESSING, 80, 4)
+        intent(), entry(status=NodeStatus.COMPRESSING, progress=80), {}, Move(D.COMPRESSING, 80, 4)
     ),
-    "progress alone keeps the status": (
-        intent(), entry(status=None, progress=55), {}, Move(DisplayStatus.SUBMITTED, 55, 4)
-    ),
-    "status alone keeps the progress": (intent(), entry(), {}, Move(DisplayStatus.DOWNLOADING, 10, 4)),
+    "progress alone keeps the status": (intent(), entry(status=None, progress=55), {}, Move(D.SUBMITTED, 55, 4)),
+    "status alone keeps the progress": (intent(), entry(), {}, Move(D.DOWNLOADING, 10, 4)),
     "complete without progress is complete": (
-        intent(), entry(status=NodeStatus.COMPLETE), {}, Move(DisplayStatus.COMPLETE, 100, 4)
+        intent(), entry(status=NodeStatus.COMPLETE), {}, Move(D.COMPLETE, 100, 4)
     ),
     "a row without a node takes its reporter": (
         intent(), entry(), {"row": task(storage_node_id=None), "node": OTHER_NODE},
-        Move(DisplayStatus.DOWNLOADING, 10, 4),
+        Move(D.DOWNLOADING, 10, 4),
     ),
     # the first row of the table that fits decides
     "a delete that waits goes before the node and the generation": (
-        intent(S.DELETE_PENDING), entry(operation_id=OTHER_ID), {"node": OTHER_NODE}, B.DELETE_PENDING
+        DELETING, entry(operation_id=OTHER_ID), {"node": OTHER_NODE}, B.DELETE_PENDING
     ),
     "the generation goes before the revision": (
         intent(), entry(operation_id=OTHER_ID), {"revision": 1}, B.OTHER_GENERATION
@@ -173,7 +164,7 @@ entries = st.builds(
 @given(st.none() | known_intents, entries, st.none() | st.integers(1, 8), st.sampled_from([NODE, OTHER_NODE]))
 def test_no_report_can_break_what_must_hold(known, said, revision, node):
     row = None if known is not None and known.state == S.DELETED else task()
-    decision = decide(intent=known, task=row, entry=said, revision=revision, storage_node_id=node)
+    decision = decide(known, row, said, revision, node)
     if isinstance(decision, Move):
         assert node == NODE
         assert known is None or known.state == S.SUBMITTED

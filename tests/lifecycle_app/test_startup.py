@@ -23,25 +23,12 @@ def test_bind_then_recover_then_connect_then_dispatch():
     assert order.may_connect and order.may_dispatch
 
 
-def test_recovery_before_binding_is_refused():
-    with pytest.raises(StartOrderViolation):
-        StartOrder().recovery_ended(None)
-
-
-def test_connections_before_recovery_are_refused():
-    order = StartOrder()
-    with pytest.raises(StartOrderViolation):
-        order.connections_begin()
-    order.bound()
-    with pytest.raises(StartOrderViolation):
-        order.connections_begin()
-
-
-def test_binding_twice_is_refused():
-    order = StartOrder()
-    order.bound()
-    with pytest.raises(StartOrderViolation):
-        order.bound()
+def test_a_step_out_of_its_order_is_refused():
+    new, bound = StartOrder(), StartOrder()
+    bound.bound()
+    for step in (lambda: new.recovery_ended(None), new.connections_begin, bound.connections_begin, bound.bound):
+        with pytest.raises(StartOrderViolation):
+            step()
 
 
 def test_after_a_failed_recovery_nodes_may_connect_but_nothing_is_dispatched_and_readiness_says_so():

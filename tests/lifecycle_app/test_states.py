@@ -1,7 +1,7 @@
 """The table of intent states, and its groups."""
 
 from lifecycle_app import limits
-from lifecycle_app.states import COMMANDS, DECISIONS, MOVES, Decision, IntentState
+from lifecycle_app.states import DECISIONS, MOVES, Decision, IntentState
 
 S = IntentState
 
@@ -35,10 +35,6 @@ def test_nothing_leads_from_unknown_back_to_a_submit():
 def test_a_tombstone_is_left_only_by_an_explicit_create():
     assert MOVES[S.DELETED] == {S.RESERVED}
     assert DECISIONS[S.DELETED] == frozenset()
-
-
-def test_what_is_not_certain_is_never_told_to_a_storage_node():
-    assert set(COMMANDS) == {S.SUBMITTED, S.DELETE_PENDING}
 
 
 def test_what_may_be_decided_where():

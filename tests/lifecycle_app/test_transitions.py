@@ -16,23 +16,18 @@ from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.transactions import Tx, unit
-from tests.lifecycle_app.site import ACTOR, Site, rows_of
+from tests.lifecycle_app.site import ACTOR, GID, Site
 
-GID = 7
 S = IntentState
 WHY = Why(ACTOR, "operation.test")
 Act = Callable[[Tx, OperationIntent], object]
-
-
-def everything() -> list[object]:
-    return [rows_of(f"orbit_{table}") for table in ("operation_intent", "lifecycle_task", "audit_entry", "favorite")]
 
 
 def deleting(tx: Tx, intent: OperationIntent) -> None:
     transitions.move(tx, intent, S.DELETE_PENDING, WHY, delete_operation_id=ids.new_id(tx.now_us))
 
 
-def noting(tx: Tx, intent: OperationIntent) -> None:
+def updating(tx: Tx, intent: OperationIntent) -> None:
     transitions.update(tx, intent, last_revision=9)
 
 
@@ -42,7 +37,7 @@ def releasing(tx: Tx, intent: OperationIntent) -> None:
 
 def refused(site: Site, error: type[Exception], act: Act) -> None:
     """What is done to the locked intent raises, and leaves everything as it was."""
-    before = everything()
+    before = site.everything()
 
     def run(tx: Tx) -> None:
         intent = transitions.lock_intent(site.namespace_id, GID)
@@ -51,7 +46,7 @@ def refused(site: Site, error: type[Exception], act: Act) -> None:
 
     with pytest.raises(error):
         unit(run)
-    assert everything() == before
+    assert site.everything() == before
 
 
 @pytest.mark.parametrize(
@@ -59,7 +54,7 @@ def refused(site: Site, error: type[Exception], act: Act) -> None:
     [{"operation_id": "f" * 32}, {"state": "SUBMITTING", "submitted_at": None}],
     ids=["another generation", "another state"],
 )
-@pytest.mark.parametrize("act", [deleting, noting, releasing], ids=["move", "note", "release"])
+@pytest.mark.parametrize("act", [deleting, updating, releasing])
 def test_what_changed_behind_the_reader_is_not_changed(site: Site, act: Act, behind: dict[str, object]):
     site.unknown(GID) if act is releasing else site.submitted(GID)
 

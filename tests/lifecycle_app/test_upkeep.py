@@ -6,9 +6,8 @@ import dataclasses
 from typing import Any
 
 import pytest
-from django.db import connection
 
-from lifecycle_app.models import Notification, ReportReceipt
+from lifecycle_app.models import Notification, ReportReceipt, WeeklyUsage
 from tasks_app import ids
 from tasks_app.domain.operations import checks, retention
 from tests.tasks_app.factories import make_tenant, now
@@ -27,22 +26,22 @@ def receipt(age_days: float) -> str:
     return receipt_id
 
 
-def prune_reports() -> int:
-    (kind,) = [kind for kind in retention.kinds() if kind.name == "reports"]
+def prune(name: str) -> int:
+    (kind,) = [kind for kind in retention.kinds() if kind.name == name]
     return sum(batch.rows for batch in retention.run(kind))
 
 
 def test_receipts_of_reports_are_kept_for_30_days() -> None:
     kept = receipt(29.9)
     receipt(30.1)
-    assert prune_reports() == 1
+    assert prune("reports") == 1
     assert [found.receipt_id for found in ReportReceipt.objects.all()] == [kept]
 
 
 def test_the_period_is_a_setting(settings: Any) -> None:
     receipt(29.9)
     settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_reports_days=5)
-    assert prune_reports() == 1
+    assert prune("reports") == 1
 
 
 def notification(age_days: float, *, waits: bool) -> str:
@@ -64,18 +63,13 @@ def notification(age_days: float, *, waits: bool) -> str:
 def test_notifications_go_with_the_receipts_but_not_before_they_were_received() -> None:
     young, waiting = notification(29.9, waits=False), notification(99, waits=True)
     notification(30.1, waits=False)
-    (kind,) = [kind for kind in retention.kinds() if kind.name == "notifications"]
-    assert sum(batch.rows for batch in retention.run(kind)) == 1
+    assert prune("notifications") == 1
     assert {found.notification_id for found in Notification.objects.all()} == {young, waiting}
 
 
 def test_orbit_check_looks_at_the_lifecycle_too() -> None:
     assert list(checks.look("lifecycle")) == []
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "INSERT INTO orbit_weekly_usage (namespace_id, requester, week, quantity) VALUES (%s, %s, %s, %s)",
-            [make_tenant().namespace_id, "ada", "2026-W48", 5],
-        )
+    WeeklyUsage.objects.create(namespace_id=make_tenant().namespace_id, requester="ada", week="2026-W48", quantity=5)
     (finding,) = checks.look("lifecycle")
     assert finding.object_id == "ada"
     assert "weekly sums" in finding.text and not finding.is_note

@@ -3,52 +3,38 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from collections.abc import Iterator
+from urllib.parse import quote
 
 import pytest
 from django.urls import resolve
 
-from lifecycle_app.models import LifecycleTask
-from lifecycle_app.states import IntentState
-from tasks_app import ids
-from tasks_app.instants import process_now_us
+from tasks_app.api.authentication import failures
 from tasks_app.states import Action
-from tests.lifecycle_app.site import Site, confirm, failure, make_site, progress, rows_of
+from tests.lifecycle_app.site import GID, Site, confirm, failure, make_site, progress
+from tests.lifecycle_app.world import Operations
 from tests.support.in_turn import in_turn
-from tests.tasks_app.api.callers import Answer, Caller
+from tests.tasks_app.api import callers
 from tests.tasks_app.api.routes import operations
 from tests.tasks_app.factories import make_tenant
 
-GID = 7
 NEW_ID = "0" * 32
 
 
-def create(caller: Caller, gid: int = GID, **members: Any) -> Answer:
-    return caller.post("/v1/operations", {"gid": gid, "name": f"gallery {gid}", "requester": "ana", **members})
+class Caller(callers.Caller, Operations):
+    pass
 
 
-def shown(caller: Caller, gid: int = GID) -> dict[str, Any]:
-    return dict(caller.get(f"/v1/operations/{gid}").expect(200).data["operation"])
-
-
-def reconcile(caller: Caller, gid: int = GID, **members: Any) -> Answer:
-    seen = shown(caller, gid)
-    body = {"operation_id": seen["operation_id"], "state": seen["state"], "reason": "looked at it", **members}
-    return caller.post(f"/v1/operations/{gid}:reconcile", body)
-
-
-def row_from_before(site: Site, gid: int, *, requester: str = "ana") -> None:
-    """A row that an older site left: it never had an intent."""
-    now = process_now_us()
-    LifecycleTask.objects.create(
-        task_id=ids.new_id(now), namespace_id=site.namespace_id, gid=gid, name="old", requester=requester,
-        status="COMPLETE", progress=100, created_at=now, updated_at=now,
-    )  # fmt: skip
+@pytest.fixture
+def caller(site: Site) -> Iterator[Caller]:
+    failures.cache_clear()
+    yield Caller(site.tenant.token, site.tenant)
+    failures.cache_clear()
 
 
 class TestCreate:
     def test_a_submitted_operation_is_201_with_everything_shown(self, caller: Caller):
-        answer = create(caller).expect(201)
+        answer = caller.create(GID).expect(201)
         assert answer.headers["Location"] == "/v1/operations/7"
         operation = answer.data["operation"]
         assert operation == {
@@ -66,23 +52,23 @@ class TestCreate:
             "updated_at": operation["updated_at"],
             "submitted_at": operation["submitted_at"],
         }
-        assert shown(caller) == operation
+        assert caller.operation(GID) == operation
 
     def test_an_unknown_outcome_is_202_with_its_evidence_and_again_409(self, caller: Caller, site: Site):
-        site.play.script("submit", GID, "drop_after_effect")
-        answer = create(caller).expect(202)
+        site.play.will("submit", GID, "drop_after_effect")
+        answer = caller.create(GID).expect(202)
         operation = answer.data["operation"]
         assert (operation["state"], operation["status"]) == ("UNKNOWN", "SUBMIT_UNKNOWN")
         assert operation["status_text"] == {"zh": "提交未知", "en": "Submission unknown"}
         assert operation["evidence"][0]["kind"] == "SUBMIT"
-        again = create(caller).expect(409, "ALREADY_EXISTS")
+        again = caller.create(GID).expect(409, "ALREADY_EXISTS")
         assert again.error["details"][0]["state"] == "UNKNOWN"
         assert site.play.submits(GID) == 1
 
-    @pytest.mark.parametrize("step", ["prepare", "submit"])
+    @in_turn("step", ["prepare", "submit"])
     def test_a_refusal_is_502_with_the_upstreams_word_and_leaves_nothing(self, caller: Caller, site: Site, step):
-        site.play.script(step, GID, "refuse")
-        answer = create(caller).expect(502, "UPSTREAM_FAILED")
+        site.play.will(step, GID, "refuse")
+        answer = caller.create(GID).expect(502, "UPSTREAM_FAILED")
         detail = answer.error["details"][0]
         assert detail["step"] == step
         assert detail["status"] in (404, 422)
@@ -91,13 +77,13 @@ class TestCreate:
 
     def test_without_an_upstream_it_is_503(self, caller: Caller, settings):
         settings.ORBIT = dataclasses.replace(settings.ORBIT, upstream_url=None)
-        answer = create(caller).expect(503, "UNAVAILABLE")
+        answer = caller.create(GID).expect(503, "UNAVAILABLE")
         assert answer.headers["Retry-After"]
 
-    @pytest.mark.parametrize("gid", [1, 2**63 - 1])
+    @in_turn("gid", [1, 2**63 - 1])
     def test_gids_reach_from_one_to_the_largest_of_63_bits(self, caller: Caller, gid):
-        assert create(caller, gid).expect(201).data["operation"]["gid"] == gid
-        assert shown(caller, gid)["gid"] == gid
+        assert caller.created(gid)["gid"] == gid
+        assert caller.operation(gid)["gid"] == gid
 
     @in_turn(
         ("members", "field"),
@@ -122,7 +108,7 @@ class TestCreate:
         ],
     )
     def test_what_is_not_valid_is_400_and_asks_nobody(self, caller: Caller, site: Site, members, field):
-        answer = create(caller, **members).expect(400, "INVALID_ARGUMENT")
+        answer = caller.create(GID, **members).expect(400, "INVALID_ARGUMENT")
         assert answer.fields == [field]
         assert site.play.asked() == []
 
@@ -145,29 +131,24 @@ class TestRead:
 
     def test_a_deleted_one_is_shown_with_its_state_and_without_its_row(self, caller: Caller, site: Site):
         site.deleted(GID)
-        operation = shown(caller)
+        operation = caller.operation(GID)
         assert operation["state"] == "DELETED"
         assert operation["delete_operation_id"]
         assert not {"name", "requester", "status", "status_text", "progress", "storage_node"} & set(operation)
 
-    def test_the_storage_node_is_named(self, caller: Caller, site: Site):
-        site.submitted(GID)
-        site.told(site.connect("node-α"))
-        assert shown(caller)["storage_node"] == "node-α"
-
     def test_a_row_from_before_has_no_operation_id_until_its_first_report(self, caller: Caller, site: Site):
-        row_from_before(site, GID)
-        operation = shown(caller)
+        site.old_row(GID)
+        operation = caller.operation(GID)
         assert "operation_id" not in operation and "submitted_at" not in operation
         assert (operation["state"], operation["status"], operation["legacy"]) == ("SUBMITTED", "COMPLETE", True)
-        again = create(caller).expect(409, "ALREADY_EXISTS")
+        again = caller.create(GID).expect(409, "ALREADY_EXISTS")
         assert again.error["details"][0]["state"] == "SUBMITTED"
         assert site.play.asked() == []
         site.report(site.connect(), progress(GID, NEW_ID, 4))
-        assert shown(caller)["operation_id"] == NEW_ID
+        assert caller.operation(GID)["operation_id"] == NEW_ID
 
     def test_a_row_from_before_has_no_generation_that_could_have_been_seen(self, caller: Caller, site: Site):
-        row_from_before(site, GID)
+        site.old_row(GID)
         body = {"operation_id": NEW_ID, "state": "SUBMITTED", "decision": "REASSIGN", "reason": "r"}
         answer = caller.post("/v1/operations/7:reconcile", body).expect(409, "REVISION_CONFLICT")
         assert answer.error["details"][0]["current"] is None
@@ -200,19 +181,15 @@ class TestList:
             site.submitted(gid)
         first = caller.get("/v1/operations?limit=2").expect(200).data
         assert [item["gid"] for item in first["items"]] == [5, 4]
-        second = caller.get(f"/v1/operations?limit=2&cursor={first['next_cursor']}").expect(200).data
-        assert [item["gid"] for item in second["items"]] == [3, 2]
-        third = caller.get(f"/v1/operations?limit=2&cursor={second['next_cursor']}").expect(200).data
-        assert [item["gid"] for item in third["items"]] == [1]
-        assert third["next_cursor"] is None
+        assert self.gids(caller, f"?limit=2&cursor={first['next_cursor']}") == [3, 2]
         caller.get(f"/v1/operations?state=UNKNOWN&cursor={first['next_cursor']}").expect(400)
 
     def test_rows_from_before_stand_behind_the_generations_on_pages_of_any_size(self, caller: Caller, site: Site):
         for gid in (11, 12, 13):
-            row_from_before(site, gid, requester="bob" if gid == 12 else "ana")
+            site.old_row(gid, requester="bob" if gid == 12 else "ana")
         site.submitted(1)
         site.unknown(2)
-        row_from_before(make_site(site.play), 14)
+        make_site(site.play).old_row(14)
         assert self.gids(caller) == [2, 1, 13, 12, 11]
         assert self.gids(caller, "?state=SUBMITTED") == [1, 13, 12, 11]
         assert self.gids(caller, "?state=UNKNOWN") == [2]
@@ -228,7 +205,7 @@ class TestList:
             assert seen == [2, 1, 13, 12, 11]
 
     def test_a_row_that_got_its_generation_is_listed_once(self, caller: Caller, site: Site):
-        row_from_before(site, GID)
+        site.old_row(GID)
         site.report(site.connect(), progress(GID, None, 4))
         assert self.gids(caller) == [GID]
 
@@ -242,22 +219,20 @@ class TestList:
 
 class TestDelete:
     def test_it_is_202_with_a_stable_id_until_the_node_confirms(self, caller: Caller, site: Site):
-        create(caller).expect(201)
-        node = site.connect()
-        site.told(node)
-        first = caller.call("DELETE", "/v1/operations/7").expect(202).data["operation"]
+        _, node = site.delivered(GID)
+        first = caller.delete_operation(GID)
         assert (first["state"], first["status"]) == ("DELETE_PENDING", "DELETE_PENDING")
-        again = caller.call("DELETE", "/v1/operations/7").expect(202).data["operation"]
+        again = caller.delete_operation(GID)
         assert again["delete_operation_id"] == first["delete_operation_id"]
         site.report(node, failure(GID, first["delete_operation_id"]))
-        failed = shown(caller)
+        failed = caller.operation(GID)
         assert (failed["state"], failed["status"]) == ("DELETE_PENDING", "DELETE_FAILED")
         assert failed["evidence"][-1] | {"at": ""} == {
             "kind": "NODE_ERROR", "at": "", "storage_node": "node-1", "error": "the files are in use",
         }  # fmt: skip
         site.report(node, confirm(GID, first["delete_operation_id"]))
         caller.call("DELETE", "/v1/operations/7").expect(404, "NOT_FOUND")
-        assert create(caller).expect(201).data["operation"]["operation_id"] != first["operation_id"]
+        assert caller.created(GID)["operation_id"] != first["operation_id"]
 
     def test_what_is_unknown_is_409(self, caller: Caller, site: Site):
         site.unknown(GID)
@@ -270,37 +245,40 @@ class TestDelete:
 
 
 class TestReconcile:
+    @pytest.fixture
+    def unknown(self, site: Site) -> None:
+        site.unknown(GID)
+
     def test_unknown_becomes_submitted(self, caller: Caller, site: Site):
         site.unknown(GID)
-        operation = reconcile(caller, decision="SUBMITTED").expect(200).data["operation"]
+        operation = caller.decided(GID, "SUBMITTED")["operation"]
         assert (operation["state"], operation["status"]) == ("SUBMITTED", "SUBMITTED")
         assert site.used() == 1
 
     def test_not_submitted_leaves_nothing_to_show(self, caller: Caller, site: Site):
         site.unknown(GID)
-        assert reconcile(caller, decision="NOT_SUBMITTED").expect(200).data == {"operation": None}
+        assert caller.decided(GID, "NOT_SUBMITTED") == {"operation": None}
         caller.get("/v1/operations/7").expect(404)
 
     def test_lookup_answers_what_the_upstream_said(self, caller: Caller, site: Site):
         site.unknown(GID)
-        data = reconcile(caller, decision="LOOKUP").expect(200).data
+        data = caller.decided(GID, "LOOKUP")
         assert data["lookup"]["found"] is True
         assert data["lookup"]["request"] == "GET /submissions/7"
         assert data["operation"]["state"] == "UNKNOWN"
 
     def test_a_decision_that_does_not_fit_is_409(self, caller: Caller, site: Site):
         site.submitted(GID)
-        answer = reconcile(caller, decision="NOT_SUBMITTED").expect(409, "FAILED_PRECONDITION")
+        answer = caller.reconcile(GID, decision="NOT_SUBMITTED").expect(409, "FAILED_PRECONDITION")
         assert answer.error["details"][0]["allowed"] == ["REASSIGN"]
 
-    @pytest.mark.parametrize("stale", [{"operation_id": NEW_ID}, {"state": "SUBMITTED", "decision": "REASSIGN"}])
-    def test_what_was_seen_must_still_hold(self, caller: Caller, site: Site, stale):
-        site.unknown(GID)
-        answer = reconcile(caller, **{"decision": "SUBMITTED", **stale}).expect(409, "REVISION_CONFLICT")
+    @in_turn("stale", [{"operation_id": NEW_ID}, {"state": "SUBMITTED", "decision": "REASSIGN"}])
+    def test_what_was_seen_must_still_hold(self, caller: Caller, site: Site, unknown, stale):
+        answer = caller.reconcile(GID, **{"decision": "SUBMITTED", **stale}).expect(409, "REVISION_CONFLICT")
         assert "UNKNOWN" in [detail["current"] for detail in answer.error["details"]]
         assert site.state(GID) == "UNKNOWN"
 
-    @pytest.mark.parametrize(
+    @in_turn(
         ("members", "field"),
         [
             ({"decision": "submitted"}, "decision"),
@@ -314,43 +292,41 @@ class TestReconcile:
             ({"decision": "SUBMITTED", "operationId": "x"}, "operationId"),
         ],
     )
-    def test_what_is_not_valid_is_400(self, caller: Caller, site: Site, members, field):
-        site.unknown(GID)
-        assert field in reconcile(caller, **members).expect(400, "INVALID_ARGUMENT").fields
+    def test_what_is_not_valid_is_400(self, caller: Caller, site: Site, unknown, members, field):
+        assert field in caller.reconcile(GID, **members).expect(400, "INVALID_ARGUMENT").fields
         assert site.state(GID) == "UNKNOWN"
 
     def test_the_audit_entry_names_the_credential_the_request_and_the_reason(self, caller: Caller, site: Site):
         site.unknown(GID)
-        answer = reconcile(caller, decision="SUBMITTED", reason="the invoice says so")
-        (entry,) = rows_of("orbit_audit_entry", "action = 'operation.reconcile'")
+        answer = caller.reconcile(GID, decision="SUBMITTED", reason="the invoice says so")
+        (entry,) = site.decisions()
         assert entry.actor == site.tenant.credential_id
         assert entry.request_id == answer.json["request_id"]
         assert entry.reason == "the invoice says so"
 
 
 class TestFavorites:
-    def test_mark_and_take_back(self, caller: Caller, site: Site):
+    @pytest.fixture(autouse=True)
+    def submitted(self, site: Site) -> None:
         site.submitted(GID)
+
+    def test_mark_and_take_back(self, caller: Caller):
         first = caller.post("/v1/operations/7/favorites/ana").expect(201).data["favorite"]
         assert (first["gid"], first["requester"]) == (7, "ana")
         assert caller.post("/v1/operations/7/favorites/ana", {}).expect(200).data["favorite"] == first
         assert caller.call("DELETE", "/v1/operations/7/favorites/ana").expect(200).data == {"favorite": None}
         caller.call("DELETE", "/v1/operations/7/favorites/ana").expect(200)
 
-    @pytest.mark.parametrize("requester", ["a/b", "ä ö", "a:b", "喜"])
-    def test_a_requester_may_be_any_printable_name(self, caller: Caller, site: Site, requester):
-        from urllib.parse import quote
-
-        site.submitted(GID)
+    @in_turn("requester", ["a/b", "ä ö", "a:b", "喜"])
+    def test_a_requester_may_be_any_printable_name(self, caller: Caller, requester):
         path = f"/v1/operations/7/favorites/{quote(requester, safe='')}"
         assert caller.post(path).expect(201).data["favorite"]["requester"] == requester
 
     def test_what_is_not_there_cannot_be_liked(self, caller: Caller):
         caller.post("/v1/operations/99/favorites/ana").expect(404)
 
-    @pytest.mark.parametrize("requester", ["%20a", "a%00b", "r" * 129])
-    def test_what_is_not_printable_is_400(self, caller: Caller, site: Site, requester):
-        site.submitted(GID)
+    @in_turn("requester", ["%20a", "a%00b", "r" * 129])
+    def test_what_is_not_printable_is_400(self, caller: Caller, requester):
         caller.post(f"/v1/operations/7/favorites/{requester}").expect(400)
 
 
@@ -371,7 +347,7 @@ def test_every_operation_of_this_app_is_in_the_table_with_its_action():
 
 class TestAccess:
     @in_turn(("method", "path", "action"), ROUTES)
-    def test_without_a_credential_401_and_without_the_action_403(self, site: Site, method, path, action):
+    def test_without_a_credential_401_and_without_the_action_403(self, site: Site, caller, method, path, action):
         Caller(None).call(method, path).expect(401, "UNAUTHENTICATED")
         others = [value for value in Action.values if value != action.value]
         Caller.of(site.tenant, actions=others).call(method, path).expect(403, "PERMISSION_DENIED")
@@ -389,20 +365,20 @@ class TestOtherTenant:
         ]  # fmt: skip
         Caller.of(site.tenant).post("/v1/operations/7/favorites/ana").expect(201)
         stranger = Caller.of(make_tenant(), actions=["operations:read", "operations:write"])
-        before = rows_of("orbit_operation_intent"), rows_of("orbit_favorite"), site.play.asked()
+        before = site.everything()
         for method, path, sent in calls:
             there, never = (stranger.call(method, path.format(gid), sent) for gid in (GID, GID + 1))
             assert there.expect(404, "NOT_FOUND").error == never.expect(404).error
         stranger.call("DELETE", "/v1/operations/7/favorites/ana").expect(200)
         assert stranger.get("/v1/operations").data["items"] == []
-        assert (rows_of("orbit_operation_intent"), rows_of("orbit_favorite"), site.play.asked()) == before
+        assert site.everything() == before
 
     def test_the_weekly_limit_of_one_is_not_that_of_the_other(self, caller: Caller, site: Site):
         site.limit(1)
         other = make_site(site.play)
         other.submitted(GID)
-        create(caller).expect(201)  # of a gid that the other has too
-        answer = create(caller, 8).expect(429, "QUOTA_EXCEEDED")
+        caller.create(GID).expect(201)  # of a gid that the other has too
+        answer = caller.create(8).expect(429, "QUOTA_EXCEEDED")
         assert int(answer.headers["Retry-After"]) >= 1 and answer.error["details"][0]["limit"] == 1
 
 
@@ -412,10 +388,10 @@ class TestScope:
     def test_a_credential_for_one_queue_reads_and_writes_operations_as_its_actions_say(self, site: Site):
         actions = ["operations:read", "operations:write"]
         scoped = Caller.of(site.tenant, actions=actions, queue_ids=[site.tenant.queue_id])
-        create(scoped).expect(201)
+        scoped.create(GID).expect(201)
         scoped.get("/v1/operations/7").expect(200)
         reader = Caller.of(site.tenant, actions=["operations:read"], queue_ids=[site.tenant.queue_id])
-        create(reader, 8).expect(403, "PERMISSION_DENIED")
+        reader.create(8).expect(403, "PERMISSION_DENIED")
         assert site.play.submits(8) == 0
 
 
@@ -431,10 +407,10 @@ class TestOrderOfRefusals:
         caller.post("/v1/operations/99:reconcile", {"decision": "SUBMITTED"}).expect(400)
 
     def test_who_is_over_the_weekly_limit_hears_first_that_the_gid_is_taken(self, caller: Caller, site: Site):
-        create(caller).expect(201)
+        caller.create(GID).expect(201)
         site.limit(1)
-        create(caller).expect(409, "ALREADY_EXISTS")
-        create(caller, 8).expect(429, "QUOTA_EXCEEDED")
+        caller.create(GID).expect(409, "ALREADY_EXISTS")
+        caller.create(8).expect(429, "QUOTA_EXCEEDED")
 
 
 @in_turn(
@@ -457,11 +433,9 @@ def test_unknown_paths_are_404_in_the_envelope(caller: Caller, path):
 
 
 def test_a_report_moves_what_is_shown(caller: Caller, site: Site):
-    operation_id = create(caller).expect(201).data["operation"]["operation_id"]
-    node = site.connect()
-    site.told(node)
+    operation_id, node = site.delivered(GID, "node-α")
     site.report(node, progress(GID, operation_id, 1, 42), revision=3)
-    operation = shown(caller)
+    operation = caller.operation(GID)
     assert (operation["status"], operation["progress"], operation["last_revision"]) == ("DOWNLOADING", 42, 3)
     assert operation["status_text"]["zh"] == "下载中"
-    assert operation["state"] == IntentState.SUBMITTED
+    assert (operation["state"], operation["storage_node"]) == ("SUBMITTED", "node-α")

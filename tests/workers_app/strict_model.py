@@ -6,19 +6,29 @@ no code with the product: sums of weights are counted, slots are counted, and re
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from itertools import product
+from typing import Protocol, TypeVar
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+T = TypeVar("T")
+
 HANDLERS = ("a", "b")
 WEIGHTS = (3, 1, 1)
 QUEUES = range(len(WEIGHTS))
+MAX_STARTS = 3
 MAX_YIELDS = 2
 MIN_DELTA = 2
 PRIORITIES = (-9, -2, 0, 0, 1, 2, 5, 9)
+# Chooses among what exists at that step. A strategy made for each step would cost more than the step itself.
+PICK = st.integers(0, 255)
+
+
+def one_of(choices: Sequence[T], pick: int) -> T:
+    return choices[pick % len(choices)]
 
 
 @dataclass(eq=False)
@@ -50,21 +60,17 @@ class ModelTask:
 class Driver(Protocol):
     """The product, pure or on a database, as the machine drives it."""
 
-    def make(self, weights: Sequence[int]) -> None: ...
     def submit(self, queue: int, handler: str, priority: int) -> str: ...
-    def place(self, task_id: str) -> tuple[int, str]:
-        """Where the task stands in the line of its queue: ascending is the order."""
-        ...
+    def places(self) -> Mapping[str, tuple[int, str]]:
+        """Where each task stands in the line of its queue: ascending is the order."""
 
     def claim(self, session: ModelSession, limit: int, urgent_limit: int | None) -> list[str]: ...
     def start(self, task_id: str) -> None: ...
     def refuses_to_start(self, task_id: str) -> bool:
         """Whether the last holder of a task, who does not know yet that it was taken away, is refused."""
-        ...
 
     def finish(self, task_id: str, *, succeeded: bool) -> None:
         """A failure is repeated at once."""
-        ...
 
     def release(self, task_id: str) -> None: ...
     def cancel(self, task_id: str) -> None: ...
@@ -72,7 +78,6 @@ class Driver(Protocol):
         """`believed` is what the node takes for the session's unstarted reservations, oldest claim first; started
         meanwhile is one that the model has as running.
         """
-        ...
 
     def end_delay(self, task_id: str) -> None: ...
     def pause(self, queue: int, *, paused: bool) -> None: ...
@@ -117,7 +122,12 @@ class Model:
     # -- Claims
 
     def check_claim(
-        self, session: ModelSession, limit: int, taken: Sequence[ModelTask], place: Any, weights: Sequence[int]
+        self,
+        session: ModelSession,
+        limit: int,
+        taken: Sequence[ModelTask],
+        places: Mapping[str, tuple[int, str]],
+        weights: Sequence[int],
     ) -> None:
         """Every tier in turn gets what the tiers above leave it, its queues their shares, each in its own order."""
         candidates = self.claimable(session)
@@ -129,7 +139,7 @@ class Model:
             lines = {
                 queue: sorted(
                     (task for task in candidates if task.priority == priority and task.queue == queue),
-                    key=lambda task: place(task.task_id),
+                    key=lambda task: places[task.task_id],
                 )
                 for queue in QUEUES
             }
@@ -193,26 +203,19 @@ class Model:
 class StrictMachine(RuleBasedStateMachine):
     """Sessions come and go, tasks are submitted, claimed, started, finished, released, yielded and cancelled."""
 
-    driver: Driver
-
-    def new_driver(self) -> Driver:
-        raise NotImplementedError
+    new_driver: Callable[[Sequence[int]], Driver]  # from the weights of the queues
 
     @initialize(weights=st.permutations(WEIGHTS), capacity=st.integers(1, 4), reserved=st.sampled_from([0, 1]))
     def make(self, weights: list[int], capacity: int, reserved: int) -> None:
         self.weights = weights
         self.model = Model([ModelSession(1, frozenset(QUEUES), frozenset(HANDLERS), capacity, reserved)])
-        self.driver = self.new_driver()
-        self.driver.make(weights)
+        self.driver = self.new_driver(weights)
 
-    def chosen(self, data: Any, *states: str) -> ModelTask:
-        return data.draw(st.sampled_from([task for task in self.model.tasks if task.state in states]), "task")
+    def chosen(self, pick: int, *states: str) -> ModelTask:
+        return one_of([task for task in self.model.tasks if task.state in states], pick)
 
     def any_in(self, *states: str) -> bool:
         return any(task.state in states for task in self.model.tasks)
-
-    def a_session(self, data: Any) -> ModelSession:
-        return data.draw(st.sampled_from(self.model.sessions), "session")
 
     # -- Sessions
 
@@ -230,10 +233,10 @@ class StrictMachine(RuleBasedStateMachine):
         self.model.sessions.append(ModelSession(number, queues, handlers, capacity, normal_reserved_slots))
 
     @precondition(lambda self: self.model.sessions)
-    @rule(data=st.data())
-    def leave(self, data: Any) -> None:
+    @rule(pick=PICK)
+    def leave(self, pick: int) -> None:
         """A drained session: what it had not started goes back, what runs ends first."""
-        session = self.a_session(data)
+        session = one_of(self.model.sessions, pick)
         for task in self.model.held(session):
             if task.state == "running":
                 self.driver.finish(task.task_id, succeeded=True)
@@ -257,9 +260,9 @@ class StrictMachine(RuleBasedStateMachine):
             self.model.tasks.append(ModelTask(self.driver.submit(queue, handler, priority), queue, handler, priority))
 
     @precondition(lambda self: self.model.sessions)
-    @rule(data=st.data())
-    def claim(self, data: Any) -> None:
-        self.claim_into(self.a_session(data))
+    @rule(pick=PICK)
+    def claim(self, pick: int) -> None:
+        self.claim_into(one_of(self.model.sessions, pick))
 
     def claim_into(self, session: ModelSession) -> list[ModelTask]:
         limit = self.model.free(session)
@@ -267,14 +270,14 @@ class StrictMachine(RuleBasedStateMachine):
             return []
         by_id = {task.task_id: task for task in self.model.tasks}
         taken = [by_id[one] for one in self.driver.claim(session, limit, self.model.urgent_free(session))]
-        self.model.check_claim(session, limit, taken, self.driver.place, self.weights)
+        self.model.check_claim(session, limit, taken, self.driver.places(), self.weights)
         self.model.claim(session, taken)
         return taken
 
     @precondition(lambda self: self.any_in("reserved"))
-    @rule(data=st.data())
-    def start(self, data: Any) -> None:
-        self.start_one(self.chosen(data, "reserved"))
+    @rule(pick=PICK)
+    def start(self, pick: int) -> None:
+        self.start_one(self.chosen(pick, "reserved"))
 
     def start_one(self, task: ModelTask) -> None:
         if task.queue in self.model.paused:
@@ -286,24 +289,24 @@ class StrictMachine(RuleBasedStateMachine):
         task.starts += 1
 
     @precondition(lambda self: self.any_in("running"))
-    @rule(data=st.data(), succeeded=st.booleans())
-    def finish(self, data: Any, succeeded: bool) -> None:
-        task = self.chosen(data, "running")
+    @rule(pick=PICK, succeeded=st.booleans())
+    def finish(self, pick: int, succeeded: bool) -> None:
+        task = self.chosen(pick, "running")
         self.driver.finish(task.task_id, succeeded=succeeded or task.starts == MAX_STARTS)
         task.state = "over" if succeeded or task.starts == MAX_STARTS else "waiting"
         task.session = None
 
     @precondition(lambda self: self.any_in("reserved"))
-    @rule(data=st.data())
-    def release(self, data: Any) -> None:
-        task = self.chosen(data, "reserved")
+    @rule(pick=PICK)
+    def release(self, pick: int) -> None:
+        task = self.chosen(pick, "reserved")
         self.driver.release(task.task_id)
         task.state, task.session = "waiting", None
 
     @precondition(lambda self: self.any_in("waiting", "reserved"))
-    @rule(data=st.data())
-    def cancel(self, data: Any) -> None:
-        task = self.chosen(data, "waiting", "reserved")
+    @rule(pick=PICK)
+    def cancel(self, pick: int) -> None:
+        task = self.chosen(pick, "waiting", "reserved")
         self.driver.cancel(task.task_id)
         task.state, task.session, task.delayed = "over", None, False
 
@@ -311,43 +314,43 @@ class StrictMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.model.sessions)
     @rule(
-        data=st.data(),
+        pick=PICK,
         usual=st.sampled_from([-9, 0, 0, 1]),
-        urgent=st.lists(st.sampled_from([1, 2, 5, 9]), min_size=1, max_size=3),
+        urgent=st.lists(st.sampled_from(list(product([1, 2, 5, 9], QUEUES))), min_size=1, max_size=3),
         start_meanwhile=st.booleans(),
     )
-    def be_cut_in_line(self, data: Any, usual: int, urgent: list[int], start_meanwhile: bool) -> None:
+    def be_cut_in_line(self, pick: int, usual: int, urgent: list[tuple[int, int]], start_meanwhile: bool) -> None:
         """The usual story in one step, which chance alone tells too rarely: a full session, then urgent work."""
-        session = self.a_session(data)
+        session = one_of(self.model.sessions, pick)
         queue, handler = min(session.queues), min(session.handlers)
         self.submit(queue, handler, usual, self.model.free(session))
         self.claim_into(session)
-        for priority in urgent:
-            self.submit(data.draw(st.sampled_from(sorted(session.queues)), "queue"), handler, priority, 1)
-        self.look(data, session, start_meanwhile=start_meanwhile, then_claim=True)
+        for priority, where in urgent:
+            self.submit(one_of(sorted(session.queues), where), handler, priority, 1)
+        self.look(pick // 3, session, start_meanwhile=start_meanwhile, then_claim=True)
 
     @precondition(lambda self: self.model.sessions)
-    @rule(data=st.data(), start_meanwhile=st.booleans(), then_claim=st.booleans())
-    def give_way(self, data: Any, start_meanwhile: bool, then_claim: bool) -> None:
-        self.look(data, self.a_session(data), start_meanwhile=start_meanwhile, then_claim=then_claim)
+    @rule(pick=PICK, start_meanwhile=st.booleans(), then_claim=st.booleans())
+    def give_way(self, pick: int, start_meanwhile: bool, then_claim: bool) -> None:
+        self.look(pick // 3, one_of(self.model.sessions, pick), start_meanwhile=start_meanwhile, then_claim=then_claim)
 
-    def look(self, data: Any, session: ModelSession, *, start_meanwhile: bool, then_claim: bool) -> None:
+    def look(self, pick: int, session: ModelSession, *, start_meanwhile: bool, then_claim: bool) -> None:
         believed = self.model.held(session, "reserved")
         if self.model.free(session) > 0 or not believed:
             return
         startable = [task for task in believed if task.queue not in self.model.paused]
         if start_meanwhile and startable:
             # The worker starts one just before the look: the node's belief is stale, the row decides.
-            self.start_one(data.draw(st.sampled_from(startable), "started meanwhile"))
-        places = {task.task_id: self.driver.place(task.task_id) for task in self.model.tasks}
+            self.start_one(one_of(startable, pick))
+        places = self.driver.places()
         expected = self.model.giving_way(session)
         urgent_free = self.model.urgent_free(session)
         gone = self.driver.give_way(session, believed, urgent_free)
         assert gone == [task.task_id for task in expected], "fewest, lowest first, among equals the newest claim"
         for task in expected:
             assert task.state == "reserved", "what has started is never touched"
-            assert self.driver.place(task.task_id) == places[task.task_id], "it keeps its place in line"
             assert self.driver.refuses_to_start(task.task_id), "never both: yielded and started"
+        assert self.driver.places() == places, "what yields keeps its place in line"
         self.model.give_way(expected)
         if then_claim and expected:
             seated = sorted((task.priority for task in self.claim_into(session)), reverse=True)
@@ -356,9 +359,9 @@ class StrictMachine(RuleBasedStateMachine):
             assert all(new - old >= MIN_DELTA for new, old in zip(seated, replaced, strict=True))
 
     @precondition(lambda self: any(task.delayed for task in self.model.tasks))
-    @rule(data=st.data())
-    def delay_ends(self, data: Any) -> None:
-        task = data.draw(st.sampled_from([task for task in self.model.tasks if task.delayed]), "task")
+    @rule(pick=PICK)
+    def delay_ends(self, pick: int) -> None:
+        task = one_of([task for task in self.model.tasks if task.delayed], pick)
         self.driver.end_delay(task.task_id)
         task.delayed = False
 
@@ -370,18 +373,9 @@ class StrictMachine(RuleBasedStateMachine):
     # -- What always holds
 
     @invariant()
-    def the_product_says_what_the_model_says(self) -> None:
-        if hasattr(self, "driver"):
-            self.driver.assert_like(self.model.tasks)
-
-    @invariant()
-    def sessions_hold_what_they_may(self) -> None:
-        if not hasattr(self, "model"):
-            return
+    def the_product_agrees_and_sessions_hold_what_they_may(self) -> None:
+        self.driver.assert_like(self.model.tasks)
         for session in self.model.sessions:
             assert self.model.free(session) >= 0
             most = self.model.urgent_max(session)
             assert most is None or sum(task.priority > 0 for task in self.model.held(session)) <= most
-
-
-MAX_STARTS = 3

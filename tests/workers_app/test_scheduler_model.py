@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
+from itertools import chain, permutations, product
 
 import pytest
 from hypothesis import settings
@@ -16,23 +17,37 @@ from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn, SchedulerLimits
 
 APPLICATIONS = ("a", "b", "c")
-
-
-@st.composite
-def claimants(draw: st.DrawFn) -> Claimant:
-    application = draw(st.sampled_from(APPLICATIONS))
-    policy = draw(st.sampled_from(Policy))
-    queues = draw(st.lists(st.sampled_from(["q1", "q2", "q3"]), min_size=1, max_size=3, unique=True))
-    handlers = draw(st.sampled_from([(RENDER,), (PREPARE,), (RENDER, PREPARE)]))
-    namespace = f"{application}/{policy}"
-    return claimant(
+QUEUES = ("q1", "q2", "q3")
+NAMESPACES = [(application, policy, f"{application}/{policy}") for application, policy in product(APPLICATIONS, Policy)]
+# Whole values are listed beforehand: drawing them part by part would take most of the time.
+CLAIMANTS = [
+    claimant(
         application,
         *(f"{namespace}/{queue}" for queue in queues),
         policy=policy,
         namespace=namespace,
         handlers=handlers,
-        resource_keys=draw(st.booleans()),
+        resource_keys=resource_keys,
     )
+    for application, policy, namespace in NAMESPACES
+    for queues in chain.from_iterable(permutations(QUEUES, size) for size in (1, 2, 3))
+    for handlers, resource_keys in product([(RENDER,), (PREPARE,), (RENDER, PREPARE)], [False, True])
+]
+ATTEMPTS = [
+    {name: count for name, count in zip(APPLICATIONS, counts, strict=True) if count is not None}
+    for counts in product([None, 0, 1, 2], repeat=3)
+]
+SCOPES = [
+    scope
+    for (application, _, namespace), queue in product(NAMESPACES, QUEUES)
+    for scope in (
+        {"queue": f"{namespace}/{queue}"},
+        {"namespace": namespace},
+        {"application": application},
+        {},
+        {"queue": f"{namespace}/{queue}", "namespace": "z/AGED"},
+    )
+]
 
 
 class SchedulerAgainstModel(RuleBasedStateMachine):
@@ -63,7 +78,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         self.numbers = 0
         self.counted: dict[tuple[Hashable, int], int] = {}
 
-    @rule(target=connections, who=claimants(), capacity=st.integers(0, 6))
+    @rule(target=connections, who=st.sampled_from(CLAIMANTS), capacity=st.integers(0, 6))
     def connect(self, who: Claimant, capacity: int) -> Hashable:
         self.numbers += 1
         connection = f"c{self.numbers}"
@@ -94,10 +109,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
         self.scheduler.request(connection, capacity, self.now, urgent_capacity=urgent)
         self.model.request(connection, capacity, self.now, urgent)
 
-    @rule(
-        attempts=st.fixed_dictionaries({}, optional={name: st.integers(0, 2) for name in APPLICATIONS}),
-        seconds=st.sampled_from([0.0, 0.0, 0.3, 1.0, 2.5]),
-    )
+    @rule(attempts=st.sampled_from(ATTEMPTS), seconds=st.sampled_from([0.0, 0.0, 0.3, 1.0, 2.5]))
     def run_next(self, attempts: dict[str, int], seconds: float) -> None:
         self.now += seconds
         wakes_at = self.scheduler.next_wake_up(self.now)
@@ -126,57 +138,31 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.turns)
     @rule(
-        data=st.data(),
+        which=st.integers(0, 5),
         answer=st.sampled_from(["full", "some", "none", "none", "failed"]),
         dry=st.booleans(),
         seconds=st.sampled_from([0.0, 0.2, 1.0]),
     )
-    def finish(self, data: st.DataObject, answer: str, dry: bool, seconds: float) -> None:
+    def finish(self, which: int, answer: str, dry: bool, seconds: float) -> None:
         self.now += seconds
-        turn = self.turns.pop(data.draw(st.integers(0, len(self.turns) - 1)))
+        turn = self.turns.pop(which % len(self.turns))
         claimed = {"full": turn.limit, "some": turn.limit // 2, "none": 0, "failed": None}[answer]
         self.scheduler.finished(turn, claimed, self.now, dry=dry)
         self.model.finished(turn.connection_id, claimed, self.now, dry)
 
     @rule(
-        where=st.sampled_from(["queue", "namespace", "application", "everything", "queue of another namespace"]),
-        application=st.sampled_from(APPLICATIONS),
-        policy=st.sampled_from(Policy),
-        queue=st.sampled_from(["q1", "q2", "q3"]),
-        capability=st.none() | st.sampled_from([RENDER, PREPARE, OTHER_HANDLER]),
+        scope=st.sampled_from(SCOPES),
+        handler=st.sampled_from([None, None, None, RENDER, PREPARE, OTHER_HANDLER]),
         resource_key=st.booleans(),
         known=st.booleans(),
     )
-    def hint(
-        self,
-        where: str,
-        application: str,
-        policy: Policy,
-        queue: str,
-        capability: int | None,
-        resource_key: bool,
-        known: bool,
-    ) -> None:
-        namespace = f"{application}/{policy}"
-        matches = {
-            "queue": {"queue": f"{namespace}/{queue}"},
-            "namespace": {"namespace": namespace},
-            "application": {"application": application},
-            "everything": {},
-            "queue of another namespace": {"queue": f"{namespace}/{queue}", "namespace": "z/AGED"},
-        }[where]
-        self.scheduler.clear(
-            **{f"{kind}_id": name for kind, name in matches.items()},
-            handler_ref=capability,
-            resource_key=resource_key,
-            work_known=known,
-        )
-        self.model.clear(matches, capability, resource_key, known)
+    def hint(self, scope: dict[str, str], handler: int | None, resource_key: bool, known: bool) -> None:
+        named = {f"{kind}_id": name for kind, name in scope.items()}
+        self.scheduler.clear(**named, handler_ref=handler, resource_key=resource_key, work_known=known)
+        self.model.clear(scope, handler, resource_key, known)
 
     @invariant()
     def bounds_hold(self) -> None:
-        if not hasattr(self, "scheduler"):
-            return
         running, occupancy = self.turns, self.scheduler.occupancy
         assert len(running) <= self.limits.claims_at_once
         assert len({turn.claimant.application_id for turn in running}) == len(running)
@@ -190,7 +176,7 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
 
     @invariant()
     def nobody_with_free_capacity_is_forgotten(self) -> None:
-        if hasattr(self, "scheduler") and self.model.places + [entry for entry, _ in self.model.unqueued]:
+        if self.model.places or self.model.unqueued:
             assert self.scheduler.next_wake_up(self.now) is not None
 
 

@@ -24,6 +24,7 @@ from tasks_app.domain.tenants import queues
 from tasks_app.endings import Report
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
+from tasks_app.transactions import reading
 from tasks_app.yielding import Reservation, reservations_that_give_way
 from tests.support.fixtures import empty_tables
 from tests.tasks_app import books
@@ -61,29 +62,28 @@ def profile(*, examples: int, steps: int, long_examples: int) -> settings:
 class PureDriver:
     """A namespace in memory that decides with `tier_shares` and `yielding`, as a node does with rows."""
 
-    def __init__(self) -> None:
+    def __init__(self, weights: Sequence[int]) -> None:
         self.rows: dict[str, ModelTask] = {}
-        self.places: dict[str, tuple[int, str]] = {}
+        self.arrivals: dict[str, tuple[int, str]] = {}
         self.clock = itertools.count(1)
         self.credits: Credits = {}
         self.paused: set[int] = set()
-
-    def make(self, weights: Sequence[int]) -> None:
         self.weights = {f"q{queue}": weights[queue] for queue in QUEUES}
 
     def submit(self, queue: int, handler: str, priority: int) -> str:
         number = next(self.clock)
         task_id = f"t{number:05}"
         self.rows[task_id] = ModelTask(task_id, queue, handler, priority)
-        self.places[task_id] = (number, task_id)
+        self.arrivals[task_id] = (number, task_id)
         return task_id
 
-    def place(self, task_id: str) -> tuple[int, str]:
-        return self.places[task_id]
+    def places(self) -> dict[str, tuple[int, str]]:
+        return dict(self.arrivals)
 
     def claim(self, session: ModelSession, limit: int, urgent_limit: int | None) -> list[str]:
         candidates = [
-            Candidate(-row.priority, 0, *self.place(row.task_id), f"q{row.queue}") for row in self._claimable(session)
+            Candidate(-row.priority, 0, *self.arrivals[row.task_id], f"q{row.queue}")
+            for row in self._claimable(session)
         ]
         allocation = Allocation(self.credits, "n")
         picked = allocation(candidates, limit, self.weights, limit if urgent_limit is None else urgent_limit)
@@ -117,7 +117,7 @@ class PureDriver:
     def finish(self, task_id: str, *, succeeded: bool) -> None:
         self.rows[task_id].state = "over" if succeeded else "waiting"
         if not succeeded:
-            self.places[task_id] = (next(self.clock), task_id)
+            self.arrivals[task_id] = (next(self.clock), task_id)
 
     def release(self, task_id: str) -> None:
         self.rows[task_id].state = "waiting"
@@ -155,8 +155,7 @@ class PureDriver:
 
 
 class PureMachine(StrictMachine):
-    def new_driver(self) -> PureDriver:
-        return PureDriver()
+    new_driver = PureDriver
 
 
 @pytest.mark.slow
@@ -176,14 +175,17 @@ STATES = {
 }
 
 
+def columns(names: str) -> list[tuple[Any, ...]]:
+    with reading() as tx:
+        return tx.rows(f"SELECT {names} FROM orbit_task")
+
+
 class DatabaseDriver:
     """Accept, claim, start, finish, yield as a node calls them, each committed."""
 
-    def __init__(self) -> None:
+    def __init__(self, weights: Sequence[int]) -> None:
         self.offers: dict[str, Offer] = {}
         self.credits: Credits = {}
-
-    def make(self, weights: Sequence[int]) -> None:
         empty_tables()
         self.tenant = f.make_tenant(policy="STRICT", queue={"weight": weights[0]})
         self.queue_ids = [self.tenant.queue_id, *(self.tenant.queue(weight=weight) for weight in weights[1:])]
@@ -193,8 +195,8 @@ class DatabaseDriver:
     def submit(self, queue: int, handler: str, priority: int) -> str:
         return f.submit(self.tenant, queue_id=self.queue_ids[queue], handler=handler, priority=priority, retry=RETRY)
 
-    def place(self, task_id: str) -> tuple[int, str]:
-        return f.row(task_id).available_at, task_id
+    def places(self) -> dict[str, tuple[int, str]]:
+        return {task_id: (at, task_id) for task_id, at in columns("task_id, available_at")}
 
     def _order(self, session: ModelSession, **more: Any) -> Any:
         return f.order(
@@ -249,23 +251,17 @@ class DatabaseDriver:
             queues.resume(self.tenant.principal, self.queue_ids[queue], actor=SYSTEM)
 
     def assert_like(self, tasks: Sequence[ModelTask]) -> None:
-        rows = {row.task_id: row for row in f.rows_of("orbit_task")}
+        rows = {
+            key: row for key, *row in columns("task_id, state, lane, yields, yieldable, attempts, losses, priority")
+        }
         for task in tasks:
-            row = rows[task.task_id]
-            assert STATES[TaskState(row.state)] == task.state
-            assert (row.yields, bool(row.yieldable), row.attempts, row.losses, row.priority) == (
-                task.yields,
-                task.yieldable,
-                task.starts,
-                0,
-                task.priority,
-            )
-            assert (row.lane == Lane.YIELDED) == task.delayed
+            state, lane, *counts = rows[task.task_id]
+            assert (STATES[state], lane == Lane.YIELDED) == (task.state, task.delayed)
+            assert counts == [task.yields, task.yieldable, task.starts, 0, task.priority]
 
 
 class DatabaseMachine(StrictMachine):
-    def new_driver(self) -> DatabaseDriver:
-        return DatabaseDriver()
+    new_driver = DatabaseDriver
 
     def teardown(self) -> None:
         books.assert_balanced()

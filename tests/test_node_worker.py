@@ -27,7 +27,7 @@ pytestmark = [
 
 @pytest.fixture
 def program() -> Path:
-    for command in ("install --no-audit --no-fund", "run build"):
+    for command in ("install --no-audit --no-fund --prefer-offline", "run build"):
         built = subprocess.run(["npm", *command.split()], cwd=EXAMPLE, capture_output=True, text=True, check=False)
         assert built.returncode == 0, built.stdout + built.stderr
     return EXAMPLE / "dist" / "worker.js"

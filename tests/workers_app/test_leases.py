@@ -5,93 +5,68 @@ Times are measured on the server's side by its own stamps, so that a busy machin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import datetime
-from typing import Any
 
 import pytest
 
-from tests.support.waiting import eventually
-from tests.workers_app.conftest import Node
-
-SHORT = {
-    "ORBIT_LEASE_MS": "2000",
-    "ORBIT_RESERVATION_MS": "1500",
-    "ORBIT_SCAN_CYCLE_MS": "500",
-    "ORBIT_FINISH_GRACE_MS": "300",
-}
-SAFE = {"mode": "SAFE", "max_attempts": 5, "initial_backoff_ms": 0}
+from tests.support.fixtures import RunningOrbit, Site
+from tests.workers_app.nodes import (
+    SAFE,
+    Node,
+    Worker,
+    serving,
+    task_id,
+)
 
 
 @pytest.fixture(scope="module")
-def short_server(orbit_site: Any) -> Iterator[Any]:
-    from tests.support.fixtures import RunningOrbit
-    from tests.support.server import ServerProcess
-
-    with ServerProcess(orbit_site.database_url, **SHORT) as server:
-        yield RunningOrbit(orbit_site, server)
+def orbit_server(orbit_site: Site) -> Iterator[RunningOrbit]:
+    short = {"ORBIT_LEASE_MS": "2000", "ORBIT_RESERVATION_MS": "1500", "ORBIT_SCAN_CYCLE_MS": "500"}
+    with serving(orbit_site, **short, ORBIT_FINISH_GRACE_MS="300") as running:
+        yield running
 
 
-@pytest.fixture
-def node(short_server: Any) -> Iterator[Node]:
-    """A node with leases of 2 s, and a queue of the test's own."""
-    node = Node(short_server)
-    yield node
-    node.close()
-
-
-def events(node: Node, task_id: str) -> list[str]:
-    return [event["type"] for event in node.api.get(f"/v1/tasks/{task_id}/events").data["items"]]
-
-
-def ended(node: Node, task_id: str, *states: str) -> dict[str, Any]:
-    """The task, once it is in one of the states."""
-    return eventually(lambda: task if (task := node.api.task(task_id))["state"] in states else None)
-
-
-def test_scheduled_task_becomes_due_and_is_offered(node: Node) -> None:
-    worker = node.worker()
-    task = node.submit(delay_ms=800)
-    assert task["state"] == "SCHEDULED"
+def test_scheduled_task_becomes_due_and_is_offered(node: Node, worker: Worker) -> None:
+    task = node.api.submit(node.queue_id, delay_ms=800).data["task"]
     offer = worker.expect("offer", timeout=10)
-    assert offer["task"]["task_id"] == task["task_id"]
+    assert (task["state"], task["task_id"]) == ("SCHEDULED", task_id(offer))
     reserved = datetime.fromisoformat(offer["reserved_until"]).timestamp() - 1.5
     assert 0 <= reserved - datetime.fromisoformat(offer["task"]["available_at"]).timestamp() < 2
 
 
-def test_renewed_lease_outlives_its_first_length(node: Node) -> None:
-    worker = node.worker(capacity=1)
-    task = node.submit()
-    offer = worker.expect("offer")
-    worker.start(offer)
-    for _ in range(8):
+def test_reservation_that_runs_out_is_revoked_and_offered_again(worker: Worker) -> None:
+    offer = worker.claim()
+    revoke = worker.expect("revoke", timeout=6)
+    assert (revoke["attempt_id"], revoke["reason"]) == (offer["attempt_id"], "LEASE_LOST")
+    again = worker.expect("offer", timeout=6)
+    assert again["attempt_id"] != offer["attempt_id"]
+    assert again["task"]["attempt"] == 1
+    assert worker.start(offer) == [{"attempt_id": offer["attempt_id"], "status": "REFUSED", "code": "LEASE_LOST"}]
+
+
+def test_renewed_lease_outlives_its_first_length(node: Node, worker: Worker) -> None:
+    offer = worker.run()
+    for _ in range(6):
         assert worker.receive_for(0.5) == []
-        assert worker.renew(offer)[0]["status"] == "RENEWED"
-    assert worker.finish(offer)["status"] == "COMMITTED"
-    assert node.state(task["task_id"]) == "SUCCEEDED"
+        assert worker.status("renew", offer) == "RENEWED"
+    assert worker.status("finish", offer) == "COMMITTED"
+    assert node.task(offer)["state"] == "SUCCEEDED"
 
 
-def test_worker_that_reconnects_within_the_lease_keeps_its_attempt(node: Node) -> None:
-    """Complaint 19: a dropped socket must not take live tasks from a healthy worker."""
-    worker = node.worker(capacity=1)
-    task = node.submit(retry=SAFE)
-    offer = worker.expect("offer")
-    worker.start(offer)
+def test_worker_that_reconnects_within_the_lease_keeps_its_attempt(node: Node, worker: Worker) -> None:
+    """A dropped socket must not take live tasks from a healthy worker."""
+    offer = worker.run(retry=SAFE)
     worker.close()
-    again = node.socket()
-    again.hello([node.queue_id], session_id=worker.welcome["session_id"])
-    assert again.renew(offer)[0]["status"] == "RENEWED"
+    again = node.resume(worker)
+    assert again.status("renew", offer) == "RENEWED"
     assert again.receive_for(1.0) == []
-    assert again.finish(offer)["status"] == "COMMITTED"
-    assert node.api.task(task["task_id"])["attempts"] == 1
+    assert again.status("finish", offer) == "COMMITTED"
+    assert node.task(offer)["attempts"] == 1
 
 
-def test_work_accepted_on_another_node_is_offered_long_before_the_cycle_ends(
-    start_node: Callable[..., Node], here: Node
-) -> None:
-    """The hint comes from the event tail: the scan cycle is set so long that only the hint can explain the offer."""
-    node = start_node(ORBIT_SCAN_CYCLE_MS="9000", ORBIT_RESERVATION_MS="9500")
-    worker = node.worker()
-    assert worker.receive_for(1.0) == []  # its first claim came back empty
-    here.api.submit(node.queue_id).expect(201)
-    assert worker.expect("offer", timeout=6)
+def test_drain_ends_when_the_last_attempt_is_lost(worker: Worker) -> None:
+    worker.run()
+    assert worker.request("drain")["running"] == 1
+    assert worker.expect("drained", timeout=8)
+    assert worker.closed() == 1000

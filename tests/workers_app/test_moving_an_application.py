@@ -2,69 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable
 
-import pytest
-
-from tests.support.api import Api, task_request
+from tests.support.api import task_request
 from tests.support.fixtures import RunningOrbit
-from tests.support.worker_sockets import WorkerSocket
-
-SCHEDULE = {"schedule": {"interval_ms": 1000}, "misfire": "SKIP", "overlap": "ALLOW"}
-
-
-class Installation:
-    """One of the two, with a queue, a plan for it, and a worker."""
-
-    def __init__(self, orbit: RunningOrbit) -> None:
-        self.api = Api(orbit.url, orbit.aged.token)
-        self.queue = self.api.make_queue()
-        task = task_request(self.queue["queue_id"], payload="planned")
-        plan = {"name": self.queue["name"], "definition": {**SCHEDULE, "task": task}}
-        self.plan_id = self.api.post("/v1/plans", plan).expect(201).data["plan"]["plan_id"]
-        self.worker = WorkerSocket(orbit.websocket_url, orbit.aged.token)
-        self.worker.hello([self.queue["queue_id"]])
-
-    def plan(self, verb: str) -> None:
-        self.api.post(f"/v1/plans/{self.plan_id}:{verb}", {}).expect(200)
-
-    def submit(self, key: str) -> Any:
-        return self.api.submit(self.queue["queue_id"], key=key, payload=key)
-
-    def work_until(self, payload: str) -> None:
-        """Does whatever is offered, up to that."""
-        done = None
-        while done != payload:
-            offer = self.worker.expect("offer")
-            self.worker.start(offer)
-            self.worker.finish(offer)
-            done = offer["task"]["payload"]
+from tests.workers_app.nodes import (
+    Node,
+    Worker,
+    task_id,
+)
 
 
-@pytest.fixture
-def two(
-    orbit_server: RunningOrbit, start_orbit_server: Callable[..., RunningOrbit]
-) -> Iterator[tuple[Installation, Installation]]:
-    made = Installation(orbit_server), Installation(start_orbit_server())
-    yield made
-    for one in made:
-        one.worker.close()
-        one.api.close()
+def make_plan(node: Node) -> str:
+    """A plan that fires every second; its path."""
+    definition = {"schedule": {"interval_ms": 1000}, "misfire": "SKIP", "overlap": "ALLOW"}
+    plan = {"name": node.queue_id, "definition": {**definition, "task": task_request(node.queue_id, payload="planned")}}
+    return f"/v1/plans/{node.api.post('/v1/plans', plan).expect(201).data['plan']['plan_id']}"
 
 
-def test_nobody_stops_working_and_what_was_accepted_ends_where_it_is(two: tuple[Installation, Installation]) -> None:
-    a, b = two
-    b.plan("pause")
-    accepted = a.submit("first").expect(201).data["task"]["task_id"]
+def work_until(worker: Worker, payload: str) -> None:
+    """Does whatever is offered, up to that."""
+    done = None
+    while done != payload:
+        worker.complete(offer := worker.expect("offer"))
+        done = offer["task"]["payload"]
 
-    a.plan("pause")
-    a.api.patch(f"/v1/queues/{a.queue['queue_id']}", {"revision": a.queue["revision"], "max_unfinished": 0}).expect(200)
-    assert a.submit("second").expect(429).code == "QUEUE_FULL"
-    assert a.submit("first").expect(200).data["task"]["task_id"] == accepted
 
-    b.submit("second").expect(201)
-    b.plan("resume")
-    a.work_until("first")
-    b.work_until("second")
-    b.work_until("planned")
+def test_nobody_stops_working_and_what_was_accepted_ends_where_it_is(
+    node: Node, start_orbit_server: Callable[..., RunningOrbit]
+) -> None:
+    with Node(start_orbit_server()) as new:
+        old_worker, new_worker, old_plan, new_plan = node.worker(), new.worker(), make_plan(node), make_plan(new)
+        new.api.post(f"{new_plan}:pause", {}).expect(200)
+        accepted = node.submit(key="first", payload="first")
+
+        node.api.post(f"{old_plan}:pause", {}).expect(200)
+        node.api.patch(f"/v1/queues/{node.queue_id}", {"revision": "1", "max_unfinished": 0}).expect(200)
+        node.api.submit(node.queue_id, key="second", payload="second").expect(429, "QUEUE_FULL")
+        assert task_id(node.api.submit(node.queue_id, key="first", payload="first").expect(200).data) == accepted
+
+        new.submit(key="second", payload="second")
+        new.api.post(f"{new_plan}:resume", {}).expect(200)
+        work_until(old_worker, "first")
+        work_until(new_worker, "second")
+        work_until(new_worker, "planned")

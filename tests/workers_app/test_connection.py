@@ -13,39 +13,36 @@ from django.db import IntegrityError, InterfaceError, OperationalError
 
 from tasks_app.attempt_items import Answer, Item, Result
 from tasks_app.domain.tasks.claims import Offer
-from tasks_app.states import Action, Policy, TaskState
+from tasks_app.states import Policy, TaskState
 from tasks_app.threads import PoolSaturated
 from tasks_app.transactions import CommitOutcomeUnknown
 from tests.support import wire
+from tests.workers_app.protocol.frames import hello
 from workers_app.connections.connection import WorkerConnection
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol.client_messages import Capability
 from workers_app.sessions import OpenedSession
 
-SESSION, QUEUE, HANDLER = "5" * 32, "a" * 32, Capability("echo", "v1")
+SESSION, HANDLER = "5" * 32, Capability("echo", "v1")
 LEASE_END = 2_000_000_000_000_000
-HELLO = {
-    "type": "hello", "protocol": 1, "worker_name": "w", "capacity": 4, "queues": [QUEUE],
-    "handlers": [{"handler": "echo", "handler_version": "v1"}],
-}  # fmt: skip
 
 
 class Outlet:
     """What the worker would read."""
 
     def __init__(self) -> None:
-        self.said: list[dict[str, Any]] = []
+        self.frames: list[dict[str, Any]] = []
         self.closed_with: int | None = None
 
     async def send(self, text: str) -> None:
-        self.said.append(json.loads(text))
+        self.frames.append(json.loads(text))
 
     async def close(self, code: int, reason: str) -> None:
         self.closed_with = int(code)
 
     @property
     def types(self) -> list[str]:
-        return [message["type"] for message in self.said]
+        return [message["type"] for message in self.frames]
 
 
 class Queues:
@@ -83,10 +80,7 @@ def outlet() -> Outlet:
 @pytest.fixture
 async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     """One that has said hello."""
-    principal = SimpleNamespace(
-        policy=Policy.AGED, namespace_id="b" * 32, application_id="c" * 32, credential_id="d" * 32,
-        actions={Action.WORKERS_CONSUME},
-    )  # fmt: skip
+    principal = SimpleNamespace(policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c")
     dispatcher = SimpleNamespace(
         register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
     )
@@ -96,7 +90,7 @@ async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
     made.opened()
-    await made.received(json.dumps(HELLO))
+    await made.received(json.dumps(hello()))
     return made
 
 
@@ -163,7 +157,7 @@ async def test_worker_is_told_to_repeat_exactly_what_may_succeed_later(
     release = {"type": "release", "seq": 7, "items": [{"attempt_id": "1" * 32, "fencing_token": "1"}]}
     await connection.received(json.dumps(release))
     await settled()
-    assert [(said["re"], said["code"]) for said in outlet.said if said["type"] == "error"] == [(7, code)]
+    assert [(frame["re"], frame["code"]) for frame in outlet.frames if frame["type"] == "error"] == [(7, code)]
 
 
 async def test_a_start_that_could_not_be_sent_goes_back(

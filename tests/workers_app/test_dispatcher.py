@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from itertools import product
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,17 +17,13 @@ from tasks_app import overload
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
 from tasks_app.hints import Hint, HintKind
 from tasks_app.threads import BoundedPool
-from tests.workers_app.scheduling import claimant
+from tests.workers_app.scheduling import PREPARE, RENDER, claimant
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 
 pytestmark = pytest.mark.usefixtures("no_database")
 
-
-@pytest.fixture
-def no_database(django_db_blocker) -> Iterator[None]:  # type: ignore[no-untyped-def]
-    with django_db_blocker.unblock():
-        yield
+NO_CYCLE = SchedulerLimits(cycle_seconds=30.0)  # no test waits for it: what comes, comes by an event
 
 
 class Database:
@@ -65,19 +63,28 @@ class Database:
 
 
 class Connection:
+    """One that is registered with the dispatcher and wants `capacity` tasks."""
+
     starts_at_once = None
 
-    def __init__(self, connection_id: str) -> None:
-        self.connection_id = connection_id
+    def __init__(
+        self, dispatcher: Dispatcher, capacity: int, *queues: str, name: str = "c1", application: str = "a"
+    ) -> None:
+        self.connection_id = name
         self.offers: list[Any] = []
-        self.came = asyncio.Event()
+        dispatcher.register(self, claimant(application, *queues or ("q",)))
+        if capacity:
+            dispatcher.want(name, capacity)
 
     def slots_after(self, ended: int) -> int:
         return ended
 
     def deliver(self, offers: Sequence[Any]) -> None:
         self.offers += offers
-        self.came.set()
+
+    async def has(self, count: int) -> None:
+        await until(lambda: len(self.offers) >= count)
+        assert len(self.offers) == count
 
 
 @pytest.fixture
@@ -87,18 +94,14 @@ def database() -> Iterator[Database]:
     made.gate.set()
 
 
+def dispatcher_of(database: Database, limits: SchedulerLimits = NO_CYCLE, **options: Any) -> Dispatcher:
+    pool = BoundedPool("claim", threads=4, waiting_max=4)
+    return Dispatcher(ClaimScheduler(limits), pool=pool, claim=database.claim, **options)
+
+
 @pytest.fixture
 def dispatcher(database: Database) -> Dispatcher:
-    limits = SchedulerLimits(cycle_seconds=30.0)  # no test waits for a cycle: what comes, comes by an event
-    return Dispatcher(ClaimScheduler(limits), pool=BoundedPool("claim", threads=4, waiting_max=4), claim=database.claim)
-
-
-def connect(
-    dispatcher: Dispatcher, name: str = "c1", *, application: str = "a", queues: tuple[str, ...] = ("q",)
-) -> Connection:
-    connection = Connection(name)
-    dispatcher.register(connection, claimant(application, *queues, namespace=f"namespace-{application}", handlers=(7,)))
-    return connection
+    return dispatcher_of(database)
 
 
 async def until(holds: Callable[[], bool]) -> None:
@@ -107,72 +110,78 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
+async def claims_ended(dispatcher: Dispatcher, database: Database, count: int = 1) -> None:
+    await until(lambda: len(database.orders) == count and not dispatcher.claims_running)
+
+
 def hint(kind: HintKind, **fields: Any) -> Hint:
-    return Hint(kind, namespace_id="namespace-a", queue_id="q", **fields)
+    return Hint(kind, **{"application_id": "a", "namespace_id": "a/default", "queue_id": "q", **fields})
 
 
 async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
     dispatcher: Dispatcher, database: Database
 ) -> None:
     database.tasks = 3
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 3)
-    await connection.came.wait()
-    assert len(connection.offers) == 3
-    (order,) = database.orders
-    assert (order.claimant.handler_refs, order.queue_ids, order.limit) == ((7,), ("q",), 3)
+    await Connection(dispatcher, 3).has(3)
+    assert database.orders == [ClaimOrder(claimant("a", "q"), ("q",), 3)]
 
 
 async def test_connection_that_wants_nothing_makes_no_claim(dispatcher: Dispatcher, database: Database) -> None:
-    connect(dispatcher)
+    Connection(dispatcher, 0)
     await asyncio.sleep(0.05)
     assert database.orders == []
 
 
-async def test_hint_of_work_wakes_a_line_that_came_back_empty(dispatcher: Dispatcher, database: Database) -> None:
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1)
-    database.tasks = 1
-    dispatcher.hint(hint(HintKind.WORK_ADDED, handler_ref=8))  # a handler that the worker does not have
+@pytest.mark.parametrize(
+    ("free", "news"),
+    [
+        pytest.param(None, hint(HintKind.WORK_ADDED, handler_ref=RENDER), id="work was added"),
+        pytest.param(None, Hint(HintKind.CAME_DUE, application_id="a"), id="something of its application came due"),
+        pytest.param(0, hint(HintKind.PERMIT_FREED), id="a limit closed it, and a permit was freed"),
+        # No task changes when the pause or start rate ends that held it back.
+        pytest.param(None, hint(HintKind.LIMITS_CHANGED), id="limits of its queue changed"),
+        pytest.param(None, hint(HintKind.LIMITS_CHANGED, queue_id=""), id="limits of its namespace changed"),
+    ],
+)
+async def test_hint_wakes_a_line_that_came_back_empty(
+    dispatcher: Dispatcher, database: Database, free: int | None, news: Hint
+) -> None:
+    database.free = free
+    connection = Connection(dispatcher, 1)
+    await claims_ended(dispatcher, database)
+    database.tasks, database.free = 1, None
+    dispatcher.hint(news)
+    await connection.has(1)
+
+
+@pytest.mark.parametrize(
+    ("tasks", "news"),
+    [
+        pytest.param(0, hint(HintKind.WORK_ADDED, handler_ref=PREPARE), id="work for another handler"),
+        pytest.param(0, hint(HintKind.PERMIT_FREED), id="a freed permit, where there was no work"),
+        pytest.param(1, hint(HintKind.PERMIT_FREED), id="a freed permit, where the work ran out"),
+    ],
+)
+async def test_hint_leaves_a_line_alone_that_it_cannot_help(
+    dispatcher: Dispatcher, database: Database, tasks: int, news: Hint
+) -> None:
+    database.tasks = tasks
+    Connection(dispatcher, 2)
+    await claims_ended(dispatcher, database)
+    dispatcher.hint(news)
     await asyncio.sleep(0.05)
     assert len(database.orders) == 1
-    dispatcher.hint(hint(HintKind.WORK_ADDED, handler_ref=7))
-    await connection.came.wait()
-    assert len(connection.offers) == 1
-
-
-async def test_a_line_is_looked_at_again_when_something_of_its_application_came_due(
-    dispatcher: Dispatcher, database: Database
-) -> None:
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1 and not dispatcher.claims_running)
-    database.tasks = 1
-    dispatcher.hint(Hint(HintKind.CAME_DUE, application_id="a"))
-    await until(lambda: len(connection.offers) == 1)
 
 
 async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_to(database: Database) -> None:
     """It came due on another node, which tells nobody."""
     looked: list[frozenset[str]] = []
-
-    def with_work(queue_ids: frozenset[str]) -> list[str]:
-        looked.append(queue_ids)
-        return ["q7"]
-
-    dispatcher = Dispatcher(
-        ClaimScheduler(SchedulerLimits(cycle_seconds=30.0)),
-        pool=BoundedPool("claim", threads=4, waiting_max=4),
-        claim=database.claim,
-        with_work=with_work,  # type: ignore[arg-type]
-    )
-    connection = connect(dispatcher, queues=tuple(f"q{number}" for number in range(9)))
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 4 and not dispatcher.claims_running)
+    dispatcher = dispatcher_of(database, with_work=lambda queue_ids: looked.append(queue_ids) or ["q7"])
+    connection = Connection(dispatcher, 1, *(f"q{number}" for number in range(9)))
+    await claims_ended(dispatcher, database, 4)
     database.tasks = 1
     await dispatcher.look_at_queues_left_out()
-    await connection.came.wait()
+    await connection.has(1)
     assert looked == [{"q4", "q5", "q6", "q7", "q8"}]
     assert database.orders[-1].queue_ids == ("q7",)
 
@@ -183,20 +192,8 @@ async def test_an_application_that_floods_the_node_claims_two_tasks_at_a_time(
 ) -> None:
     monkeypatch.setattr(overload, "flooding", frozenset({flooding}))
     database.tasks = 9
-    connection = connect(dispatcher, application="a")
-    dispatcher.want("c1", 5)
-    await until(lambda: len(connection.offers) == 5)
+    await Connection(dispatcher, 5).has(5)
     assert [order.limit for order in database.orders] == limits
-
-
-async def test_freed_permit_wakes_a_line_that_a_limit_closed(dispatcher: Dispatcher, database: Database) -> None:
-    database.tasks, database.free = 5, 0
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1)
-    database.free = 1
-    dispatcher.hint(hint(HintKind.PERMIT_FREED))
-    await connection.came.wait()
 
 
 async def test_freed_permit_wakes_a_line_that_got_less_than_it_asked_for(
@@ -204,14 +201,11 @@ async def test_freed_permit_wakes_a_line_that_got_less_than_it_asked_for(
 ) -> None:
     """A limit may have cut the claim short: one running slot must not wait for the end of the cycle each time."""
     database.tasks, database.free = 5, 1
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 3)
-    await connection.came.wait()
-    connection.came.clear()
+    connection = Connection(dispatcher, 3)
+    await connection.has(1)
     database.free = 1
     dispatcher.hint(hint(HintKind.PERMIT_FREED))
-    await connection.came.wait()
-    assert len(connection.offers) == 2
+    await connection.has(2)
 
 
 @pytest.mark.parametrize("free", [1, None], ids=["at its limit", "out of work"])
@@ -219,47 +213,16 @@ async def test_a_resting_line_claims_beside_an_end_only_if_it_waits_for_a_permit
     dispatcher: Dispatcher, database: Database, free: int | None
 ) -> None:
     database.tasks, database.free = 1, free
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 3)
-    await connection.came.wait()
+    await Connection(dispatcher, 3).has(1)
     assert (dispatcher.claim_beside({"c1": 1}) is None) is (free is None)
-
-
-@pytest.mark.parametrize("tasks", [0, 1])
-async def test_freed_permit_does_not_wake_a_line_without_work(
-    dispatcher: Dispatcher, database: Database, tasks: int
-) -> None:
-    database.tasks = tasks
-    connect(dispatcher)
-    dispatcher.want("c1", 2)
-    await until(lambda: len(database.orders) == 1 and not dispatcher.claims_running)
-    dispatcher.hint(hint(HintKind.PERMIT_FREED))
-    await asyncio.sleep(0.05)
-    assert len(database.orders) == 1
-
-
-@pytest.mark.parametrize("named", ["q", ""])
-async def test_changed_limits_wake_a_line_whatever_closed_it(
-    dispatcher: Dispatcher, database: Database, named: str
-) -> None:
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1 and dispatcher.claims_running == 0)
-    database.tasks = 1  # what a paused queue or a start rate held back: no task of it changes when that ends
-
-    dispatcher.hint(Hint(HintKind.LIMITS_CHANGED, namespace_id="namespace-a", queue_id=named))
-
-    await asyncio.wait_for(connection.came.wait(), 10)
 
 
 async def test_one_claim_of_an_application_at_once_and_four_of_a_node(
     dispatcher: Dispatcher, database: Database
 ) -> None:
     database.gate.clear()
-    for application in "abcdef":
-        for number in range(3):
-            connect(dispatcher, f"{application}{number}", application=application, queues=(f"q-{application}",))
-            dispatcher.want(f"{application}{number}", 1)
+    for application, number in product("abcdef", range(3)):
+        Connection(dispatcher, 1, f"q-{application}", name=f"{application}{number}", application=application)
     await until(lambda: database.at_once == 4)
     assert len({order.claimant.application_id for order in database.orders}) == 4
     database.gate.set()
@@ -268,31 +231,21 @@ async def test_one_claim_of_an_application_at_once_and_four_of_a_node(
 
 
 async def test_claim_that_failed_is_tried_again_in_the_next_cycle_and_not_before(database: Database) -> None:
-    dispatcher = Dispatcher(
-        ClaimScheduler(SchedulerLimits(cycle_seconds=0.3)),
-        pool=BoundedPool("claim", threads=4, waiting_max=4),
-        claim=database.claim,
-    )
+    dispatcher = dispatcher_of(database, SchedulerLimits(cycle_seconds=0.3))
     database.error, database.tasks = OperationalError(2013, "lost"), 1
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
+    connection = Connection(dispatcher, 1)
     await until(lambda: len(database.orders) == 1)
     database.error = None
-    await connection.came.wait()
+    await connection.has(1)
     assert len(database.orders) == 2
 
 
-async def test_fault_of_a_claim_does_not_take_the_place_of_the_scheduler(
-    dispatcher: Dispatcher, database: Database
-) -> None:
+async def test_fault_of_a_claim_does_not_take_the_place_of_the_scheduler(dispatcher: Dispatcher, database: Database):
     database.error = RuntimeError("a fault of ours")
-    connect(dispatcher)
-    dispatcher.want("c1", 1)
-    await until(lambda: len(database.orders) == 1)
+    Connection(dispatcher, 1)
+    await claims_ended(dispatcher, database)
     database.error, database.tasks = None, 1
-    other = connect(dispatcher, "c2")
-    dispatcher.want("c2", 1)
-    await other.came.wait()
+    await Connection(dispatcher, 1, name="c2").has(1)
 
 
 async def test_offers_of_a_connection_that_left_are_handed_to_it_to_be_given_back(
@@ -300,28 +253,22 @@ async def test_offers_of_a_connection_that_left_are_handed_to_it_to_be_given_bac
 ) -> None:
     database.gate.clear()
     database.tasks = 1
-    connection = connect(dispatcher)
-    dispatcher.want("c1", 1)
+    connection = Connection(dispatcher, 1)
     await until(lambda: database.at_once == 1)
     dispatcher.unregister("c1")
     database.gate.set()
-    await connection.came.wait()
-    assert len(connection.offers) == 1
+    await connection.has(1)
 
 
 async def test_shutting_down_awaits_running_claims_and_starts_none(dispatcher: Dispatcher, database: Database) -> None:
     database.gate.clear()
     database.tasks = 10
-    first = connect(dispatcher)
-    second = connect(dispatcher, "c2")
-    dispatcher.want("c1", 1)
-    dispatcher.want("c2", 1)
+    first, second = Connection(dispatcher, 1), Connection(dispatcher, 1, name="c2")
     await until(lambda: database.at_once == 1)
     dispatcher.shut_down()
     database.gate.set()
-    await first.came.wait()
-    await until(lambda: dispatcher.claims_running == 0)
-    assert len(database.orders) == 1
+    await first.has(1)
+    await claims_ended(dispatcher, database)
     assert second.offers == []
 
 
@@ -329,27 +276,23 @@ async def test_an_attempt_that_went_on_after_all_leaves_the_line_open(
     dispatcher: Dispatcher, database: Database
 ) -> None:
     """The claim beside its end brought nothing, which says nothing about the work in line."""
-    connection = connect(dispatcher)
-    beside = dispatcher.claim_beside({"c1": 1})
-    assert beside is not None
+    connection = Connection(dispatcher, 0)
+    _, outcome = dispatcher.claim_beside({"c1": 1})
     database.tasks = 1
-    beside[1].set_result(ClaimOutcome((), EmptyReason.NO_WORK, look_again=True))
-    await until(lambda: len(connection.offers) == 1)
+    outcome.set_result(ClaimOutcome((), EmptyReason.NO_WORK, look_again=True))
+    await connection.has(1)
 
 
 async def test_a_throttled_application_claims_when_it_is_admitted_and_holds_up_no_other(database: Database) -> None:
     waiting: list[Callable[[], None]] = []
-    dispatcher = Dispatcher(
-        ClaimScheduler(SchedulerLimits(cycle_seconds=30.0, claims_at_once=1, tasks_per_claim_max=1)),
-        pool=BoundedPool("claim", threads=2, waiting_max=4),
-        claim=database.claim,
+    dispatcher = dispatcher_of(
+        database,
+        replace(NO_CYCLE, claims_at_once=1, tasks_per_claim_max=1),
         admit=lambda application_id, then: waiting.append(then) if application_id == "a" else then(),
     )
     database.tasks = 9
-    busy, quiet = connect(dispatcher), connect(dispatcher, "c2", application="b")
-    dispatcher.want("c1", 3)
-    dispatcher.want("c2", 3)
-    await until(lambda: len(quiet.offers) == 3)
+    busy, quiet = Connection(dispatcher, 3), Connection(dispatcher, 3, name="c2", application="b")
+    await quiet.has(3)
     assert len(busy.offers) == 1
     waiting.pop()()
-    await until(lambda: len(busy.offers) == 2)
+    await busy.has(2)

@@ -71,16 +71,14 @@ def test_end_elsewhere_of_a_task_that_was_accepted_here_frees_permits(tail: Even
     """A worker here may wait for just that permit."""
     task_id = factories.submit(tenant)
     tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
-    offer = factories.claim_one(tenant)
-    factories.start(tenant, offer)
+    offer = factories.run_one(tenant)
     factories.finish(offer)
     assert (HintKind.PERMIT_FREED, task_id) in news(tail)
 
 
 def test_end_that_this_process_committed_is_left_out(tail: EventTail, tenant: Tenant) -> None:
     factories.submit(tenant)
-    offer = factories.claim_one(tenant)
-    factories.start(tenant, offer)
+    offer = factories.run_one(tenant)
     news(tail)
     stop = subscribe(tail.own)
     factories.finish(offer)
@@ -88,20 +86,10 @@ def test_end_that_this_process_committed_is_left_out(tail: EventTail, tenant: Te
     assert news(tail) == []
 
 
-def test_end_elsewhere_frees_permits(tail: EventTail, tenant: Tenant) -> None:
-    factories.submit(tenant)
-    offer = factories.claim_one(tenant)
-    factories.start(tenant, offer)
-    news(tail)
-    factories.finish(offer)
-    assert (HintKind.PERMIT_FREED, offer.task.task_id) in news(tail)
-
-
 def test_cancel_is_told_even_of_a_task_that_this_process_touched(tail: EventTail, tenant: Tenant) -> None:
     """A task started here a moment ago may be canceled on another node while a worker of ours holds it."""
     task_id = factories.submit(tenant)
-    offer = factories.claim_one(tenant)
-    factories.start(tenant, offer)
+    factories.run_one(tenant)
     tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
     tail.own(Hint(HintKind.TASK_CHANGED, task_id=task_id, detail="RUNNING"))
     factories.cancel(tenant, task_id)

@@ -15,12 +15,6 @@ from tasks_app.threads import BoundedPool
 pytestmark = pytest.mark.usefixtures("no_database")
 
 
-@pytest.fixture
-def no_database(django_db_blocker) -> Iterator[None]:  # type: ignore[no-untyped-def]
-    with django_db_blocker.unblock():
-        yield
-
-
 class Unit:
     """Answers each item with its double; notes what was asked together; can be held up, or fail on an item."""
 
@@ -53,6 +47,24 @@ def gatherer(unit: Unit, *, threads: int = 2, **options: object) -> Gatherer[int
     return Gatherer(in_thread(unit), pools=[pool], **settings)
 
 
+async def begun(lane: Gatherer[int, int], unit: Unit, items: list[int], key: str = "a") -> asyncio.Task[Sequence[int]]:
+    """A request whose unit has begun, and is held up until the gate opens."""
+    unit.gate.clear()
+    request = asyncio.create_task(lane.run(items, key=key))
+    await asyncio.to_thread(unit.held.acquire)
+    return request
+
+
+async def queued_behind_one(lane: Gatherer[int, int], unit: Unit, *requests: list[int]) -> list[object]:
+    """The answers, or errors, of requests that arrive while the unit of item 1 runs."""
+    first = await begun(lane, unit, [1])
+    others = [asyncio.create_task(lane.run(items, key="a")) for items in requests]
+    await asyncio.sleep(0)
+    unit.gate.set()
+    assert await first == [2]
+    return await asyncio.gather(*others, return_exceptions=True)
+
+
 async def test_idle_lane_serves_a_request_at_once_and_alone(unit: Unit) -> None:
     lane = gatherer(unit)
     assert await lane.run([1, 2], key="a") == [2, 4]
@@ -61,38 +73,23 @@ async def test_idle_lane_serves_a_request_at_once_and_alone(unit: Unit) -> None:
 
 
 async def test_what_queues_while_a_unit_runs_is_served_together(unit: Unit) -> None:
-    lane = gatherer(unit)
-    unit.gate.clear()
-    first = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    others = [asyncio.create_task(lane.run([number, number + 1], key="a")) for number in (10, 20, 30)]
-    await asyncio.sleep(0)
-    unit.gate.set()
-    assert await first == [2]
-    assert await asyncio.gather(*others) == [[20, 22], [40, 42], [60, 62]]
+    assert await queued_behind_one(gatherer(unit), unit, [10, 11], [20, 21], [30, 31]) == [[20, 22], [40, 42], [60, 62]]
     assert unit.batches == [[1], [10, 11, 20, 21, 30, 31]]
 
 
 async def test_unit_takes_whole_requests_up_to_its_size(unit: Unit) -> None:
-    lane = gatherer(unit, items_max=4)
-    unit.gate.clear()
-    first = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    others = [asyncio.create_task(lane.run([number] * 3, key="a")) for number in (2, 3)]
-    others.append(asyncio.create_task(lane.run([4] * 6, key="a")))  # more than a unit alone: still one
-    await asyncio.sleep(0)
-    unit.gate.set()
-    await asyncio.gather(first, *others)
+    """A request that is larger than a unit is still one."""
+    assert await queued_behind_one(gatherer(unit, items_max=4), unit, [2] * 3, [3] * 3, [4] * 6) == [
+        [4] * 3,
+        [6] * 3,
+        [8] * 6,
+    ]
     assert unit.batches == [[1], [2, 2, 2], [3, 3, 3], [4] * 6]
 
 
 async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: Unit) -> None:
     lane = gatherer(unit, threads=3, patience_seconds=0.02)
-    unit.gate.clear()
-    stuck = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    second = asyncio.create_task(lane.run([2], key="a"))
-    await asyncio.to_thread(unit.held.acquire)  # a second unit began beside the stuck one
+    stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
     assert unit.batches == [[1], [2]]
     unit.gate.set()
     assert [await stuck, await second] == [[2], [4]]
@@ -113,47 +110,24 @@ async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(
 
 async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(unit: Unit) -> None:
     own, others = BoundedPool("own", threads=1, waiting_max=10), BoundedPool("others", threads=1, waiting_max=10)
-    lane: Gatherer[int, int] = Gatherer(
-        in_thread(unit), pools=[own, others], items_max=10, requests_max=10, patience_seconds=0.02
-    )
-    unit.gate.clear()
-    stuck = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    second = asyncio.create_task(lane.run([2], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
+    lane = Gatherer(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, patience_seconds=0.02)
+    stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
     assert (own.figures().running, others.figures().running) == (1, 1)
     unit.gate.set()
     await asyncio.gather(stuck, second)
 
 
 async def test_failed_unit_is_taken_apart_so_that_one_request_fails_alone(unit: Unit) -> None:
-    lane = gatherer(unit, splits=lambda error: isinstance(error, ValueError))
-    unit.gate.clear()
-    first = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    others = [asyncio.create_task(lane.run([number], key="a")) for number in (2, 3, 4, 5)]
-    await asyncio.sleep(0)
     unit.poison = 4
-    unit.gate.set()
-    await first
-    results = await asyncio.gather(*others, return_exceptions=True)
-    assert results[:2] == [[4], [6]]
-    assert isinstance(results[2], ValueError)
-    assert results[3] == [10]
+    lane = gatherer(unit, splits=lambda error: isinstance(error, ValueError))
+    results = await queued_behind_one(lane, unit, [2], [3], [4], [5])
+    assert isinstance(results.pop(2), ValueError)
+    assert results == [[4], [6], [10]]
 
 
 async def test_error_that_concerns_everybody_is_told_to_everybody_at_once(unit: Unit) -> None:
-    lane = gatherer(unit)
-    unit.gate.clear()
-    first = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
-    others = [asyncio.create_task(lane.run([number], key="a")) for number in (2, 3)]
-    await asyncio.sleep(0)
     unit.poison = 2
-    unit.gate.set()
-    await first
-    results = await asyncio.gather(*others, return_exceptions=True)
-    assert [type(result) for result in results] == [ValueError, ValueError]
+    assert list(map(type, await queued_behind_one(gatherer(unit), unit, [2], [3]))) == [ValueError, ValueError]
     assert unit.batches == [[1], [2, 3]]
 
 
@@ -162,8 +136,7 @@ async def test_requests_of_two_keys_share_no_unit_and_one_does_not_wait_for_the_
     unit.gate.clear()
     stuck = [asyncio.create_task(lane.run([number], key="a")) for number in (1, 2, 3)]
     await asyncio.to_thread(unit.held.acquire)
-    other = asyncio.create_task(lane.run([10], key="b"))
-    await asyncio.to_thread(unit.held.acquire)  # it began beside the stuck one, without any patience
+    other = await begun(lane, unit, [10], key="b")  # it began beside the stuck one, without any patience
     assert unit.batches == [[1], [10]]
     unit.gate.set()
     await asyncio.gather(*stuck, other)
@@ -172,9 +145,7 @@ async def test_requests_of_two_keys_share_no_unit_and_one_does_not_wait_for_the_
 
 async def test_request_whose_caller_left_is_not_served(unit: Unit) -> None:
     lane = gatherer(unit)
-    unit.gate.clear()
-    first = asyncio.create_task(lane.run([1], key="a"))
-    await asyncio.to_thread(unit.held.acquire)
+    first = await begun(lane, unit, [1])
     left, stays = asyncio.create_task(lane.run([2], key="a")), asyncio.create_task(lane.run([3], key="a"))
     await asyncio.sleep(0)
     left.cancel()

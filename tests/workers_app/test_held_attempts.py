@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import Any
+
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
@@ -9,23 +12,16 @@ from workers_app.protocol.server_messages import CancelReason, RevokeReason
 S = 1_000_000
 
 
-def attempt(attempt_id: str, *, lease_until: int = 10 * S, **changes: object) -> HeldAttempt:
-    values: dict = {
-        "task_id": f"task-{attempt_id}",
-        "fencing_token": 1,
-        "queue_id": "q",
-        "priority": 0,
-        "is_running": False,
-        **changes,
-    }
-    return HeldAttempt(attempt_id=attempt_id, lease_until=lease_until, **values)
+def hold(held: HeldAttempts, attempt_id: str, **changes: Any) -> HeldAttempt:
+    """Adds a reservation that ends at 10 s."""
+    attempt = replace(HeldAttempt(attempt_id, f"task-{attempt_id}", 1, "q", 0, False, lease_until=10 * S), **changes)
+    held.add(attempt)
+    return attempt
 
 
 def test_counts_follow_what_is_added_started_and_dropped() -> None:
     held = HeldAttempts()
-    first, second = attempt("a", priority=5), attempt("b")
-    held.add(first)
-    held.add(second)
+    first, second = hold(held, "a", priority=5), hold(held, "b")
     assert (len(held), held.running, held.urgent) == (2, 0, 1)
     held.started(first, lease_until=30 * S, started_at=1 * S)
     held.started(first, lease_until=30 * S, started_at=1 * S)  # a repeated start
@@ -39,17 +35,14 @@ def test_counts_follow_what_is_added_started_and_dropped() -> None:
 
 def test_unstarted_come_newest_claim_first() -> None:
     held = HeldAttempts()
-    for name in "abc":
-        held.add(attempt(name))
-    running = held.get("b")
-    assert running is not None
+    _, running, _ = (hold(held, name) for name in "abc")
     held.started(running, lease_until=30 * S, started_at=0)
     assert [one.attempt_id for one in held.unstarted_newest_first()] == ["c", "a"]
 
 
 def test_lease_that_ran_out_is_due_once() -> None:
     held = HeldAttempts()
-    held.add(attempt("a", lease_until=10 * S))
+    hold(held, "a", lease_until=10 * S)
     assert held.due(10 * S - 1) == []
     assert held.due(10 * S) == [("a", RevokeReason.LEASE_LOST)]
     assert held.due(11 * S) == []
@@ -57,8 +50,7 @@ def test_lease_that_ran_out_is_due_once() -> None:
 
 def test_extended_lease_is_due_at_its_new_end() -> None:
     held = HeldAttempts()
-    one = attempt("a", lease_until=10 * S)
-    held.add(one)
+    one = hold(held, "a", lease_until=10 * S)
     held.extended(one, lease_until=20 * S)
     assert held.due(15 * S) == []
     assert held.due(20 * S) == [("a", RevokeReason.LEASE_LOST)]
@@ -67,16 +59,14 @@ def test_extended_lease_is_due_at_its_new_end() -> None:
 def test_shortened_lease_is_due_at_its_new_end() -> None:
     """A running lease never reaches past the deadline: it may end before the reservation would have."""
     held = HeldAttempts()
-    one = attempt("a", lease_until=10 * S)
-    held.add(one)
+    one = hold(held, "a", lease_until=10 * S)
     held.started(one, lease_until=4 * S, started_at=0)
     assert held.due(4 * S) == [("a", RevokeReason.LEASE_LOST)]
 
 
 def test_limits_are_watched_only_while_it_runs() -> None:
     held = HeldAttempts()
-    one = attempt("a", lease_until=100 * S, deadline_at=5 * S, attempt_timeout_ms=2000)
-    held.add(one)
+    one = hold(held, "a", lease_until=100 * S, deadline_at=5 * S, attempt_timeout_ms=2000)
     assert held.due(6 * S) == []
     held.started(one, lease_until=100 * S, started_at=7 * S)
     assert held.due(8 * S) == [("a", CancelReason.DEADLINE)]
@@ -86,7 +76,7 @@ def test_limits_are_watched_only_while_it_runs() -> None:
 
 def test_dropped_attempt_is_never_due() -> None:
     held = HeldAttempts()
-    held.add(attempt("a", is_running=True, deadline_at=1 * S))
+    hold(held, "a", is_running=True, deadline_at=1 * S)
     held.drop("a")
     assert held.due(100 * S) == []
 

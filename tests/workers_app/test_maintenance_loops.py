@@ -13,11 +13,7 @@ from tasks_app.periodic import Loop
 from tests.support.waiting import eventually
 from workers_app.maintenance import Maintenance
 
-
-@pytest.fixture(autouse=True)
-def no_database(django_db_blocker) -> Iterator[None]:  # type: ignore[no-untyped-def]
-    with django_db_blocker.unblock():
-        yield
+pytestmark = pytest.mark.usefixtures("no_database")
 
 
 class Work:
@@ -58,33 +54,33 @@ def run() -> Iterator:  # type: ignore[type-arg]
         assert not any(loop.is_running for loop in one._loops)
 
 
-def test_loop_works_again_and_again(run, work: Work) -> None:  # type: ignore[no-untyped-def]
+def test_loop_works_again_and_again(run, work: Work) -> None:
     run(Loop("l", 0.01, work))
     eventually(lambda: work.calls >= 5)
 
 
-def test_full_batch_is_followed_by_the_next_without_a_pause(run, work: Work) -> None:  # type: ignore[no-untyped-def]
+def test_full_batch_is_followed_by_the_next_without_a_pause(run, work: Work) -> None:
     work.batches = 10
     run(Loop("l", 0.05, work))
     eventually(lambda: work.batches <= 0)
     assert work.calls >= 10
 
 
-def test_one_go_has_a_bound(run, work: Work) -> None:  # type: ignore[no-untyped-def]
+def test_one_go_has_a_bound(run, work: Work) -> None:
     work.batches = 10**9
     stopped = run(Loop("l", 0.01, work))
     eventually(lambda: work.calls > periodic.BATCHES_MAX)
     stopped.stop(wait_seconds=10)
 
 
-def test_loop_that_hangs_does_not_hold_another_up(run, work: Work) -> None:  # type: ignore[no-untyped-def]
+def test_loop_that_hangs_does_not_hold_another_up(run, work: Work) -> None:
     gate = threading.Event()
     run(Loop("stuck", 0.01, lambda: gate.wait(10)), Loop("free", 0.01, work))
     eventually(lambda: work.calls >= 5)
     gate.set()
 
 
-def test_outage_is_one_line_and_the_return_another(run, work: Work, monkeypatch) -> None:  # type: ignore[no-untyped-def]
+def test_outage_is_one_line_and_the_return_another(run, work: Work, monkeypatch) -> None:
     said: list[str] = []
     monkeypatch.setattr(periodic.telemetry, "loop_failing", lambda name, error: said.append(f"{name} fails"))
     monkeypatch.setattr(periodic.telemetry, "loop_recovered", lambda name: said.append(f"{name} works"))

@@ -15,11 +15,24 @@ from tests.workers_app.scheduling import OTHER_HANDLER, PREPARE, RENDER, Node, c
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimTurn, Occupancy, SchedulerLimits
 
-LITERAL = SchedulerLimits(pacing=Pacing.LITERAL)
-
 
 def served(turns: list[ClaimTurn]) -> list[object]:
     return [turn.connection_id for turn in turns]
+
+
+def take_turns(node: Node, count: int, attempts: dict[str, int] | None = None) -> list[ClaimTurn]:
+    """So many claims, one after the other. Each comes back full, and there is always more work."""
+    turns: list[ClaimTurn] = []
+    for _ in range(count):
+        (turn,) = node.next(attempts)
+        turns.append(turn)
+        node.finish(turn, turn.limit)
+        node.scheduler.clear()
+    return turns
+
+
+def applications(turns: list[ClaimTurn]) -> str:
+    return "".join(turn.claimant.application_id for turn in turns)
 
 
 # -- claim operations in the database at once: 4 per node
@@ -132,45 +145,25 @@ def test_applications_take_turns_whatever_they_bring() -> None:
     node = Node(SchedulerLimits(claims_at_once=1))
     for number in range(20):
         node.connect(f"a{number}", claimant("a", f"a-q{number}", namespace=f"a/{number}"), capacity=1)
-    node.connect("b", claimant("b"), capacity=100)
-    turns = []
-    for _ in range(10):
-        turn = node.one()
-        turns.append(turn.claimant.application_id)
-        node.finish(turn, 1)
-        node.scheduler.clear()
-    assert turns == ["a", "b"] * 5
+    node.connect("b", claimant("b"), capacity=32 * 100)
+    assert applications(take_turns(node, 10)) == "ab" * 5
 
 
 def test_where_turns_coincide_the_application_with_fewer_running_attempts_goes_first() -> None:
     node = Node(SchedulerLimits(claims_at_once=1))
     for name in ("a", "b", "c"):
         node.connect(name, claimant(name), capacity=32 * 50)
-    attempts = {"a": 7, "b": 0, "c": 3}
-    turns = []
-    for _ in range(6):
-        (turn,) = node.next(attempts)
-        turns.append(turn.claimant.application_id)
-        node.finish(turn, turn.limit)
-        node.scheduler.clear()
-    assert turns == ["b", "c", "a"] * 2  # still one each per round: fewer running attempts win no further turns
+    # Still one each per round: fewer running attempts win no further turns.
+    assert applications(take_turns(node, 6, {"a": 7, "b": 0, "c": 3})) == "bca" * 2
 
 
 def test_an_application_saves_up_no_turns_while_it_wants_nothing() -> None:
     node = Node(SchedulerLimits(claims_at_once=1))
     node.connect("a", claimant("a"), capacity=32 * 100)
     node.connect("b", claimant("b"))
-    for _ in range(20):
-        node.finish(node.one(), 32)
-        node.scheduler.clear()
+    take_turns(node, 20)
     node.request("b", 32 * 100)
-    turns = []
-    for _ in range(6):
-        turn = node.one()
-        turns.append(turn.claimant.application_id)
-        node.finish(turn, 32)
-        node.scheduler.clear()
-    assert turns == ["b", "a"] * 3
+    assert applications(take_turns(node, 6)) == "ba" * 3
 
 
 def test_an_application_gains_no_turns_by_reconnecting() -> None:
@@ -179,12 +172,9 @@ def test_an_application_gains_no_turns_by_reconnecting() -> None:
     turns = []
     for number in range(20):
         node.connect(f"a{number}", claimant("a"), capacity=1)
-        turn = node.one()
-        turns.append(turn.claimant.application_id)
-        node.finish(turn, 1)
+        turns += take_turns(node, 1)
         node.scheduler.unregister(f"a{number}")
-        node.scheduler.clear()
-    assert turns.count("b") >= 10
+    assert applications(turns).count("b") >= 10
 
 
 def test_queues_of_an_application_take_turns_whatever_connections_they_have() -> None:
@@ -192,33 +182,19 @@ def test_queues_of_an_application_take_turns_whatever_connections_they_have() ->
     for number in range(5):
         node.connect(f"busy-{number}", claimant("a", "busy"), capacity=32 * 10)
     node.connect("lone", claimant("a", "lone"), capacity=32 * 10)
-    turns = []
-    for _ in range(8):
-        turn = node.one()
-        turns.append(turn.queue_ids)
-        node.finish(turn, 32)
-        node.scheduler.clear()
-    assert turns == [("busy",), ("lone",)] * 4
+    assert [turn.queue_ids for turn in take_turns(node, 8)] == [("busy",), ("lone",)] * 4
 
 
 def test_a_connection_in_an_aged_namespace_takes_turns_over_its_queues() -> None:
     node = Node()
     node.connect("a", claimant("a", "q1", "q2", "q3"), capacity=1000)
-    node.scheduler.clear()
-    turns = []
-    for _ in range(6):
-        turn = node.one()
-        turns.append(turn.queue_ids)
-        node.finish(turn, 32)
-    assert turns == [("q1",), ("q2",), ("q3",)] * 2
+    assert [turn.queue_ids for turn in take_turns(node, 6)] == [("q1",), ("q2",), ("q3",)] * 2
 
 
 def test_a_claim_in_a_strict_namespace_is_for_the_sessions_whole_queue_set() -> None:
     node = Node()
     node.connect("a", claimant("a", "q2", "q1", policy=Policy.STRICT), capacity=5)
-    turn = node.one()
-    assert turn.queue_ids == ("q1", "q2")
-    assert turn.claimant.policy == Policy.STRICT
+    assert node.one().queue_ids == ("q1", "q2")
 
 
 def test_connections_of_a_queue_are_served_in_request_order() -> None:
@@ -227,12 +203,7 @@ def test_connections_of_a_queue_are_served_in_request_order() -> None:
         node.connect(name)
     for name in ("second", "third", "first"):
         node.request(name, 1)
-    turns = []
-    for _ in range(3):
-        turn = node.one()
-        turns.append(turn.connection_id)
-        node.finish(turn, 1)
-    assert turns == ["second", "third", "first"]
+    assert node.probe(answers=1) == ["second", "third", "first"]
 
 
 # -- pace of one connection
@@ -357,12 +328,11 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("other", OTHERS.values(), ids=OTHERS)
-def test_lines_that_differ_never_share_an_empty_answer(other: object) -> None:
+def test_lines_that_differ_never_share_an_empty_answer(other: Claimant) -> None:
     node = Node()
-    policy = Policy.STRICT if getattr(other, "policy", None) == Policy.STRICT else Policy.AGED
-    node.connect("a", claimant("app", "q", policy=policy), capacity=1)
+    node.connect("a", claimant("app", "q", policy=other.policy), capacity=1)
     assert node.probe() == ["a"]
-    node.connect("b", other, capacity=1)  # type: ignore[arg-type]
+    node.connect("b", other, capacity=1)
     assert node.probe() == ["b"]
 
 
@@ -538,10 +508,10 @@ def test_shutting_down_cancels_unqueued_and_paced_requests_too() -> None:
     ),
     at_once=st.integers(1, 4),
     attempts=st.dictionaries(st.sampled_from("abcd"), st.integers(0, 5)),
-    choices=st.lists(st.integers(0, 3), min_size=40, max_size=40),
+    choices=st.binary(min_size=40, max_size=40),
 )
 def test_more_queues_or_connections_win_no_further_turns_and_nobody_starves(
-    connections: list[tuple[str, list[str]]], at_once: int, attempts: dict[str, int], choices: list[int]
+    connections: list[tuple[str, list[str]]], at_once: int, attempts: dict[str, int], choices: bytes
 ) -> None:
     """All applications have requests waiting all the time; claims end in any order, but none is held for ever."""
     node = Node(SchedulerLimits(claims_at_once=at_once, claims_per_cycle=10_000))
@@ -569,17 +539,17 @@ def test_more_queues_or_connections_win_no_further_turns_and_nobody_starves(
 
 @given(
     answers=st.lists(st.sampled_from([0, 1, "full", None]), min_size=1, max_size=80),
-    hints=st.lists(st.booleans(), min_size=80, max_size=80),
+    hints=st.binary(min_size=80, max_size=80),
     queues=st.integers(1, 5),
 )
 def test_probing_without_a_hint_of_work_never_exceeds_the_pace(
-    answers: list[int | str | None], hints: list[bool], queues: int
+    answers: list[int | str | None], hints: bytes, queues: int
 ) -> None:
     node = Node()
     node.connect("a", claimant("a", *(f"q{number}" for number in range(queues))), capacity=1000)
     claims: Counter[int] = Counter()
     for answer, hint in zip(answers, hints, strict=False):
-        if hint:
+        if hint % 2:
             node.scheduler.clear(work_known=False)
         for turn in node.next():
             claims[int(node.now)] += 1

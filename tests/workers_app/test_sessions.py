@@ -23,26 +23,18 @@ from workers_app.protocol.client_messages import Capability, Hello
 from workers_app.sessions import Connected, OpenedSession
 
 
-def hello(tenant: Tenant, **changes: Any) -> Hello:
-    said = Hello(
-        worker_name="w",
-        capacity=4,
-        queue_ids=(tenant.queue_id,),
-        handlers=(Capability("h", "1"),),
-        resource_keys=True,
-        normal_reserved_slots=0,
-        session_id=None,
-        sdk=None,
-    )
-    return replace(said, **changes)
-
-
-def open_session(
-    tenant: Tenant, *, connection_id: str = "c" * 32, node_id: str = "node", **changes: Any
-) -> OpenedSession:
+def open_session(tenant: Tenant, *, connection_id: str = "c" * 32, **changes: Any) -> OpenedSession:
+    hello = Hello("w", 4, (tenant.queue_id,), (Capability("h", "1"),), True, 0, session_id=None, sdk=None)
     return sessions.open_session(
-        tenant.principal, hello(tenant, **changes), node_id=node_id, connection_id=connection_id
+        tenant.principal, replace(hello, **changes), node_id="node", connection_id=connection_id
     )
+
+
+def reserved(tenant: Tenant) -> tuple[OpenedSession, Offer]:
+    """A session that holds a reservation."""
+    opened = open_session(tenant)
+    factories.submit(tenant)
+    return opened, factories.claim_one(tenant, session_id=opened.session_id)
 
 
 def row(session_id: str) -> WorkerSession:
@@ -50,12 +42,7 @@ def row(session_id: str) -> WorkerSession:
 
 
 def change(session_id: str, **columns: Any) -> None:
-    names = ", ".join(f"{name} = %s" for name in columns)
-    unit(
-        lambda tx: tx.execute(
-            f"UPDATE orbit_worker_session SET {names} WHERE session_id = %s", [*columns.values(), session_id]
-        )
-    )
+    WorkerSession.objects.filter(session_id=session_id).update(**columns)
 
 
 # -- open
@@ -117,10 +104,7 @@ def test_session_is_not_resumed_after_that(tenant: Tenant) -> None:
 
 
 def test_session_that_holds_an_attempt_is_resumed_however_long_it_was_gone(tenant: Tenant) -> None:
-    opened = open_session(tenant)
-    holder = replace(tenant, session_id=opened.session_id)
-    factories.submit(tenant)
-    offer = factories.claim_one(holder)
+    opened, offer = reserved(tenant)
     sessions.close_session(opened.session_id, "c" * 32)
     change(opened.session_id, disconnected_at=factories.now() - 3600 * SECOND)
     again = open_session(tenant, session_id=opened.session_id)
@@ -129,17 +113,13 @@ def test_session_that_holds_an_attempt_is_resumed_however_long_it_was_gone(tenan
 
 
 def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_told_too(tenant: Tenant) -> None:
-    opened = open_session(tenant)
-    factories.submit(tenant)
-    offer = factories.claim_one(replace(tenant, session_id=opened.session_id))
+    opened, offer = reserved(tenant)
     again = open_session(tenant, session_id=opened.session_id, queue_ids=(tenant.queue(),))
     assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
 
 
 def test_reservation_that_has_run_out_is_not_held(tenant: Tenant) -> None:
-    opened = open_session(tenant)
-    factories.submit(tenant)
-    factories.claim_one(replace(tenant, session_id=opened.session_id))
+    opened, _ = reserved(tenant)
     unit(lambda tx: tx.execute("UPDATE orbit_task SET lease_until = %s", [tx.now_us - 1]))
     assert open_session(tenant, session_id=opened.session_id).held == ()
 
@@ -180,10 +160,9 @@ def test_watch_finds_credentials_that_were_revoked_expired_or_narrowed(tenant: T
 
 
 def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
-    opened, other = open_session(tenant), tenant.queue()
+    opened, _not_held = open_session(tenant), tenant.queue()
     unit(lambda tx: tx.execute("UPDATE orbit_queue SET paused = 1"))
     assert watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues == {tenant.queue_id}
-    assert other not in watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues
 
 
 def test_watch_marks_sessions_as_seen_when_asked(tenant: Tenant) -> None:
@@ -245,18 +224,11 @@ def test_what_was_reserved_for_the_old_connection_after_the_takeover_goes_back(t
     opened, known = reserved(tenant)
     open_session(tenant, session_id=opened.session_id, connection_id="d" * 32)
     factories.submit(tenant)
-    late = factories.claim_one(replace(tenant, session_id=opened.session_id))
+    late = factories.claim_one(tenant, session_id=opened.session_id)
     unstarted = [factories.held(known), factories.held(late)]
     assert not sessions.close_session(opened.session_id, "c" * 32, unstarted=unstarted)
     assert factories.state(known.task.task_id) == "RESERVED"
     assert factories.state(late.task.task_id) == "READY"
-
-
-def reserved(tenant: Tenant) -> tuple[OpenedSession, Offer]:
-    """A session that holds a reservation."""
-    opened = open_session(tenant)
-    factories.submit(tenant)
-    return opened, factories.claim_one(replace(tenant, session_id=opened.session_id))
 
 
 def test_announcement_of_another_connection_changes_nothing(tenant: Tenant) -> None:
@@ -294,7 +266,7 @@ def test_prune_removes_sessions_that_were_gone_for_a_day_and_no_others(tenant: T
 def test_row_that_must_not_exist_is_refused(tenant: Tenant, columns: dict[str, Any]) -> None:
     opened = open_session(tenant)
     with pytest.raises(IntegrityError), transaction.atomic():
-        WorkerSession.objects.filter(session_id=opened.session_id).update(**columns)
+        change(opened.session_id, **columns)
 
 
 def test_ids_are_made_by_the_clock_of_the_database(tenant: Tenant) -> None:

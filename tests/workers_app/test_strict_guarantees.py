@@ -27,9 +27,7 @@ __all__ = ["points"]  # the fixtures
 
 SHOWN_BY = {
     "same queue: higher first, equals in order": ["test_any_line_is_taken_in_the_documented_order"],
-    "out of range or no integer: ConfigError": [
-        "test_a_priority_out_of_range_is_a_config_error_and_never_clamped",
-    ],
+    "out of range or no integer: ConfigError": ["test_a_priority_out_of_range_is_a_config_error_and_never_clamped"],
     "submit > task > queue > config": [
         "test_the_first_priority_given_counts",
         "test_each_layer_of_priority_decides_on_a_real_node",
@@ -44,7 +42,7 @@ SHOWN_BY = {
     ],
     "what has started is never interrupted": ["test_g3_a_running_p0_is_never_touched"],
     "yields are no attempts; max_yields": [
-        "test_a_task_that_yielded_max_yields_times_keeps_its_next_reservation_and_is_no_dead_letter",
+        "test_a_task_that_yielded_max_yields_times_keeps_its_next_reservation_and_is_no_dead_letter"
     ],
     "weights": [
         "test_queues_of_one_tier_share_by_weight",
@@ -107,6 +105,10 @@ def test_every_guarantee_has_a_test_that_exists() -> None:
 # -- Words of these tests
 
 
+def submit(tenant: Tenant, count: int, **fields: Any) -> None:
+    f.submit_together(tenant, *[fields] * count)
+
+
 def claim(tenant: Tenant, limit: int = 1, **more: Any) -> list[Offer]:
     allocation = Allocation({}, tenant.namespace_id)
     return list(f.claim(tenant, limit=limit, allocate=allocation, **more).offers)
@@ -119,13 +121,12 @@ def give_way(tenant: Tenant, offers: Sequence[Offer], **more: Any) -> list[str]:
     return [one.task_id for one in yields.give_way(order, held, free_urgent_slots=None)]
 
 
-# -- Section 9
+# -- Claims
 
 
 def test_simultaneous_strict_claims_over_two_queues_are_disjoint(strict_tenant: Tenant) -> None:
     queues = [strict_tenant.queue_id, strict_tenant.queue(weight=3)]
-    for number in range(40):
-        f.submit(strict_tenant, queue_id=queues[number % 2], priority=number % 3)
+    f.submit_together(strict_tenant, *({"queue_id": queues[n % 2], "priority": n % 3} for n in range(40)))
     claimed = together([lambda: claim(strict_tenant, limit=3, queue_ids=queues)] * 12)
     ids = [offer.task.task_id for some in claimed for offer in some]  # type: ignore[union-attr]
     assert len(set(ids)) == len(ids) == 36
@@ -133,8 +134,7 @@ def test_simultaneous_strict_claims_over_two_queues_are_disjoint(strict_tenant: 
 
 def test_a_flood_of_urgent_work_leaves_the_reserved_slot_to_normal_work(strict_tenant: Tenant) -> None:
     """A session of capacity 3 with one slot reserved, while there is always more urgent work than it can take."""
-    for _ in range(30):
-        f.submit(strict_tenant, priority=9)
+    submit(strict_tenant, 30, priority=9)
     normal = [f.submit(strict_tenant, priority=0) for _ in range(3)]
     running = [f.run_one(strict_tenant, urgent_limit=2), f.run_one(strict_tenant, urgent_limit=1)]
     for task_id in normal:
@@ -144,7 +144,7 @@ def test_a_flood_of_urgent_work_leaves_the_reserved_slot_to_normal_work(strict_t
     assert {f.state(offer.task.task_id) for offer in running} == {TaskState.RUNNING}
 
 
-# -- Section 10
+# -- Order and yields
 
 
 def test_queues_have_equal_weights_unless_they_are_given(strict_tenant: Tenant) -> None:
@@ -205,19 +205,16 @@ def test_a_yield_costs_no_attempt_no_start_and_nobodys_permit(strict_tenant: Ten
 
 @pytest.mark.parametrize("limit", [{"max_running": 1}, {"start_rate": (1, 3_600_000)}])
 def test_no_more_give_way_than_the_urgent_queue_may_run(strict_tenant: Tenant, limit: dict[str, Any]) -> None:
-    for _ in range(4):
-        f.submit(strict_tenant, priority=0)
+    submit(strict_tenant, 4, priority=0)
     held = claim(strict_tenant, limit=4)
     narrow = strict_tenant.queue(**limit)
-    for _ in range(3):
-        f.submit(strict_tenant, priority=9, queue_id=narrow)
+    submit(strict_tenant, 3, priority=9, queue_id=narrow)
     assert len(give_way(strict_tenant, held, queue_ids=(strict_tenant.queue_id, narrow))) == 1
 
 
 def test_no_more_give_way_than_a_resource_key_lets_run(strict_tenant: Tenant) -> None:
     """The first waiter of each queue stands in line, and one of them can have the key."""
-    for _ in range(4):
-        f.submit(strict_tenant, priority=0)
+    submit(strict_tenant, 4, priority=0)
     held = claim(strict_tenant, limit=4)
     queues = (strict_tenant.queue_id, strict_tenant.queue(), strict_tenant.queue())
     for queue_id in queues:
@@ -228,11 +225,9 @@ def test_no_more_give_way_than_a_resource_key_lets_run(strict_tenant: Tenant) ->
 def test_a_reservation_that_goes_back_leaves_its_place_in_its_queue(strict_tenant: Tenant) -> None:
     """The queue has room for one more; three urgent tasks find a place all the same, in one look."""
     f.change_queue(strict_tenant, max_running=4)
-    for _ in range(3):
-        f.submit(strict_tenant, priority=0)
+    submit(strict_tenant, 3, priority=0)
     held = claim(strict_tenant, limit=3)
-    for _ in range(3):
-        f.submit(strict_tenant, priority=9)
+    submit(strict_tenant, 3, priority=9)
     assert len(give_way(strict_tenant, held)) == 3
 
 

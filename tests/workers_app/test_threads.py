@@ -17,13 +17,6 @@ pytestmark = pytest.mark.usefixtures("no_database")
 
 
 @pytest.fixture
-def no_database(django_db_blocker) -> Iterator[None]:  # type: ignore[no-untyped-def]
-    """Pools close connections of their threads; there are none here, and that is allowed."""
-    with django_db_blocker.unblock():
-        yield
-
-
-@pytest.fixture
 def gate() -> Iterator[threading.Event]:
     """Work that waits for it ends when it is set, at the latest with the test."""
     opened = threading.Event()

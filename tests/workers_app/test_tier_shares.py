@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
+from functools import cache
+from itertools import chain
 
 import pytest
 from hypothesis import given
@@ -15,14 +17,9 @@ from workers_app.claiming.tier_shares import Allocation, Credits
 NAMESPACE = "n"
 
 
-def candidates(limit: int, *tiers: tuple[int, Mapping[str, int]]) -> list[Candidate]:
-    """So many tasks by priority and queue, as far as a claim reads them."""
-    return [
-        Candidate(-priority, 0, number, "task", queue)
-        for priority, available in tiers
-        for queue, count in available.items()
-        for number in range(min(count, limit))
-    ]
+@cache
+def line(priority: int, queue: str, count: int) -> list[Candidate]:
+    return [Candidate(-priority, 0, number, "task", queue) for number in range(count)]
 
 
 def plan(
@@ -34,7 +31,8 @@ def plan(
 ) -> list[tuple[int, str, int]]:
     """The takes of one claim that commits."""
     allocation = Allocation({} if credits is None else credits, NAMESPACE)
-    picked = allocation(candidates(limit, *tiers), limit, weights, limit if urgent_limit is None else urgent_limit)
+    lines = (line(priority, queue, min(count, limit)) for priority, tier in tiers for queue, count in tier.items())
+    picked = allocation(list(chain(*lines)), limit, weights, limit if urgent_limit is None else urgent_limit)
     allocation.keep()
     assert len(picked) <= limit
     return [(*take, count) for take, count in Counter((-one.tier, one.queue_id) for one in picked).items()]
@@ -165,7 +163,7 @@ def test_credits_are_kept_apart_by_namespace_and_tier() -> None:
 
 def test_a_claim_that_was_rolled_back_leaves_the_credits_alone() -> None:
     credits: Credits = {(NAMESPACE, 0, "b"): 1}
-    assert Allocation(credits, NAMESPACE)(candidates(3, (0, {"a": 9, "b": 9})), 3, {"a": 1, "b": 1}, 3)
+    assert Allocation(credits, NAMESPACE)(line(0, "a", 3) + line(0, "b", 3), 3, {"a": 1, "b": 1}, 3)
     assert credits == {(NAMESPACE, 0, "b"): 1}
 
 
@@ -210,15 +208,15 @@ def test_a_claim_keeps_its_bounds_and_leaves_nobody_unserved_while_it_can(
     assert all(-bound <= credit <= bound for credit in credits.values())
 
 
-@given(
-    weights=st.dictionaries(queue_names, st.integers(1, 10), min_size=2),
-    limits=st.lists(st.integers(1, 1), min_size=100, max_size=100),
-)
-def test_with_limit_1_every_share_is_within_one_task_of_its_weight(weights: dict[str, int], limits: list[int]) -> None:
+def assert_shares_follow(weights: dict[str, int], limits: list[int]) -> None:
     got = shares(limits, dict.fromkeys(weights, 1000), weights)
-    total = sum(weights.values())
     for queue, weight in weights.items():
-        assert abs(got[queue] - len(limits) * weight / total) < len(weights)
+        assert abs(got[queue] - sum(limits) * weight / sum(weights.values())) < len(weights)
+
+
+@given(weights=st.dictionaries(queue_names, st.integers(1, 10), min_size=2))
+def test_with_limit_1_every_share_is_within_one_task_of_its_weight(weights: dict[str, int]) -> None:
+    assert_shares_follow(weights, [1] * 100)
 
 
 @given(
@@ -229,7 +227,4 @@ def test_shares_follow_the_weights_whatever_the_limits_where_one_each_takes_noth
     weights: dict[str, int], limits: list[int]
 ) -> None:
     """18 is the largest sum of weights here, so every queue's part of a claim is at least one task."""
-    got = shares(limits, dict.fromkeys(weights, 1000), weights)
-    total = sum(weights.values())
-    for queue, weight in weights.items():
-        assert abs(got[queue] - sum(limits) * weight / total) < len(weights)
+    assert_shares_follow(weights, limits)

@@ -78,8 +78,8 @@ def outlet() -> Outlet:
 
 
 @pytest.fixture
-async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
-    """One that has said hello."""
+async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
+    """A connection whose handshake is done."""
     principal = SimpleNamespace(policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c")
     dispatcher = SimpleNamespace(
         register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
@@ -90,8 +90,13 @@ async def connection(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
     made.opened()
-    await made.received(json.dumps(hello()))
     return made
+
+
+@pytest.fixture
+async def connection(accepted: WorkerConnection) -> WorkerConnection:
+    await accepted.received(json.dumps(hello()))
+    return accepted
 
 
 def offer(name: str, *, state: TaskState = TaskState.RESERVED) -> Offer:
@@ -102,6 +107,15 @@ async def settled() -> None:
     """Everything that can go on without the database has gone on."""
     for _ in range(20):
         await asyncio.sleep(0)
+
+
+async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_error(
+    accepted: WorkerConnection, outlet: Outlet
+) -> None:
+    accepted.leave()
+    await accepted.received(json.dumps(hello()))
+    await settled()
+    assert (outlet.types, outlet.closed_with) == (["welcome", "drain"], None)
 
 
 async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(

@@ -135,6 +135,7 @@ class WorkerConnection:
     async def lost(self) -> None:
         """The socket is gone. Unstarted attempts go back at once, running ones go on under their leases."""
         self.is_gone = True
+        self._cancel_hello_timer()
         self._stop_claiming()
         try:
             if self.claimant is not None:
@@ -343,7 +344,6 @@ class WorkerConnection:
         self._node.dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def _stop_claiming(self) -> None:
-        self._cancel_hello_timer()
         self._node.dispatcher.unregister(self.connection_id)
         self._undelivered.clear()
 
@@ -482,6 +482,7 @@ class WorkerConnection:
         """Closes the connection. Answers that are under way still go out, for a moment."""
         if not self.has_ended:
             self.has_ended = True
+            self._cancel_hello_timer()
             self._stop_claiming()
             session_id = None if self.claimant is None else self.claimant.session_id
             telemetry.connection_closed(session_id=session_id, code=code, reason=reason)

@@ -7,6 +7,7 @@ import inspect
 import typing
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from inspect import Parameter
 from typing import Any
 
 from orbit_sdk.errors import ConfigError
@@ -17,8 +18,6 @@ from orbit_sdk.worker.outcomes import Fail
 
 
 class RunIn(enum.Enum):
-    """Where a handler runs."""
-
     THREAD = "thread"
     COROUTINE = "coroutine"
     PROCESS = "process"
@@ -86,13 +85,10 @@ class Handlers:
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
-    parameters = [
-        parameter
-        for parameter in inspect.signature(function).parameters.values()
-        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD, parameter.VAR_POSITIONAL)
-    ]
-    needed = [parameter for parameter in parameters if parameter.default is parameter.empty]
-    takes_any_number = any(parameter.kind is parameter.VAR_POSITIONAL for parameter in parameters)
+    positional = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
+    parameters = [one for one in inspect.signature(function).parameters.values() if one.kind in positional]
+    needed = [one for one in parameters if one.default is one.empty]
+    takes_any_number = any(one.kind is one.VAR_POSITIONAL for one in parameters)
     if (len(parameters) < 2 and not takes_any_number) or len(needed) > 2:
         raise ConfigError(f"{name}: a handler takes two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:

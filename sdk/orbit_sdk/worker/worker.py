@@ -62,12 +62,12 @@ class Worker:
         decimals: bool = False,
     ) -> None:
         self.credentials = credentials = credentials or Credentials(url=url, token=token)
-        self.concurrency = _checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
+        _check_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
+        self.concurrency = concurrency
         self.prefetch = self.concurrency if prefetch is None else prefetch
-        _checked_integer(self.prefetch, "prefetch", self.concurrency, CAPACITY_MAX)
-        self.normal_reserved_slots = _checked_integer(
-            normal_reserved_slots, "normal_reserved_slots", 0, self.prefetch - 1
-        )
+        _check_integer(self.prefetch, "prefetch", self.concurrency, CAPACITY_MAX)
+        _check_integer(normal_reserved_slots, "normal_reserved_slots", 0, self.prefetch - 1)
+        self.normal_reserved_slots = normal_reserved_slots
         if self.normal_reserved_slots and credentials.policy is Policy.AGED:
             raise ConfigError("normal_reserved_slots has no meaning in an AGED namespace")
         self.name = checked_name(name or _default_name(), "the worker's name")
@@ -255,10 +255,9 @@ def _default_name() -> str:
     return "".join(character if character.isprintable() else "?" for character in name)[-NAME_LENGTH_MAX:].strip()
 
 
-def _checked_integer(value: object, what: str, minimum: int, maximum: int) -> int:
+def _check_integer(value: object, what: str, minimum: int, maximum: int) -> None:
     if type(value) is not int or not minimum <= value <= maximum:
         raise ConfigError(f"{what} must be an integer from {minimum} to {maximum}, not {value!r}")
-    return value
 
 
 def _checked_queues(credentials: Credentials, queues: Sequence[str]) -> list[str]:

@@ -1,14 +1,19 @@
-"""The outbox: submissions that were committed together with the business that wants them."""
+"""Defines the outbox: submissions that are committed together with the project's own data."""
 
 from __future__ import annotations
 
 from datetime import datetime
+from typing import TypeAlias
 
 from django.db import models
 
+# Without a settings module mypy cannot infer the types of fields.
+Text: TypeAlias = "models.Field[str, str]"
+Moment: TypeAlias = "models.Field[datetime, datetime]"
+
 
 class OutboxState(models.TextChoices):
-    """PENDING until Orbit's answer is certain; who leaves it never comes back but by `outbox.retry`."""
+    """PENDING until Orbit's answer is certain. Only `outbox.retry` sets an entry back to it."""
 
     PENDING = "PENDING", "Pending"
     SENT = "SENT", "Sent"  # accepted: `task_id` is set
@@ -18,36 +23,22 @@ class OutboxState(models.TextChoices):
 class OutboxEntry(models.Model):
     """One submission: its key and its content, never changed once they are committed."""
 
-    key: models.CharField[str, str] = models.CharField(
-        max_length=128, help_text="the idempotency key, given by the business"
-    )
+    key: Text = models.CharField(max_length=128, help_text="the idempotency key, given by the business")
     # The key itself may compare without regard to case in this database; its digest does not.
-    key_digest: models.CharField[str, str] = models.CharField(
-        max_length=64, unique=True, help_text="SHA-256 of the key, hex"
-    )
-    request: models.TextField[str, str] = models.TextField(
-        help_text="the task as JSON, every digit as given; the queue by name or id"
-    )
-    state: models.CharField[str, str] = models.CharField(
+    key_digest: Text = models.CharField(max_length=64, unique=True, help_text="SHA-256 of the key, hex")
+    request: Text = models.TextField(help_text="the task as JSON, every digit as given; the queue by name or id")
+    state: Text = models.CharField(
         max_length=8, choices=OutboxState.choices, default=OutboxState.PENDING, help_text="PENDING, SENT or REFUSED"
     )
     attempts: models.PositiveIntegerField[int, int] = models.PositiveIntegerField(
         default=0, help_text="requests that had this entry and did not end it"
     )
-    next_attempt_at: models.DateTimeField[datetime, datetime] = models.DateTimeField(help_text="not sent before")
-    task_id: models.CharField[str, str] = models.CharField(
-        max_length=32, blank=True, default="", help_text="of the accepted task"
-    )
-    error_code: models.CharField[str, str] = models.CharField(
-        max_length=64, blank=True, default="", help_text="the last refusal"
-    )
-    error_message: models.TextField[str, str] = models.TextField(
-        blank=True, default="", help_text="the last refusal, for people"
-    )
-    created_at: models.DateTimeField[datetime, datetime] = models.DateTimeField(help_text="when the business wrote it")
-    updated_at: models.DateTimeField[datetime, datetime] = models.DateTimeField(
-        help_text="the last change of state or attempt"
-    )
+    next_attempt_at: Moment = models.DateTimeField(help_text="not sent before")
+    task_id: Text = models.CharField(max_length=32, blank=True, default="", help_text="of the accepted task")
+    error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
+    error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
+    created_at: Moment = models.DateTimeField(help_text="when the business wrote it")
+    updated_at: Moment = models.DateTimeField(help_text="the last change of state or attempt")
 
     objects: models.Manager[OutboxEntry] = models.Manager()
 
@@ -75,6 +66,6 @@ class OutboxEntry(models.Model):
 class FeedPosition(models.Model):
     """How far this project has read Orbit's events, for the tasks with `on_settled`: one row."""
 
-    cursor: models.TextField[str, str] = models.TextField()  # of the last event that was dealt with
+    cursor: Text = models.TextField()  # of the last event that was dealt with
 
     objects: models.Manager[FeedPosition] = models.Manager()

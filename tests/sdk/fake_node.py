@@ -10,22 +10,21 @@ import asyncio
 import itertools
 import json
 import threading
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from http import HTTPStatus
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any
 
-from websockets.asyncio.server import Request, Response, ServerConnection, serve
-from websockets.datastructures import Headers
+from websockets.asyncio.server import Request, Response, Server, ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
+from websockets.protocol import State
 from websockets.typing import Subprotocol
 
 from tasks_app.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
+from tests.support.waiting import eventually
 
 QUEUE, NOW_US = wire.QUEUE, wire.NOW_US
 DEADLINE_SECONDS = 60.0
@@ -36,17 +35,10 @@ class Held:
     """An attempt as the node knows it."""
 
     attempt_id: str
-    token: int
+    fencing_token: int
     task_id: str
     state: TaskState = TaskState.RESERVED
     report: wire.FinishItem | None = None
-    lost: bool = False
-
-
-@dataclass
-class Session:
-    session_id: str
-    attempts: dict[str, Held] = field(default_factory=dict)
 
 
 # What a script may make of the next message of a kind; without a script it is served.
@@ -57,18 +49,20 @@ SWALLOW = "swallow"  # done, but no answer comes
 
 
 class FakeNode:
-    def __init__(self, *, policy: Policy = Policy.AGED, lease_ms: int = 30_000) -> None:
-        self.policy = policy
-        self.lease_ms = lease_ms
+    """Its settings (`lease_ms`, `resume`, …) count from the next `hello` on."""
+
+    def __init__(self) -> None:
+        self.lease_ms = 30_000
         self.frame_bytes_max = 1024 * 1024
-        self.backlog: deque[tuple[str, dict[str, Any]]] = deque()
+        self.backlog: deque[dict[str, Any]] = deque()
         self.received: list[wire.ClientMessage] = []
         self.hellos: list[wire.Hello] = []
         self.authorizations: list[str] = []
         self.script: dict[str, deque[str]] = defaultdict(deque)
         self.refuse_start: dict[str, Answer] = {}
         self.invalid_finish: dict[str, int] = {}  # attempt id -> how often its finish is INVALID
-        self.sessions: dict[str, Session] = {}
+        self.session_id = ""
+        self.held: dict[str, Held] = {}  # by the current session
         self.all: dict[str, Held] = {}
         self.connection: ServerConnection | None = None
         self.connections = 0
@@ -78,215 +72,132 @@ class FakeNode:
         self.resume = True
         self.log_bytes_max: int | None = 64 * 1024
         self.logs: dict[str, str] = {}
-        self.starts_on_offer = False  # start what is offered to those who ask for it
         self.capacity = 0
         self.draining = False
         self.cancel_in_renewal: set[str] = set()
         self.lost: set[str] = set()  # attempts that are LOST in every answer
-        self.protocol_errors: list[str] = []
         self._numbers = itertools.count(1)
-        self._changed = threading.Condition()
         self._loop = asyncio.new_event_loop()
-        self._ready = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        self._ready.wait()
+        self._server = self._do(self._listen())
+        self.url = f"http://127.0.0.1:{next(iter(self._server.sockets)).getsockname()[1]}"
 
     # -- For tests
 
-    @property
-    def url(self) -> str:
-        return f"http://127.0.0.1:{self.port}"
-
-    def submit(self, handler: str = "noop", payload: Any = None, *, version: str = "v1", **task: Any) -> str:
-        """Put a task into the backlog and offer it if there is room. Its attempt id."""
+    def submit(self, handler: str = "h", payload: Any = None, **columns: Any) -> str:
+        """Put a task into the backlog and offer it if there is room. Returns its attempt id."""
         number = next(self._numbers)
-        attempt_id = f"{number:032x}"
-        offered = {
-            "task_id": f"{number:030x}aa",
-            "handler": handler,
-            "handler_version": version,
-            "payload": payload if isinstance(payload, Raw) else json.dumps(payload),
-            **task,
-        }
-
-        async def put() -> None:
-            self.backlog.append((attempt_id, offered))
-            await self._offer()
-
-        self.do(put())
-        return attempt_id
-
-    def do(self, coroutine: Any) -> Any:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(DEADLINE_SECONDS)
+        ids = {"attempt_id": f"{number:032x}", "task_id": f"{number:030x}aa"}
+        self.backlog.append({**ids, "handler": handler, "payload": json.dumps(payload), **columns})
+        self._do(self._offer())
+        return ids["attempt_id"]
 
     def lose(self, attempt_id: str) -> None:
         """The lease of a running attempt ends."""
         self.lost.add(attempt_id)
-        for session in self.sessions.values():
-            session.attempts.pop(attempt_id, None)
+        self.held.pop(attempt_id, None)
 
     def push(self, text: str) -> None:
         """Send a frame on the current connection."""
+        assert self.connection is not None
+        self._do(self.connection.send(text))
 
-        async def send() -> None:
-            assert self.connection is not None
-            await self.connection.send(text)
-
-        self.do(send())
+    def cancel(self, attempt_id: str, reason: wire.CancelReason = wire.CancelReason.REQUESTED) -> None:
+        self.push(wire.cancel(attempt_id=attempt_id, reason=reason))
 
     def cut(self) -> None:
         """End the current connection without a close frame."""
+        assert self.connection is not None
+        self._loop.call_soon_threadsafe(self.connection.transport.abort)
 
-        async def abort() -> None:
-            assert self.connection is not None
-            self.connection.transport.abort()
-
-        self.do(abort())
-
-    def close_with(self, code: int, reason: str = "") -> None:
-        async def close() -> None:
-            assert self.connection is not None
-            await self.connection.close(code, reason)
-
-        self.do(close())
+    def close_with(self, code: int) -> None:
+        assert self.connection is not None
+        self._do(self.connection.close(code))
 
     def wait(self, condition: Callable[[], Any], what: str = "") -> Any:
-        """Until `condition` is true, looked at after every message; fails after ten seconds."""
-        deadline = time.monotonic() + DEADLINE_SECONDS
-        with self._changed:
-            while not (result := condition()):
-                left = deadline - time.monotonic()
-                assert left > 0, f"not in time: {what or condition}; received {self.received[-5:]}"
-                self._changed.wait(min(left, 0.05))
-        return result
+        return eventually(condition, describe=lambda: (what, self.received[-5:]))
 
     def of_kind(self, kind: type) -> list[Any]:
         return [message for message in self.received if isinstance(message, kind)]
+
+    def attempts_in(self, kind: type) -> list[str]:
+        """The attempt ids of all items of the messages of one kind, in order."""
+        return [item.attempt_id for message in self.of_kind(kind) for item in message.items]
+
+    def progress(self) -> list[tuple[int, str | None]]:
+        items = [item for message in self.of_kind(wire.Renew) for item in message.items]
+        return [(item.percent, item.message) for item in items if item.percent is not None]
 
     def report_of(self, attempt_id: str) -> wire.FinishItem:
         """The report that was committed, waited for."""
         return self.wait(lambda: self.all.get(attempt_id) and self.all[attempt_id].report, f"report of {attempt_id}")
 
     def close(self) -> None:
-        async def end() -> None:
-            self._server.close()
-            await self._server.wait_closed()
-
-        self.do(end())
+        self._loop.call_soon_threadsafe(self._server.close)
+        self._do(self._server.wait_closed())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join(DEADLINE_SECONDS)
 
     # -- The node
 
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        self._loop.run_until_complete(self._start())
-        self._loop.run_forever()
+    def _do(self, coroutine: Any) -> Any:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(DEADLINE_SECONDS)
 
-    async def _start(self) -> None:
-        self._server = await serve(
-            self._serve,
-            "127.0.0.1",
-            0,
-            subprotocols=[Subprotocol("orbit.worker.v1")],
-            compression=None,
-            process_request=self._handshake,
-        )
-        self.port = next(iter(self._server.sockets)).getsockname()[1]
-        self._ready.set()
+    async def _listen(self) -> Server:
+        protocols = [Subprotocol("orbit.worker.v1")]
+        return await serve(self._serve, "127.0.0.1", 0, subprotocols=protocols, process_request=self._handshake)
 
     def _handshake(self, connection: ServerConnection, request: Request) -> Response | None:
         self.authorizations.append(request.headers.get("Authorization", ""))
         if self.handshake_status:
-            status = self.handshake_status.popleft()
-            return Response(status, HTTPStatus(status).phrase, Headers(), b"")
+            return connection.respond(self.handshake_status.popleft(), "")
         assert request.path == "/v1/workers/connect"
         return None
 
     async def _serve(self, websocket: ServerConnection) -> None:
-        session: Session | None = None
-        try:
+        with suppress(ConnectionClosed):
             async for text in websocket:
                 assert isinstance(text, str)
-                try:
-                    message = wire.parse_client_message(text)
-                except wire.ProtocolError as error:
-                    self.protocol_errors.append(str(error))
-                    await websocket.close(4400)
-                    return
+                message = wire.parse_client_message(text)
                 if isinstance(message, wire.Hello):
-                    session = await self._hello(websocket, message)
-                    if session is None:
-                        return
+                    await self._hello(websocket, message)
                 else:
-                    assert session is not None
-                    await self._serve_message(websocket, session, message)
-                with self._changed:
-                    self.received.append(message)
-                    self._changed.notify_all()
-        except ConnectionClosed:
-            pass
-        finally:
-            if self.connection is websocket:
-                self.connection = None
-            with self._changed:
-                self._changed.notify_all()
+                    await self._serve_message(websocket, message)
+                self.received.append(message)
 
-    async def _hello(self, websocket: ServerConnection, hello: wire.Hello) -> Session | None:
-        hello.check_policy(self.policy)
+    async def _hello(self, websocket: ServerConnection, hello: wire.Hello) -> None:
+        hello.check_policy(Policy.AGED)
         self.hellos.append(hello)
         if self.close_at_hello:
             await websocket.close(self.close_at_hello.popleft())
-            return None
-        known = self.sessions.get(hello.session_id or "") if self.resume else None
-        session = known or Session(f"{next(self._numbers):032x}")
-        self.sessions[session.session_id] = self._session = session
-        self.connection = websocket
+            return
+        resumed = self.resume and hello.session_id == self.session_id
+        if not resumed:
+            self.session_id, self.held = f"{next(self._numbers):032x}", {}
+        self.connection, self.capacity, self.draining = websocket, hello.capacity, False
         self.connections += 1
-        self.capacity = hello.capacity
-        self.draining = False
         await websocket.send(
-            wire.welcome(
-                session_id=session.session_id,
-                node_id="node-a",
-                server_time=NOW_US,
-                scan_cycle_ms=1000,
-                reservation_ms=10_000,
+            welcome(
+                session_id=self.session_id,
                 lease_ms=self.lease_ms,
                 max_message_bytes=self.frame_bytes_max,
-                namespace_policy=self.policy,
-                resumed=known is not None,
+                resumed=resumed,
                 log_bytes_max=self.log_bytes_max if hello.logs else None,
-                held=[
-                    wire.task_row(
-                        attempt_id=held.attempt_id, fencing_token=held.token, task_id=held.task_id, state=held.state
-                    )
-                    for held in session.attempts.values()
-                ],
+                held=[wire.task_row(**vars(held)) for held in self.held.values()],
             )
         )
         await self._offer()
-        return session
 
     async def _offer(self) -> None:
-        if self.connection is None or self.draining:
+        if self.connection is None or self.connection.state is not State.OPEN or self.draining:
             return
-        session = self._session
-        while self.backlog and len(session.attempts) < self.capacity:
-            attempt_id, task = self.backlog.popleft()
-            held = self.all.setdefault(attempt_id, Held(attempt_id, 0, task["task_id"]))
-            held.token += 1
-            session.attempts[attempt_id] = held
-            if self.starts_on_offer and self.hellos[-1].start_on_offer:
-                held.state = TaskState.RUNNING
-            lease = {"fencing_token": held.token, "state": held.state, "lease_until": NOW_US + self.lease_ms * 1000}
-            text = wire.offer_of(attempt_id=attempt_id, policy=self.policy, **lease, **task)
-            await self.connection.send(text)
+        while self.backlog and len(self.held) < self.capacity:
+            task = self.backlog.popleft()
+            self.all[task["attempt_id"]] = self.held[task["attempt_id"]] = Held(task["attempt_id"], 1, task["task_id"])
+            await self.connection.send(wire.offer_of(**task))
 
-    async def _serve_message(
-        self, websocket: ServerConnection, session: Session, message: wire.SequencedMessage
-    ) -> None:
+    async def _serve_message(self, websocket: ServerConnection, message: wire.SequencedMessage) -> None:
         kind = type(message).__name__.lower()
         what = self.script[kind].popleft() if self.script[kind] else ""
         if what == UNAVAILABLE:
@@ -295,7 +206,7 @@ class FakeNode:
         if what == CUT:
             websocket.transport.abort()
             return
-        answer = self._answer(session, message)
+        answer = self._answer(message)
         if what == CUT_AFTER:
             websocket.transport.abort()
             return
@@ -303,13 +214,13 @@ class FakeNode:
             await websocket.send(answer)
         if isinstance(message, wire.Drain) or self.draining:
             self.draining = True
-            if not session.attempts:
+            if not self.held:
                 await websocket.send(wire.drained())
                 await websocket.close(1000)
                 return
         await self._offer()
 
-    def _answer(self, session: Session, message: wire.SequencedMessage) -> str:
+    def _answer(self, message: wire.SequencedMessage) -> str:
         match message:
             case wire.Heartbeat():
                 return wire.heartbeat_ack(re=message.seq, server_time=NOW_US)
@@ -317,89 +228,69 @@ class FakeNode:
                 self.capacity = message.capacity
                 return wire.resized(re=message.seq, capacity=message.capacity)
             case wire.Drain():
-                for held in [held for held in session.attempts.values() if held.state is TaskState.RESERVED]:
-                    del session.attempts[held.attempt_id]
-                return wire.draining(re=message.seq, running=len(session.attempts))
-            case wire.Start():
-                return wire.answer(
-                    "started", re=message.seq, items=[self._start_one(session, item) for item in message.items]
-                )
-            case wire.Renew():
-                return wire.answer("renewed", re=message.seq, items=[self._renew_one(item) for item in message.items])
-            case wire.Step():
-                return wire.answer("stepped", re=message.seq, items=[self._record_one(item) for item in message.items])
-            case wire.Finish():
-                return wire.answer(
-                    "finished", re=message.seq, items=[self._finish_one(session, item) for item in message.items]
-                )
+                for held in [held for held in self.held.values() if held.state is TaskState.RESERVED]:
+                    del self.held[held.attempt_id]
+                return wire.draining(re=message.seq, running=len(self.held))
             case wire.Log():
                 for item in message.items:
                     self.logs[item.attempt_id] = self.logs.get(item.attempt_id, "") + item.text
                 return wire.logged(re=message.seq)
-            case wire.Release():
-                return wire.answer(
-                    "released", re=message.seq, items=[self._release_one(session, item) for item in message.items]
-                )
+        kind, serve_item = {
+            wire.Start: ("started", self._start),
+            wire.Renew: ("renewed", self._renew),
+            wire.Step: ("stepped", self._record),
+            wire.Finish: ("finished", self._finish),
+            wire.Release: ("released", self._release),
+        }[type(message)]
+        lost = Answer.LEASE_LOST if kind == "started" else Answer.LOST
+        items = [serve_item(item) if self._holds(item) else Result(item.attempt_id, lost) for item in message.items]
+        return wire.answer(kind, re=message.seq, items=items)
 
-    def _holder(self, item: wire.Item) -> Held | None:
+    def _holds(self, item: wire.Item) -> bool:
         held = self.all.get(item.attempt_id)
-        if held is None or held.token != item.held.fencing_token or item.attempt_id in self.lost:
-            return None
-        return held
+        return held is not None and held.fencing_token == item.held.fencing_token and item.attempt_id not in self.lost
 
-    def _start_one(self, session: Session, item: wire.Item) -> Result:
-        held = self._holder(item)
-        if item.attempt_id in self.refuse_start:
-            session.attempts.pop(item.attempt_id, None)
-            return Result(item.attempt_id, self.refuse_start[item.attempt_id])
-        if held is None or item.attempt_id not in session.attempts:
-            return Result(item.attempt_id, Answer.LEASE_LOST)
-        held.state = TaskState.RUNNING
+    def _start(self, item: wire.Item) -> Result:
+        if item.attempt_id in self.refuse_start or item.attempt_id not in self.held:
+            self.held.pop(item.attempt_id, None)
+            return Result(item.attempt_id, self.refuse_start.get(item.attempt_id, Answer.LEASE_LOST))
+        self.held[item.attempt_id].state = TaskState.RUNNING
         return Result(item.attempt_id, Answer.STARTED, NOW_US)
 
-    def _renew_one(self, item: wire.RenewItem) -> Result:
-        held = self._holder(item)
-        if held is None or held.state is not TaskState.RUNNING:
+    def _renew(self, item: wire.RenewItem) -> Result:
+        if self.all[item.attempt_id].state is not TaskState.RUNNING:
             return Result(item.attempt_id, Answer.LOST)
-        return Result(
-            item.attempt_id,
-            Answer.RENEWED,
-            NOW_US,
-            item.attempt_id in self.cancel_in_renewal,
-            message=item.progress_fault,
-        )
+        is_canceled = item.attempt_id in self.cancel_in_renewal
+        return Result(item.attempt_id, Answer.RENEWED, NOW_US, is_canceled, message=item.progress_fault)
 
-    def _record_one(self, item: wire.StepItem) -> Result:
-        if self._holder(item) is None:
-            return Result(item.attempt_id, Answer.LOST)
-        repeated = item in self.recorded
+    def _record(self, item: wire.StepItem) -> Result:
+        answer = Answer.ALREADY if item in self.recorded else Answer.RECORDED
         self.recorded.append(item)
-        return Result(item.attempt_id, Answer.ALREADY if repeated else Answer.RECORDED)
+        return Result(item.attempt_id, answer)
 
-    def _finish_one(self, session: Session, item: wire.FinishItem) -> Result:
-        held = self._holder(item)
-        if held is None:
-            return Result(item.attempt_id, Answer.LOST)
+    def _finish(self, item: wire.FinishItem) -> Result:
         if item.fault is not None or self.invalid_finish.get(item.attempt_id, 0) > 0:
             self.invalid_finish[item.attempt_id] = self.invalid_finish.get(item.attempt_id, 1) - 1
             return Result(item.attempt_id, Answer.INVALID, message=str(item.fault or "no"))
+        held = self.all[item.attempt_id]
         answer = Answer.COMMITTED if held.report is None else Answer.ALREADY
-        held.report = item
-        session.attempts.pop(item.attempt_id, None)
-        held.state = TaskState.SUCCEEDED
+        held.report, held.state = item, TaskState.SUCCEEDED
+        self.held.pop(item.attempt_id, None)
         return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3)
 
-    def _release_one(self, session: Session, item: wire.Item) -> Result:
-        return Result(item.attempt_id, Answer.RELEASED if session.attempts.pop(item.attempt_id, None) else Answer.LOST)
+    def _release(self, item: wire.Item) -> Result:
+        return Result(item.attempt_id, Answer.RELEASED if self.held.pop(item.attempt_id, None) else Answer.LOST)
 
 
-class Raw(str):
-    """A payload as JSON text, so that its digits are the test's."""
+def welcome(**changes: Any) -> str:
+    timing = {"server_time": NOW_US, "scan_cycle_ms": 1000, "reservation_ms": 10_000, "lease_ms": 30_000}
+    node = {"node_id": "node-a", "max_message_bytes": 1024 * 1024, "namespace_policy": Policy.AGED}
+    return wire.welcome(**{**timing, **node, "session_id": "5" * 32, "resumed": False, "held": (), **changes})
 
 
 @contextmanager
-def running_node(**options: Any) -> Iterator[FakeNode]:
-    node = FakeNode(**options)
+def running_node() -> Iterator[FakeNode]:
+    node = FakeNode()
     try:
         yield node
     finally:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from orbit_sdk import Worker
+from orbit_sdk import Worker, WorkerRefused
 from tests.sdk.fake_node import QUEUE, FakeNode, running_node
+from tests.sdk.worker.running import MakeWorker
 
 
 @pytest.fixture
@@ -18,19 +20,22 @@ def node() -> Iterator[FakeNode]:
 
 
 @pytest.fixture
-def make_worker(node: FakeNode) -> Iterator[Callable[..., Worker]]:
-    """A worker of the node; what a test started is drained afterwards."""
+def make_worker(node: FakeNode) -> Iterator[MakeWorker]:
+    """Makes workers of the node. What a test has left running is stopped afterwards."""
     made: list[Worker] = []
 
     def make(**options: Any) -> Worker:
         options = {"queues": [QUEUE], "concurrency": 4, "name": "tester", "drain_timeout": 5.0, **options}
-        worker = Worker(node.url, "orbit_test_token", **options)
-        made.append(worker)
-        return worker
+        made.append(Worker(node.url, "orbit_test_token", **options))
+        return made[-1]
 
     yield make
     for worker in made:
-        if worker._thread is not None:
-            worker.stop()
-            worker.stop()
-            worker._thread.join(10)
+        worker.stop()
+        with suppress(WorkerRefused):
+            worker.close()
+
+
+@pytest.fixture
+def worker(make_worker: MakeWorker) -> Worker:
+    return make_worker()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
@@ -21,6 +22,7 @@ def write_log(ctx: Context, payload: Any) -> None:
 
 
 def wait_for_cancel(ctx: Context, payload: Any) -> None:
+    ctx.progress(1, "waits")
     ctx.wait_cancelled(10)
     ctx.raise_if_cancelled()
 
@@ -29,6 +31,14 @@ def write_reason(ctx: Context, payload: Any) -> None:
     ctx.progress(1, "runs")
     ctx.wait_cancelled(60)
     Path(payload).write_text(str(ctx.cancel_reason))
+
+
+async def write_reason_in_coroutine(ctx: Context, payload: Any) -> None:
+    ctx.progress(1, "runs")
+    try:
+        await asyncio.sleep(60)
+    finally:
+        write_reason(ctx, payload)
 
 
 def die(ctx: Context, payload: Any) -> None:

@@ -1,15 +1,27 @@
-"""A worker whose handlers run in processes, with `worker.run()` at its end as the guide writes it."""
+"""A worker whose handlers run in processes, with `worker.run()` at its end as the guide writes it.
+
+Given a folder, a child process takes its time to load it: until the file `go` is there.
+"""
 
 from __future__ import annotations
 
 import os
 import signal
+import sys
 import time
+from pathlib import Path
 from typing import Any
 
 from orbit_sdk import Context, Worker
+from orbit_sdk.worker import processes
 
-worker = Worker.from_env(queues=["reports"], concurrency=2, name="program", drain_timeout=0.2)
+processes.KILL_SECONDS = 1.0
+if sys.argv[2:] and processes.is_spawned_child():
+    Path(sys.argv[2], "loading").touch()
+    while not Path(sys.argv[2], "go").exists():
+        time.sleep(0.01)
+
+worker = Worker.from_env(queues=["reports"], concurrency=2, name="program", drain_timeout=float(sys.argv[1]))
 
 
 @worker.handler("add", process=True)

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import connection
 
 from orbit_sdk import App, Config, Credentials
@@ -23,19 +24,10 @@ def test_an_app_worker_leaves_a_connection_that_is_too_old(node: FakeNode, in_co
         used.append(connection.connection)
         connection.close_at = time.monotonic()  # as CONN_MAX_AGE says it of a connection that has had its time
 
-    if in_coroutine:
+    async def in_a_thread() -> None:
+        await sync_to_async(use_database)()
 
-        async def look() -> None:
-            from asgiref.sync import sync_to_async
-
-            await sync_to_async(use_database)()
-
-    else:
-
-        def look() -> None:
-            use_database()
-
-    app.task(name="look")(look)
+    app.task(name="look")(in_a_thread if in_coroutine else use_database)
     attempts = [node.submit("look", {"args": [], "kwargs": {}}) for _ in range(2)]
     with app.worker():
         for attempt in attempts:

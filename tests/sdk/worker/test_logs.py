@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -12,9 +12,7 @@ from orbit_sdk import Context, TaskLogHandler, Worker
 from orbit_sdk.limits import LOG_BYTES_MAX
 from orbit_sdk.worker.logs import Unsent
 from tests.sdk.fake_node import FakeNode
-from tests.sdk.worker import process_handlers
-
-MakeWorker = Callable[..., Worker]
+from tests.sdk.worker.running import run
 
 
 @pytest.fixture
@@ -26,50 +24,29 @@ def captured() -> Iterator[logging.Logger]:
     logger.removeHandler(handler)
 
 
-def test_lines_of_a_handler_arrive_before_its_report(
-    node: FakeNode, make_worker: MakeWorker, captured: logging.Logger
-) -> None:
-    worker = make_worker()
+def test_lines_of_a_handler_arrive_before_its_report(node: FakeNode, worker: Worker, captured: logging.Logger) -> None:
 
-    @worker.handler("h")
     def handle(ctx: Context, payload: Any) -> None:
         ctx.log.info("order %s", 4711)
         ctx.log.debug("not this")
         captured.warning("low stock")
         raise ValueError("broken")
 
-    attempt = node.submit("h")
     captured.warning("outside of any task")
-    with worker:
-        node.report_of(attempt)
+    report = run(node, worker, handle)
 
-    lines = node.logs[attempt].splitlines()
+    lines = node.logs[report.attempt_id].splitlines()
     assert "INFO order 4711" in lines[0] and "WARNING shop: low stock" in lines[1]
     assert "ERROR the handler raised ValueError" in lines[2] and lines[-1] == "ValueError: broken"
     kinds = [type(message).__name__ for message in node.received]
     assert kinds.index("Log") < kinds.index("Finish")
 
 
-def test_a_handler_in_a_process_of_its_own_writes_too(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    worker.handler("h", process=True)(process_handlers.write_log)
-    attempt = node.submit("h")
-    with worker:
-        node.report_of(attempt)
-    assert "INFO from a child" in node.logs[attempt]
-
-
-def test_a_server_that_wants_no_logs_gets_none(node: FakeNode, make_worker: MakeWorker) -> None:
+def test_a_server_that_wants_no_logs_gets_none(node: FakeNode, worker: Worker) -> None:
     node.log_bytes_max = None
-    worker = make_worker()
 
-    @worker.handler("h")
-    def handle(ctx: Context, payload: Any) -> None:
-        ctx.log.info("for nobody")
+    run(node, worker, lambda ctx, payload: ctx.log.info("for nobody"))
 
-    attempt = node.submit("h")
-    with worker:
-        node.report_of(attempt)
     assert node.logs == {}
 
 

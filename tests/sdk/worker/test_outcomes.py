@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from orbit_sdk import ConfigError, Fail, Retry
@@ -14,10 +14,17 @@ from tests.support import wire
 
 
 def as_the_server_reads_it(report: Report) -> wire.FinishItem:
-    text = f'{{"type":"finish","seq":1,"items":[{report.item("a" * 32, "1")}]}}'
+    text = f'{{"type":"finish","seq":1,"items":[{report.item("a" * 32, "7")}]}}'
     message = wire.parse_client_message(text)
     assert isinstance(message, wire.Finish)
     return message.items[0]
+
+
+def failure(error: BaseException) -> wire.FinishItem:
+    """The report of a handler that raised, which the server must take."""
+    item = as_the_server_reads_it(report_of_exception(error, asked_to_stop=False, with_traceback=True))
+    assert item.fault is None
+    return item
 
 
 def nested(levels: int) -> Any:
@@ -27,51 +34,47 @@ def nested(levels: int) -> Any:
     return value
 
 
-@given(st.text(), st.text())
-def test_no_message_of_an_error_is_ever_refused(first: str, second: str) -> None:
-    for error in (ValueError(first), Fail("CODE", second), Retry(first + second)):
-        report = report_of_exception(error, asked_to_stop=False, with_traceback=True)
-        assert as_the_server_reads_it(report).fault is None
+def test_a_report_is_written_as_the_server_reads_it() -> None:
+    report = Report("FAILED", code='say "no"', message="ü\n", details='{"n":1.10}', retryable=False, retry_after_ms=250)
+
+    item = as_the_server_reads_it(report)
+
+    assert (item.fault, item.attempt_id, item.held.fencing_token) == (None, "a" * 32, 7)
+    assert (item.retryable, item.retry_after_ms) == (False, 250)
+    assert item.error == wire.ErrorReport('say "no"', "ü\n", '{"n":1.10}')
 
 
-@pytest.mark.parametrize("message", ["\ud800 lone", "nul\0nul", "x" * 10_000, ""])
-def test_odd_messages_are_cleaned(message: str) -> None:
-    report = report_of_exception(ValueError(message), asked_to_stop=False, with_traceback=True)
-
-    assert as_the_server_reads_it(report).fault is None
+@given(st.text())
+@example("\ud800 lone")
+@example("nul\0nul")
+@example("x" * 10_000)
+@example("")
+def test_no_message_of_an_error_is_ever_refused(message: str) -> None:
+    for error in (ValueError(message), Fail("CODE", message), Retry(message)):
+        failure(error)
 
 
 def test_a_long_traceback_keeps_its_end() -> None:
-    def recurse(n: int) -> None:
-        if n == 0:
-            raise ValueError("y" * 50_000)
-        recurse(n - 1)
+    with pytest.raises(ValueError, match="end") as raised:
+        raise ValueError("y" * 50_000 + "the end")
 
-    try:
-        recurse(50)
-    except ValueError as error:
-        report = report_of_exception(error, asked_to_stop=False, with_traceback=True)
+    error = failure(raised.value).error
 
-    assert report.details is not None
-    assert len(report.details) < 20_000
-    assert as_the_server_reads_it(report).fault is None
+    assert error is not None and error.details is not None
+    assert len(error.details) < 20_000 and "the end" in error.details
 
 
 @pytest.mark.parametrize("details", [{"a": "x" * 70_000}, {1, 2}, nested(61)])
 def test_details_that_do_not_fit_are_left_out_with_a_word(details: Any) -> None:
-    report = report_of_exception(Fail("E", "m", details=details), asked_to_stop=False, with_traceback=True)
+    error = failure(Fail("E", "m", details=details)).error
 
-    item = as_the_server_reads_it(report)
-    assert item.fault is None
-    assert item.error is not None
-    assert "left_out" in (item.error.details or "")
+    assert error is not None and "left_out" in (error.details or "")
 
 
 def test_the_deepest_result_and_details_that_fit_are_sent() -> None:
     assert as_the_server_reads_it(report_of_result(nested(61))).outcome == "SUCCEEDED"
     assert as_the_server_reads_it(report_of_result(nested(62))).outcome == "FAILED"
-    deepest = report_of_exception(Fail("E", details=nested(60)), asked_to_stop=False, with_traceback=False)
-    assert as_the_server_reads_it(deepest).fault is None
+    failure(Fail("E", details=nested(60)))
 
 
 @pytest.mark.parametrize("code", ["", " A", "A ", "A\n", "x" * 129, "a\u200bb", 5])
@@ -89,9 +92,7 @@ def test_retry_after_has_a_range(after: float) -> None:
 
 
 def test_fail_may_be_retryable() -> None:
-    report = report_of_exception(Fail("E", "m", retryable=True), asked_to_stop=False, with_traceback=False)
-
-    assert as_the_server_reads_it(report).retryable
+    assert failure(Fail("E", "m", retryable=True)).retryable
 
 
 def test_a_result_that_is_no_json_says_where() -> None:

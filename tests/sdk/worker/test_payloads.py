@@ -102,6 +102,8 @@ def test_a_pydantic_model_is_validated_by_pydantic() -> None:
         ([1, {}], list, [1, {}]),
         (None, int | None, None),
         (None, None, None),
+        ({"anything": [1, None]}, Any, {"anything": [1, None]}),
+        ({"anything": [1, None]}, object, {"anything": [1, None]}),
     ],
 )
 def test_plain_types(payload: Any, annotation: Any, value: Any) -> None:
@@ -129,11 +131,6 @@ def test_plain_types(payload: Any, annotation: Any, value: Any) -> None:
 def test_plain_types_that_do_not_fit(payload: Any, annotation: Any) -> None:
     with pytest.raises(Misfit):
         checked(payload, annotation)
-
-
-@pytest.mark.parametrize("annotation", [Any, object])
-def test_what_welcomes_everything_is_not_checked(annotation: Any) -> None:
-    assert checked({"anything": [1, None]}, annotation) == {"anything": [1, None]}
 
 
 @pytest.mark.parametrize("annotation", [set[int], bytes, complex, list[bytes]])

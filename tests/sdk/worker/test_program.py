@@ -16,13 +16,12 @@ import pytest
 
 import orbit_sdk
 from tasks_app.attempt_items import Answer, Result
-from tests.sdk.fake_node import NOW_US, QUEUE, SWALLOW, FakeNode, running_node
+from tests.sdk.fake_node import NOW_US, QUEUE, SWALLOW, FakeNode
 from tests.support import wire
 from tests.support.waiting import eventually
 
 PROGRAM = Path(__file__).with_name("program.py")
 IN_PROCESSES = Path(__file__).with_name("program_in_processes.py")
-LOADS_SLOWLY = Path(__file__).with_name("program_that_loads_slowly.py")
 SDK = Path(orbit_sdk.__file__).parent.parent
 
 
@@ -34,19 +33,20 @@ def program(
     credentials.write_text(json.dumps({"url": node.url, "token": "orbit_secret", "queues": {"reports": QUEUE}}))
     environ = {**os.environ, "ORBIT_CREDENTIALS_FILE": str(credentials), "PYTHONPATH": str(SDK)}
     environ.pop("ORBIT_URL", None)
-    process = subprocess.Popen(
-        [*launcher, sys.executable, str(path), *arguments],
-        env=environ,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        yield process
-    finally:
-        if process.poll() is None:
+    command = [*launcher, sys.executable, str(path), *arguments]
+    with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
             process.kill()
-        process.communicate()
+
+
+def terminate(process: subprocess.Popen[str]) -> str:
+    """Its output, after it has left with 0 on SIGTERM. Its pipes close only when its children are gone too."""
+    process.terminate()
+    output, errors = process.communicate(timeout=20)
+    assert process.returncode == 0, errors
+    return output
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -58,7 +58,7 @@ def test_a_signal_drains_and_the_program_leaves_with_0(node: FakeNode, tmp_path:
         node.wait(lambda: node.of_kind(wire.Renew))
         process.send_signal(number)
         node.wait(lambda: node.of_kind(wire.Drain))
-        node.push(wire.cancel(attempt_id=attempt, reason=wire.CancelReason.REQUESTED))
+        node.cancel(attempt)
         report = node.report_of(attempt)
         output, errors = process.communicate(timeout=20)
 
@@ -82,34 +82,31 @@ def test_a_worker_in_the_background_of_a_script_is_not_ended_by_its_ctrl_c(node:
     with program(node, tmp_path, "20", launcher=ignoring) as process:
         node.wait(lambda: node.of_kind(wire.Renew))
         process.send_signal(signal.SIGINT)
-        node.push(wire.cancel(attempt_id=attempt, reason=wire.CancelReason.REQUESTED))
+        node.cancel(attempt)
         node.report_of(attempt)
         node.report_of(node.submit("hold-not"))
-        process.send_signal(signal.SIGTERM)
-        output, errors = process.communicate(timeout=20)
+        output = terminate(process)
 
-    assert process.returncode == 0, errors
     assert output.count("orbit: draining") == 1
 
 
-def test_a_start_whose_answer_comes_to_a_worker_that_stood_still_runs_nothing(tmp_path: Path) -> None:
+def test_a_start_whose_answer_comes_to_a_worker_that_stood_still_runs_nothing(node: FakeNode, tmp_path: Path) -> None:
     """The process is stopped between `start` and its answer, for longer than the lease: the task may run elsewhere."""
-    with running_node(lease_ms=500) as node:
-        node.script["start"].append(SWALLOW)
-        late = node.submit("hold")
-        with program(node, tmp_path, "20") as process:
-            node.wait(lambda: node.of_kind(wire.Start))
-            process.send_signal(signal.SIGSTOP)
-            (start,) = node.of_kind(wire.Start)
-            node.push(wire.answer("started", re=start.seq, items=[Result(late, Answer.STARTED, NOW_US)]))
-            time.sleep(1)  # two leases: this is what the test is about
-            process.send_signal(signal.SIGCONT)
-            node.report_of(node.submit("missing"))
-            process.send_signal(signal.SIGTERM)
-            output, errors = process.communicate(timeout=20)
+    node.lease_ms = 500
+    node.script["start"].append(SWALLOW)
+    late = node.submit("hold")
+    with program(node, tmp_path, "20") as process:
+        node.wait(lambda: node.of_kind(wire.Start))
+        process.send_signal(signal.SIGSTOP)
+        (start,) = node.of_kind(wire.Start)
+        node.push(wire.answer("started", re=start.seq, items=[Result(late, Answer.STARTED, NOW_US)]))
+        time.sleep(1)  # two leases: this is what the test is about
+        process.send_signal(signal.SIGCONT)
+        node.report_of(node.submit("missing"))
+        output = terminate(process)
 
-    assert not [item for message in node.of_kind(wire.Renew) for item in message.items if item.percent is not None]
-    assert "stopped: 0 attempts left" in output, errors
+    assert not node.progress()
+    assert "stopped: 0 attempts left" in output
 
 
 def test_state_changes_are_json_for_programs(node: FakeNode, tmp_path: Path) -> None:
@@ -121,8 +118,7 @@ def test_state_changes_are_json_for_programs(node: FakeNode, tmp_path: Path) -> 
         said: list[str] = []
         while not any('"reconnected"' in line for line in said):
             said.append(process.stdout.readline())
-        process.send_signal(signal.SIGTERM)
-        output, _ = process.communicate(timeout=20)
+        output = terminate(process)
 
     events = [json.loads(line) for line in [*said, *output.splitlines()]]
     assert [event["event"] for event in events] == ["started", "disconnected", "reconnected", "draining", "stopped"]
@@ -133,13 +129,11 @@ def test_state_changes_are_json_for_programs(node: FakeNode, tmp_path: Path) -> 
 def test_a_program_that_ends_with_run_may_have_handlers_in_processes(node: FakeNode, tmp_path: Path) -> None:
     """The child loads the program to find the handler; what runs the worker there must not run a second one."""
     attempt = node.submit("add", 41)
-    with program(node, tmp_path, path=IN_PROCESSES) as process:
+    with program(node, tmp_path, "0.2", path=IN_PROCESSES) as process:
         report = node.report_of(attempt)
-        process.send_signal(signal.SIGTERM)
-        output, errors = process.communicate(timeout=20)
+        output = terminate(process)
 
     assert report.result == "42"
-    assert process.returncode == 0, errors
     assert len(node.of_kind(wire.Hello)) == 1
     assert output.count("orbit: worker program") == 1
 
@@ -148,7 +142,7 @@ def test_sigterm_to_the_whole_group_does_not_fail_a_task_whose_child_loads_its_p
     node: FakeNode, tmp_path: Path
 ) -> None:
     attempt = node.submit("add", 41)
-    with program(node, tmp_path, str(tmp_path), path=LOADS_SLOWLY, launcher=("setsid",)) as process:
+    with program(node, tmp_path, "30", str(tmp_path), path=IN_PROCESSES, launcher=("setsid",)) as process:
         node.wait((tmp_path / "loading").exists)
         os.killpg(process.pid, signal.SIGTERM)
         node.wait(lambda: node.of_kind(wire.Drain))
@@ -160,31 +154,21 @@ def test_sigterm_to_the_whole_group_does_not_fail_a_task_whose_child_loads_its_p
     assert process.returncode == 0, errors
 
 
-def test_a_child_ends_with_its_lease_although_its_worker_stands_still(tmp_path: Path) -> None:
-    with running_node(lease_ms=2000) as node:
-        node.submit("stubborn")
-        with program(node, tmp_path, path=IN_PROCESSES) as process:
-            node.wait(lambda: progress_of(node))
-            child = int(progress_of(node)[0])
-            process.send_signal(signal.SIGSTOP)
-            eventually(lambda: Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[0] == "Z")
-
-
-def progress_of(node: FakeNode) -> list[str]:
-    items = [item for message in node.of_kind(wire.Renew) for item in message.items]
-    return [item.message for item in items if item.message]
+def test_a_child_ends_with_its_lease_although_its_worker_stands_still(node: FakeNode, tmp_path: Path) -> None:
+    node.lease_ms = 2000
+    node.submit("stubborn")
+    with program(node, tmp_path, "0.2", path=IN_PROCESSES) as process:
+        child = int(node.wait(node.progress)[0][1])
+        process.send_signal(signal.SIGSTOP)
+        eventually(lambda: Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[0] == "Z")
 
 
 def test_a_handler_in_a_process_does_not_keep_its_worker_past_the_drain_time_out(
     node: FakeNode, tmp_path: Path
 ) -> None:
     node.submit("stubborn")
-    with program(node, tmp_path, path=IN_PROCESSES) as process:
-        node.wait(
-            lambda: [item for message in node.of_kind(wire.Renew) for item in message.items if item.percent is not None]
-        )
-        process.send_signal(signal.SIGTERM)
-        output, errors = process.communicate(timeout=20)  # its pipes close when the child is gone too
+    with program(node, tmp_path, "0.2", path=IN_PROCESSES) as process:
+        node.wait(node.progress)
+        output = terminate(process)
 
-    assert process.returncode == 0, errors
     assert "stopped: 1 attempts left" in output

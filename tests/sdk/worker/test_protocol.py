@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 import pytest
@@ -13,20 +12,23 @@ from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
 from tasks_app.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
+from tests.sdk.fake_node import NOW_US, QUEUE, welcome
 from tests.support import wire
 
-QUEUE = "1" * 32
-NOW_US = 1_789_000_000_000_000
 DONE = Report("SUCCEEDED")
 
 
-class Recorder:
-    """A host that remembers what it was asked."""
+class Talk:
+    """A protocol that was welcomed, with the server's side written by hand. It is also the protocol's host."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, concurrency: int = 4, capacity: int | None = None, policy: Policy = Policy.AGED) -> None:
         self.executed: list[Attempt] = []
         self.cancelled: list[tuple[str, str]] = []
         self.notes: list[str] = []
+        self.policy = policy
+        self.core = WorkerProtocol(Profile("w", concurrency, capacity or concurrency, [QUEUE], [("h", "v1")]), self)
+        self.now = 1000.0
+        self.connect()
 
     def execute(self, attempt: Attempt) -> None:
         self.executed.append(attempt)
@@ -37,72 +39,59 @@ class Recorder:
     def note(self, event: str, **fields: Any) -> None:
         self.notes.append(event)
 
-
-class Talk:
-    """A protocol core that was made welcome, with the server's side written by hand."""
-
-    def __init__(self, *, concurrency: int = 4, capacity: int | None = None, policy: Policy = Policy.AGED) -> None:
-        self.host = Recorder()
-        self.policy = policy
-        self.profile = Profile("w", concurrency, capacity or concurrency, [QUEUE], [("h", "v1")])
-        self.core = WorkerProtocol(self.profile, self.host)
-        self.now = 1000.0
-        self.welcome()
-
-    def welcome(self, *held: Any, resumed: bool = False) -> wire.Hello:
-        hello = wire.parse_client_message(self.core.connected(self.now))
-        assert isinstance(hello, wire.Hello)
-        self.hear(
-            wire.welcome(
-                session_id="5" * 32,
-                node_id="n",
-                server_time=NOW_US,
-                scan_cycle_ms=1000,
-                reservation_ms=10_000,
-                lease_ms=30_000,
-                max_message_bytes=1024 * 1024,
-                namespace_policy=self.policy,
-                resumed=resumed,
-                held=held,
-            )
-        )
-        return hello
+    def connect(self) -> None:
+        assert isinstance(wire.parse_client_message(self.core.connected(self.now)), wire.Hello)
+        self.hear(welcome(namespace_policy=self.policy))
 
     def hear(self, text: str) -> None:
         self.core.receive(text, self.now)
 
-    def say(self) -> list[Any]:
+    def say(self, kind: type = object) -> list[Any]:
         """What is sent now, read by the server's own reader."""
-        return [wire.parse_client_message(text) for text in self.core.frames(self.now)]
+        messages = [wire.parse_client_message(text) for text in self.core.frames(self.now)]
+        return [message for message in messages if isinstance(message, kind)]
 
-    def offer(self, number: int, *, priority: int = 0, **more: Any) -> str:
+    def offer(self, number: int, **more: Any) -> str:
         attempt_id = f"{number:032x}"
-        self.hear(wire.offer_of(attempt_id=attempt_id, priority=priority, policy=self.policy, **more))
+        self.hear(wire.offer_of(attempt_id=attempt_id, policy=self.policy, **more))
         return attempt_id
 
-    def start_all(self) -> list[Attempt]:
-        """Answer every start that is due with STARTED."""
-        before = len(self.host.executed)
+    def start(self, offers: int = 1, **more: Any) -> list[Attempt]:
+        """Offer some tasks and answer every start with STARTED. Returns those that run."""
+        for number in range(offers):
+            self.offer(number, **more)
         for message in self.say():
-            assert isinstance(message, wire.Start)
-            self.hear(
-                wire.answer(
-                    "started",
-                    re=message.seq,
-                    items=[Result(item.attempt_id, Answer.STARTED, NOW_US) for item in message.items],
-                )
-            )
-        return self.host.executed[before:]
+            self.answer(message, Answer.STARTED)
+        return self.executed
+
+    def answer(self, message: Any, answer: Answer, words: str | None = None) -> None:
+        """The same answer to each item of a start, renew or finish."""
+        values = {"lease_until": NOW_US, "state": TaskState.SUCCEEDED, "revision": 3, "message": words}
+        items = [Result(item.attempt_id, answer, **values) for item in message.items]
+        self.hear(wire.answer(f"{type(message).__name__.lower()}ed", re=message.seq, items=items))
+
+    def unavailable(self, message: Any) -> None:
+        self.hear(wire.error(code="UNAVAILABLE", message="m", re=message.seq))
 
 
-def test_nothing_runs_before_started() -> None:
-    talk = Talk()
-    talk.offer(1)
+@pytest.fixture
+def talk() -> Talk:
+    return Talk()
+
+
+@pytest.fixture
+def attempt(talk: Talk) -> Attempt:
+    """One that has just started."""
+    return talk.start()[0]
+
+
+def test_nothing_runs_before_started(talk: Talk) -> None:
+    attempt_id = talk.offer(1)
     (start,) = talk.say()
 
-    assert talk.host.executed == []
-    talk.hear(wire.answer("started", re=start.seq, items=[Result(start.items[0].attempt_id, Answer.STARTED, NOW_US)]))
-    assert [attempt.attempt_id for attempt in talk.host.executed] == [f"{1:032x}"]
+    assert talk.executed == []
+    talk.answer(start, Answer.STARTED)
+    assert [attempt.attempt_id for attempt in talk.executed] == [attempt_id]
 
 
 def test_a_hundred_offers_are_started_in_two_messages() -> None:
@@ -115,10 +104,7 @@ def test_a_hundred_offers_are_started_in_two_messages() -> None:
 
 def test_only_what_can_run_at_once_is_started() -> None:
     talk = Talk(concurrency=2, capacity=5)
-    for number in range(5):
-        talk.offer(number)
-
-    running = talk.start_all()
+    running = talk.start(5)
     assert len(running) == 2
     assert talk.say() == []
     talk.core.report(running[0], DONE)
@@ -137,9 +123,7 @@ def test_a_start_that_waits_for_its_answer_occupies_a_slot() -> None:
 
 def test_reports_that_are_ready_together_leave_together() -> None:
     talk = Talk(concurrency=70)
-    for number in range(70):
-        talk.offer(number)
-    for attempt in talk.start_all():
+    for attempt in talk.start(70):
         talk.core.report(attempt, DONE)
 
     assert [len(message.items) for message in talk.say()] == [64, 6]
@@ -155,18 +139,13 @@ def test_messages_in_flight_stay_below_what_a_connection_may_have() -> None:
     assert 16 <= sent <= 64
 
 
-def test_a_renewal_is_due_every_third_of_the_lease() -> None:
-    talk = Talk()
-    talk.offer(1)
-    talk.start_all()
+def test_a_renewal_is_due_every_third_of_the_lease(talk: Talk, attempt: Attempt) -> None:
     moments = []
     for _ in range(60):
         talk.now += 0.5
-        for message in talk.say():
-            if isinstance(message, wire.Renew):
-                moments.append(talk.now)
-                item = Result(message.items[0].attempt_id, Answer.RENEWED, NOW_US)
-                talk.hear(wire.answer("renewed", re=message.seq, items=[item]))
+        for renew in talk.say(wire.Renew):
+            moments.append(talk.now)
+            talk.answer(renew, Answer.RENEWED)
 
     assert len(moments) == 3
     assert all(9.5 <= later - earlier <= 12.5 for earlier, later in zip([1000.0, *moments], moments, strict=False))
@@ -174,256 +153,183 @@ def test_a_renewal_is_due_every_third_of_the_lease() -> None:
 
 def test_a_thousand_leases_are_renewed_64_at_a_time() -> None:
     talk = Talk(concurrency=130)
-    for number in range(130):
-        talk.offer(number)
-    talk.start_all()
+    talk.start(130)
     talk.now += 11
 
-    assert [len(message.items) for message in talk.say() if isinstance(message, wire.Renew)] == [64, 64, 2]
+    assert [len(message.items) for message in talk.say(wire.Renew)] == [64, 64, 2]
 
 
-def test_a_report_that_waits_for_the_database_keeps_its_lease() -> None:
-    talk = Talk()
-    talk.offer(1)
-    talk.core.report(talk.start_all()[0], DONE)
+def test_a_report_that_waits_for_the_database_keeps_its_lease(talk: Talk, attempt: Attempt) -> None:
+    talk.core.report(attempt, DONE)
     (finish,) = talk.say()
-    talk.hear(wire.error(code="UNAVAILABLE", message="m", re=finish.seq))
+    talk.unavailable(finish)
     talk.now += 11
 
     assert {type(message) for message in talk.say()} == {wire.Renew, wire.Finish, wire.Heartbeat}
 
 
-def test_a_lost_renewal_of_a_reported_attempt_decides_nothing() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_lost_renewal_of_a_reported_attempt_decides_nothing(talk: Talk, attempt: Attempt) -> None:
     talk.now += 11
-    renew = next(message for message in talk.say() if isinstance(message, wire.Renew))
+    (renew,) = talk.say(wire.Renew)
     talk.core.report(attempt, DONE)
     (finish,) = talk.say()
-    talk.hear(wire.answer("renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.LOST)]))
-    talk.hear(
-        wire.answer(
-            "finished",
-            re=finish.seq,
-            items=[Result(attempt.attempt_id, Answer.COMMITTED, state=TaskState.SUCCEEDED, revision=3)],
-        )
-    )
+    talk.answer(renew, Answer.LOST)
+    talk.answer(finish, Answer.COMMITTED)
 
-    assert talk.host.cancelled == []
-    assert "lease_lost" not in talk.host.notes
+    assert talk.cancelled == []
+    assert "lease_lost" not in talk.notes
     assert talk.core.idle
 
 
 @pytest.mark.parametrize(
-    ("answer", "state"), [(Answer.COMMITTED, TaskState.SUCCEEDED), (Answer.ALREADY, TaskState.FAILED)]
+    ("answer", "note"),
+    [(Answer.COMMITTED, "task_ended"), (Answer.ALREADY, "task_ended"), (Answer.LOST, "result_discarded")],
 )
-def test_committed_and_already_are_the_same(answer: Answer, state: TaskState) -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_committed_already_and_lost_end_an_attempt(talk: Talk, attempt: Attempt, answer: Any, note: str) -> None:
     talk.core.report(attempt, DONE)
     (finish,) = talk.say()
-    talk.hear(
-        wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, answer, state=state, revision=3)])
-    )
+    talk.answer(finish, answer)
 
-    assert talk.core.idle
+    assert talk.core.idle and talk.notes[-1] == note
 
 
-def test_a_lost_finish_is_told() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
-    talk.core.report(attempt, DONE)
-    (finish,) = talk.say()
-    talk.hear(wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, Answer.LOST)]))
-
-    assert "result_discarded" in talk.host.notes
-    assert talk.core.idle
-
-
-def test_a_cancel_that_overtakes_the_answer_to_start_is_not_lost() -> None:
-    talk = Talk()
+def test_a_cancel_that_overtakes_the_answer_to_start_is_not_lost(talk: Talk) -> None:
     attempt_id = talk.offer(1)
     (start,) = talk.say()
     talk.hear(wire.cancel(attempt_id=attempt_id, reason=wire.CancelReason.REQUESTED))
-    talk.hear(wire.answer("started", re=start.seq, items=[Result(attempt_id, Answer.STARTED, NOW_US)]))
+    talk.answer(start, Answer.STARTED)
 
-    assert talk.host.cancelled == [(attempt_id, "REQUESTED")]
+    assert talk.cancelled == [(attempt_id, "REQUESTED")]
 
 
-def test_a_revoke_of_a_start_under_way_is_left_to_the_answer() -> None:
-    talk = Talk()
+def test_a_revoke_of_a_start_under_way_is_left_to_the_answer(talk: Talk) -> None:
     attempt_id = talk.offer(1)
     (start,) = talk.say()
     talk.hear(wire.revoke(attempt_id=attempt_id, reason=wire.RevokeReason.YIELDED))
-    talk.hear(wire.answer("started", re=start.seq, items=[Result(attempt_id, Answer.STARTED, NOW_US)]))
+    talk.answer(start, Answer.STARTED)
 
-    assert [attempt.attempt_id for attempt in talk.host.executed] == [attempt_id]
+    assert [attempt.attempt_id for attempt in talk.executed] == [attempt_id]
 
 
 # -- Leases by the worker's own count
 
 
-def renew(talk: Talk) -> wire.Renew:
-    (message,) = [message for message in talk.say() if isinstance(message, wire.Renew)]
-    return message
-
-
-def test_a_lease_is_counted_from_when_its_renewal_was_sent() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_lease_is_counted_from_when_its_renewal_was_sent(talk: Talk, attempt: Attempt) -> None:
     talk.now += 11  # 1011
-    message = renew(talk)
+    (message,) = talk.say(wire.Renew)
     talk.now += 9  # the answer comes at 1020: the lease ends at 1041, not at 1050
-    talk.hear(wire.answer("renewed", re=message.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US)]))
+    talk.answer(message, Answer.RENEWED)
 
     talk.core.expire(1040.9)
-    assert talk.host.cancelled == []
+    assert talk.cancelled == []
     talk.core.expire(1041.0)
     talk.core.expire(1042.0)
-    assert talk.host.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
+    assert talk.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
 
 
-def test_a_lost_renewal_of_an_attempt_whose_process_died_costs_no_slot() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_lost_renewal_of_an_attempt_whose_process_died_costs_no_slot(talk: Talk, attempt: Attempt) -> None:
     talk.now += 11
-    message = renew(talk)
+    (message,) = talk.say(wire.Renew)
     talk.core.report(attempt, None)
-    talk.hear(wire.renewed(re=message.seq, items=[wire.Lost(attempt.attempt_id)]))
+    talk.answer(message, Answer.LOST)
 
     assert talk.say() == []
 
 
-def test_a_lease_runs_out_without_a_connection_and_the_report_is_sent_all_the_same() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_lease_runs_out_without_a_connection_and_the_report_is_sent_all_the_same(
+    talk: Talk, attempt: Attempt
+) -> None:
     talk.core.disconnected()
     talk.now += 30
     talk.core.expire(talk.now)
-    assert talk.host.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
+    assert talk.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
 
     talk.core.report(attempt, DONE)
-    talk.welcome()
-    (finish,) = [message for message in talk.say() if isinstance(message, wire.Finish)]
-    talk.hear(
-        wire.answer(
-            "finished",
-            re=finish.seq,
-            items=[Result(attempt.attempt_id, Answer.COMMITTED, state=TaskState.SUCCEEDED, revision=3)],
-        )
-    )
-    assert "result_discarded" not in talk.host.notes
+    talk.connect()
+    (finish,) = talk.say(wire.Finish)
+    talk.answer(finish, Answer.COMMITTED)
+    assert "result_discarded" not in talk.notes
     assert talk.core.idle
 
 
-def test_a_handler_that_stopped_for_a_lease_which_the_server_still_held_has_not_failed() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_handler_that_stopped_for_a_lease_which_the_server_still_held_has_not_failed(
+    talk: Talk, attempt: Attempt
+) -> None:
     talk.now += 30
     talk.core.expire(talk.now)
     talk.core.report(attempt, Report("CANCELED"))
-    (finish,) = [message for message in talk.say() if isinstance(message, wire.Finish)]
-    talk.hear(wire.answer("finished", re=finish.seq, items=[Result(attempt.attempt_id, Answer.INVALID, message="no")]))
+    (finish,) = talk.say(wire.Finish)
+    talk.answer(finish, Answer.INVALID, "no")
 
-    assert talk.host.notes[-1] == "left_to_its_lease"
-    assert not [message for message in talk.say() if isinstance(message, wire.Finish)]
+    assert talk.notes[-1] == "left_to_its_lease"
+    assert not talk.say(wire.Finish)
 
 
-def test_no_lease_is_counted_further_than_the_attempts_time_out_and_the_grace() -> None:
-    talk = Talk()
-    talk.offer(1, attempt_timeout_ms=2000)
-    (attempt,) = talk.start_all()
+def test_no_lease_is_counted_further_than_the_attempts_time_out_and_the_grace(talk: Talk) -> None:
+    (attempt,) = talk.start(attempt_timeout_ms=2000)
     talk.core.expire(talk.now + 6.9)
-    assert talk.host.cancelled == []
+    assert talk.cancelled == []
     talk.core.expire(talk.now + 7)
-    assert talk.host.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
+    assert talk.cancelled == [(attempt.attempt_id, "LEASE_LOST")]
 
 
-def test_a_silent_connection_is_given_up_while_its_leases_can_still_be_renewed() -> None:
-    talk = Talk()
-    assert talk.core.is_silent(talk.now + talk.core.leases.lease_seconds * 3 / 4)
-
-
-def test_equal_priorities_start_in_the_order_of_their_offers() -> None:
-    talk = Talk(concurrency=3, capacity=9, policy=Policy.STRICT)
+@pytest.mark.parametrize(("policy", "order"), [(Policy.STRICT, [4, 1, 3]), (Policy.AGED, [0, 1, 2])])
+def test_offers_start_by_priority_only_where_it_is_strict_and_else_as_they_came(
+    policy: Policy, order: list[int]
+) -> None:
+    talk = Talk(concurrency=3, capacity=9, policy=policy)
     for number, priority in enumerate([0, 5, 0, 5, 9, 5]):
         talk.offer(number, priority=priority)
 
     (start,) = talk.say()
-    assert [int(item.attempt_id, 16) for item in start.items] == [4, 1, 3]
+    assert [int(item.attempt_id, 16) for item in start.items] == order
 
 
-def test_aged_offers_start_in_the_order_of_the_server() -> None:
-    talk = Talk(concurrency=2, capacity=4)
-    for number, priority in enumerate([0, 9, 3, 9]):
-        talk.offer(number, priority=priority)
-
-    (start,) = talk.say()
-    assert [int(item.attempt_id, 16) for item in start.items] == [0, 1]
-
-
-def test_a_heartbeat_is_due_every_ten_seconds() -> None:
-    talk = Talk()
+def test_a_heartbeat_is_due_every_ten_seconds(talk: Talk) -> None:
     assert talk.say() == []
     talk.now += HEARTBEAT_SECONDS
     assert [type(message) for message in talk.say()] == [wire.Heartbeat]
     assert talk.say() == []
 
 
-def test_a_silent_server_is_noticed() -> None:
-    talk = Talk()
+def test_a_silent_server_is_noticed_while_the_leases_can_still_be_renewed(talk: Talk) -> None:
     assert not talk.core.is_silent(talk.now + SILENCE_SECONDS_MAX)
     assert talk.core.is_silent(talk.now + SILENCE_SECONDS_MAX + 1)
+    assert talk.core.is_silent(talk.now + talk.core.leases.lease_seconds * 3 / 4)
 
 
-def test_a_refused_message_is_repeated_later_and_later() -> None:
-    talk = Talk()
+def test_a_refused_message_is_repeated_later_and_later(talk: Talk) -> None:
     talk.offer(1)
+    (start,) = talk.say()
     waits = []
     for _ in range(4):
-        (start,) = talk.say()
-        talk.hear(wire.error(code="UNAVAILABLE", message="m", re=start.seq))
+        talk.unavailable(start)
         began = talk.now
-        while not talk.core.frames(talk.now):
+        while not (starts := talk.say(wire.Start)):
             talk.now += 0.01
             assert talk.now - began < 60
+        (start,) = starts
         waits.append(round(talk.now - began, 1))
-        seq = talk.core._messages._seq
-        talk.hear(wire.error(code="UNAVAILABLE", message="m", re=seq))
-        talk.now += 60
-        talk.core._heartbeat_at = talk.now + 1000
 
-    assert waits == sorted(waits)
-    assert waits[0] == 0.2
+    assert waits == [0.2, 0.4, 0.8, 1.6]
 
 
-def test_a_resize_that_the_server_could_not_take_is_repeated() -> None:
-    talk = Talk()
+def test_a_resize_that_the_server_could_not_take_is_repeated(talk: Talk) -> None:
     talk.core.pause(True)
     (resize,) = talk.say()
-    talk.hear(wire.error(code="UNAVAILABLE", message="m", re=resize.seq))
+    talk.unavailable(resize)
     talk.now += 1
 
     assert [message.capacity for message in talk.say()] == [0]
 
 
-def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals(talk: Talk, attempt: Attempt) -> None:
     told = []
     for step in range(301):  # thirty seconds, which is one lease
         talk.core.progress(attempt, (step // 4, None))
-        for renew in [message for message in talk.say() if isinstance(message, wire.Renew)]:
+        for renew in talk.say(wire.Renew):
             told.append(renew.items[0].percent)
-            talk.hear(wire.answer("renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US)]))
+            talk.answer(renew, Answer.RENEWED)
         talk.now += 0.1
 
     assert told[0] == 0, "the first one is shown at once"
@@ -431,69 +337,35 @@ def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals() -> None:
     assert told[-1] >= 50, "of several the newest is sent"
 
 
-def test_a_progress_that_was_not_taken_does_not_lose_the_lease() -> None:
-    talk = Talk()
-    talk.offer(1)
-    (attempt,) = talk.start_all()
+def test_a_progress_that_was_not_taken_does_not_lose_the_lease(talk: Talk, attempt: Attempt) -> None:
     talk.core.progress(attempt, (1, None))
     (renew,) = talk.say()
-    talk.hear(
-        wire.answer(
-            "renewed", re=renew.seq, items=[Result(attempt.attempt_id, Answer.RENEWED, NOW_US, message="too long")]
-        )
-    )
+    talk.answer(renew, Answer.RENEWED, "too long")
 
-    assert "progress_refused" in talk.host.notes
-    assert talk.host.cancelled == []
+    assert "progress_refused" in talk.notes
+    assert talk.cancelled == []
 
 
-def test_an_unknown_message_of_a_newer_server_is_ignored() -> None:
-    talk = Talk()
+def test_an_unknown_message_of_a_newer_server_is_ignored(talk: Talk) -> None:
     talk.hear('{"type":"weather","sunny":true}')
 
-    assert talk.host.notes[-1] == "unknown_message"
+    assert talk.notes[-1] == "unknown_message"
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "",
-        "[]",
-        "{}",
-        '{"type":"offer"}',
-        '{"type":"started","re":1,"items":[]}',
-        '{"type":"cancel"}',
-        '{"type":"offer","type":"offer"}',
-        '{"type":"welcome"}',
-        "null",
-    ],
-)
-def test_what_is_no_message_ends_the_connection(text: str) -> None:
+BROKEN = ['{"type":"offer"}', '{"type":"cancel"}', '{"type":"welcome"}', '{"type":"offer","type":"offer"}']
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", "null", '{"type":"started","re":1,"items":[]}', *BROKEN])
+def test_what_is_no_message_ends_the_connection(talk: Talk, text: str) -> None:
     with pytest.raises(ProtocolViolation):
-        Talk().hear(text)
+        talk.hear(text)
 
 
-@pytest.mark.parametrize(
-    "items", [[], [Result("f" * 32, Answer.STARTED, NOW_US)], [Result(f"{1:032x}", Answer.STARTED, NOW_US)] * 2]
-)
-def test_an_answer_that_does_not_fit_its_question_ends_the_connection(items: list[Result]) -> None:
-    talk = Talk()
+@pytest.mark.parametrize("numbers", [[], [2], [1, 1]])
+def test_an_answer_that_does_not_fit_its_question_ends_the_connection(talk: Talk, numbers: list[int]) -> None:
+    items = [Result(f"{number:032x}", Answer.STARTED, NOW_US) for number in numbers]
     talk.offer(1)
     (start,) = talk.say()
 
     with pytest.raises(ProtocolViolation):
         talk.hear(wire.answer("started", re=start.seq, items=items))
-
-
-def test_a_report_is_written_as_the_server_reads_it() -> None:
-    report = Report("FAILED", code='say "no"', message="ü\n", details='{"n":1.10}', retryable=False, retry_after_ms=250)
-    text = f'{{"type":"finish","seq":1,"items":[{report.item("a" * 32, "7")}]}}'
-
-    message = wire.parse_client_message(text)
-
-    assert isinstance(message, wire.Finish)
-    (item,) = message.items
-    assert item.fault is None
-    assert (item.attempt_id, item.held.fencing_token, item.retryable, item.retry_after_ms) == ("a" * 32, 7, False, 250)
-    assert item.error == wire.ErrorReport('say "no"', "ü\n", '{"n":1.10}')
-    assert json.loads(text)

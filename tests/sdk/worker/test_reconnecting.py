@@ -4,63 +4,44 @@ from __future__ import annotations
 
 import json
 import logging
-import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from orbit_sdk import Context, Worker, WorkerRefused
+from orbit_sdk import Worker, WorkerRefused
 from tasks_app.states import TaskState
-from tests.sdk.fake_node import CUT, CUT_AFTER, QUEUE, SWALLOW, UNAVAILABLE, FakeNode, Held, running_node
+from tests.sdk.fake_node import CUT, CUT_AFTER, QUEUE, UNAVAILABLE, FakeNode, Held
+from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire
 
-MakeWorker = Callable[..., Worker]
 
-
-def holding(worker: Worker) -> threading.Event:
-    """A handler "hold" that runs until the event is set, and returns how often it was called."""
-    release = threading.Event()
-    calls: list[str] = []
-
-    @worker.handler("hold")
-    def hold(ctx: Context, payload: Any) -> int:
-        calls.append(ctx.attempt_id)
-        release.wait(10)
-        return calls.count(ctx.attempt_id)
-
-    return release
+def assert_runs_once(node: FakeNode, worker: Worker) -> None:
+    holding(worker).set()
+    attempt = node.submit()
+    with worker:
+        assert node.report_of(attempt).result == "1"
 
 
 @pytest.mark.parametrize("how", [CUT, CUT_AFTER])
-def test_a_start_whose_answer_was_lost_is_repeated_and_runs_once(
-    node: FakeNode, make_worker: MakeWorker, how: str
-) -> None:
-    worker = make_worker()
-    holding(worker).set()
+def test_a_start_whose_answer_was_lost_is_repeated_and_runs_once(node: FakeNode, worker: Worker, how: str) -> None:
     node.script["start"].append(how)
 
-    attempt = node.submit("hold")
-    with worker:
-        report = node.report_of(attempt)
-
-    assert report.result == "1"
+    assert_runs_once(node, worker)
     assert node.connections == 2
-    assert node.hellos[1].session_id == next(iter(node.sessions))
+    assert node.hellos[1].session_id == node.session_id
 
 
 @pytest.mark.parametrize("how", [CUT, CUT_AFTER])
 @pytest.mark.parametrize("resumed", [True, False])
 def test_a_finish_whose_answer_was_lost_is_repeated_on_the_next_connection(
-    node: FakeNode, make_worker: MakeWorker, how: str, resumed: bool
+    node: FakeNode, worker: Worker, how: str, resumed: bool
 ) -> None:
-    worker = make_worker()
     holding(worker).set()
     node.script["finish"].append(how)
     node.resume = resumed
 
-    attempt = node.submit("hold")
+    attempt = node.submit()
     with worker:
         node.wait(lambda: node.connections == 2 and not worker.running and node.of_kind(wire.Finish))
 
@@ -76,30 +57,26 @@ ENDS: dict[str, Callable[[FakeNode], object]] = {
 
 @pytest.mark.parametrize(("end", "resumed"), [*((end, True) for end in ENDS), ("cut", False)])
 def test_a_running_attempt_goes_on_over_a_new_connection_and_is_renewed_at_once(
-    node: FakeNode, make_worker: MakeWorker, end: str, resumed: bool
+    node: FakeNode, worker: Worker, end: str, resumed: bool
 ) -> None:
-    worker = make_worker()
     release = holding(worker)
     node.resume = resumed
 
-    attempt = node.submit("hold")
+    attempt = node.submit()
     with worker:
         node.wait(lambda: worker.running)
         ENDS[end](node)
-        node.wait(
-            lambda: node.of_kind(wire.Renew), "a renewal right after the new welcome, not a third of a lease later"
-        )
+        node.wait(lambda: node.of_kind(wire.Renew), "a renewal right after the new welcome")
         release.set()
         assert node.report_of(attempt).result == "1"
 
     assert node.connections == 2
 
 
-def test_a_report_made_while_the_connection_was_down_is_sent_later(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
+def test_a_report_made_while_the_connection_was_down_is_sent_later(node: FakeNode, worker: Worker) -> None:
     release = holding(worker)
 
-    attempt = node.submit("hold")
+    attempt = node.submit()
     with worker:
         node.wait(lambda: worker.running)
         node.handshake_status.extend([503, 503])
@@ -109,103 +86,74 @@ def test_a_report_made_while_the_connection_was_down_is_sent_later(node: FakeNod
         assert node.report_of(attempt).result == "1"
 
 
-def test_a_reservation_that_the_session_no_longer_holds_is_forgotten(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker(concurrency=1, prefetch=2)
-    release = holding(worker)
-
-    first, second = node.submit("hold"), node.submit("hold")
-    with worker:
-        node.wait(lambda: worker.running)
-        del node._session.attempts[second]
-        node.cut()
-        node.wait(lambda: node.connections == 2)
-        release.set()
-        node.report_of(first)
-        third = node.submit("hold")
-        node.report_of(third)
-
-    started = [item.attempt_id for message in node.of_kind(wire.Start) for item in message.items]
-    assert started == [first, third]
-
-
-def test_a_reservation_that_is_still_held_is_started_after_the_reconnect(
-    node: FakeNode, make_worker: MakeWorker
+@pytest.mark.parametrize("still_held", [True, False])
+def test_after_a_reconnect_a_reservation_is_started_only_if_the_session_still_holds_it(
+    node: FakeNode, make_worker: MakeWorker, still_held: bool
 ) -> None:
     worker = make_worker(concurrency=1, prefetch=2)
     release = holding(worker)
 
-    first, second = node.submit("hold"), node.submit("hold")
+    first, second = node.submit(), node.submit()
     with worker:
         node.wait(lambda: worker.running)
+        if not still_held:
+            del node.held[second]
         node.cut()
         node.wait(lambda: node.connections == 2)
         release.set()
-        assert node.report_of(first).result == "1"
-        assert node.report_of(second).result == "1"
+        third = node.submit()
+        expected = [first, second, third] if still_held else [first, third]
+        assert {node.report_of(attempt).result for attempt in expected} == {"1"}
+
+    assert node.attempts_in(wire.Start) == expected
 
 
 def test_what_the_session_holds_and_the_worker_does_not_know(
-    node: FakeNode, make_worker: MakeWorker, caplog: pytest.LogCaptureFixture
+    node: FakeNode, worker: Worker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    worker = make_worker()
     release = holding(worker)
     reserved, running = "e" * 32, "f" * 32
 
-    attempt = node.submit("hold")
+    attempt = node.submit()
     with caplog.at_level(logging.WARNING, "orbit_sdk.worker"), worker:
         node.wait(lambda: worker.running)
         for name, state in ((reserved, TaskState.RESERVED), (running, TaskState.RUNNING)):
-            node.all[name] = node._session.attempts[name] = Held(name, 3, "d" * 32, state)
+            node.all[name] = node.held[name] = Held(name, 3, "d" * 32, state)
         node.cut()
         node.wait(lambda: node.of_kind(wire.Release))
         release.set()
         node.report_of(attempt)
-        del node._session.attempts[running]
+        del node.held[running]
 
     (message,) = node.of_kind(wire.Release)
     assert [(item.attempt_id, item.held.fencing_token) for item in message.items] == [(reserved, 3)]
     assert any("left to its lease" in record.message and running in record.message for record in caplog.records)
 
 
-def test_an_unavailable_database_is_asked_again_on_the_same_connection(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    holding(worker).set()
+def test_an_unavailable_database_is_asked_again_on_the_same_connection(node: FakeNode, worker: Worker) -> None:
     node.script["start"].append(UNAVAILABLE)
     node.script["finish"].extend([UNAVAILABLE, UNAVAILABLE])
 
-    attempt = node.submit("hold")
-    with worker:
-        assert node.report_of(attempt).result == "1"
-
+    assert_runs_once(node, worker)
     assert node.connections == 1
     assert len(node.of_kind(wire.Start)) == 2
     assert len(node.of_kind(wire.Finish)) == 3
 
 
-def test_a_renewal_that_the_database_could_not_take_is_repeated() -> None:
-    with running_node(lease_ms=1500) as node:
-        worker = Worker(node.url, "t", queues=[QUEUE], concurrency=1)
-        release = holding(worker)
-        node.script["renew"].append(UNAVAILABLE)
+def test_a_renewal_that_the_database_could_not_take_is_repeated(node: FakeNode, worker: Worker) -> None:
+    node.lease_ms = 1500
+    node.script["renew"].append(UNAVAILABLE)
 
-        attempt = node.submit("hold")
-        with worker:
-            node.wait(lambda: len(node.of_kind(wire.Renew)) >= 2)
-            release.set()
-            assert node.report_of(attempt).outcome == "SUCCEEDED"
-        assert node.connections == 1
+    report = run(node, worker, lambda ctx, payload: node.wait(lambda: len(node.of_kind(wire.Renew)) >= 2))
+
+    assert (report.outcome, node.connections) == ("SUCCEEDED", 1)
 
 
-def test_a_lost_lease_is_learned_after_the_reconnect(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
+def test_a_lost_lease_is_learned_after_the_reconnect(node: FakeNode, worker: Worker) -> None:
     reasons: list[str | None] = []
+    worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(10) and reasons.append(ctx.cancel_reason))
 
-    @worker.handler("long")
-    def long(ctx: Context, payload: Any) -> None:
-        ctx.wait_cancelled(10)
-        reasons.append(ctx.cancel_reason)
-
-    attempt = node.submit("long")
+    attempt = node.submit()
     with worker:
         node.wait(lambda: worker.running)
         node.lose(attempt)
@@ -215,8 +163,7 @@ def test_a_lost_lease_is_learned_after_the_reconnect(node: FakeNode, make_worker
     assert node.all[attempt].report is None
 
 
-def test_a_session_that_was_taken_over_is_not_fought_for(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
+def test_a_session_that_was_taken_over_is_not_fought_for(node: FakeNode, worker: Worker) -> None:
     holding(worker).set()
 
     with worker:
@@ -231,7 +178,7 @@ def test_a_node_that_goes_down_is_left_when_nothing_runs_any_more(node: FakeNode
     worker = make_worker(concurrency=1, prefetch=2)
     release = holding(worker)
 
-    first, second = node.submit("hold"), node.submit("hold")
+    first, second = node.submit(), node.submit()
     with worker:
         node.wait(lambda: worker.running)
         node.push(wire.drain())
@@ -240,69 +187,46 @@ def test_a_node_that_goes_down_is_left_when_nothing_runs_any_more(node: FakeNode
         node.report_of(first)
         node.wait(lambda: node.connections == 2, "and the worker connects elsewhere")
 
-    started = [item.attempt_id for message in node.of_kind(wire.Start) for item in message.items]
-    assert started == [first]
-    assert [item.attempt_id for message in node.of_kind(wire.Release) for item in message.items] == [second]
+    assert node.attempts_in(wire.Start) == [first]
+    assert node.attempts_in(wire.Release) == [second]
 
 
-def test_a_server_that_is_not_there_yet_is_waited_for(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    holding(worker).set()
+def test_a_server_that_is_not_there_yet_is_waited_for(node: FakeNode, worker: Worker) -> None:
     node.handshake_status.extend([503, 502, 404])
 
-    attempt = node.submit("hold")
-    with worker:
-        assert node.report_of(attempt).outcome == "SUCCEEDED"
+    assert_runs_once(node, worker)
 
 
 # -- What there is no coming back from
 
 
-@pytest.mark.parametrize("status", [400, 401, 403])
-def test_a_refused_handshake_ends_the_worker(node: FakeNode, make_worker: MakeWorker, status: int) -> None:
-    worker = make_worker()
+def refusal_of(worker: Worker) -> str:
     holding(worker)
-    node.handshake_status.append(status)
-
-    worker.start()
-    with pytest.raises(WorkerRefused, match=str(status)) as refusal:
-        worker.join(10)
-
-    assert "orbit_test_token" not in str(refusal.value)
+    with pytest.raises(WorkerRefused) as refusal:
+        worker.start().join(10)
+    return str(refusal.value)
 
 
-@pytest.mark.parametrize("code", [4401, 4403])
-def test_a_refusing_close_ends_the_worker(node: FakeNode, make_worker: MakeWorker, code: int) -> None:
-    worker = make_worker()
-    holding(worker)
-    node.close_at_hello.append(code)
+@pytest.mark.parametrize("code", [400, 401, 403, 4401, 4403])
+def test_a_refused_handshake_or_hello_ends_the_worker(node: FakeNode, worker: Worker, code: int) -> None:
+    (node.handshake_status if code < 1000 else node.close_at_hello).append(code)
 
-    worker.start()
-    with pytest.raises(WorkerRefused):
-        worker.join(10)
+    refusal = refusal_of(worker).replace(node.url, "")
+
+    assert str(code) in refusal and "orbit_test_token" not in refusal
 
 
-def test_a_protocol_error_again_and_again_ends_the_worker(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    holding(worker)
+def test_a_protocol_error_again_and_again_ends_the_worker(node: FakeNode, worker: Worker) -> None:
     node.close_at_hello.extend([4400, 4400, 4400, 4400])
 
-    worker.start()
-    with pytest.raises(WorkerRefused):
-        worker.join(10)
-
+    assert "4400" in refusal_of(worker)
     assert len(node.hellos) == 1 + 3, "the first may have said something that an older server does not know"
 
 
-def test_a_server_that_knows_no_start_on_offer_is_asked_without_it(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    holding(worker).set()
+def test_a_server_that_knows_no_start_on_offer_is_asked_without_it(node: FakeNode, worker: Worker) -> None:
     node.close_at_hello.append(4400)
 
-    attempt = node.submit("hold")
-    with worker:
-        node.report_of(attempt)
-
+    assert_runs_once(node, worker)
     assert [hello.start_on_offer for hello in node.hellos] == [True, False]
 
 
@@ -315,7 +239,7 @@ def test_a_rotated_token_is_taken_up(node: FakeNode, tmp_path: Path) -> None:
     write("old")
     worker = Worker.from_credentials_file(path, queues=["reports"])
     release = holding(worker)
-    attempt = node.submit("hold")
+    attempt = node.submit()
     with worker:
         node.wait(lambda: worker.running)
         write("new")
@@ -334,7 +258,7 @@ def test_draining_lets_go_of_reservations_and_waits_for_what_runs(node: FakeNode
     worker = make_worker(concurrency=1, prefetch=3)
     release = holding(worker)
 
-    first, *others = (node.submit("hold") for _ in range(3))
+    first, *others = (node.submit() for _ in range(3))
     worker.start()
     node.wait(lambda: worker.running)
     worker.stop()
@@ -348,38 +272,27 @@ def test_draining_lets_go_of_reservations_and_waits_for_what_runs(node: FakeNode
     assert all(node.all[attempt].report is None for attempt in others)
 
 
-def test_draining_ends_at_its_time_out_and_says_what_was_left(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker(drain_timeout=0.2)
+@pytest.mark.parametrize(("drain_timeout", "stops"), [(0.2, 1), (600, 2)])
+def test_draining_ends_at_its_time_out_or_a_second_stop_and_says_what_was_left(
+    node: FakeNode, make_worker: MakeWorker, drain_timeout: float, stops: int
+) -> None:
+    worker = make_worker(drain_timeout=drain_timeout)
     release = holding(worker)
 
-    node.submit("hold")
+    node.submit()
     worker.start()
     node.wait(lambda: worker.running)
-    worker.stop()
+    for _ in range(stops):
+        worker.stop()
 
     assert worker.join(10) == 1
     release.set()
 
 
-def test_a_second_stop_leaves_at_once(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker(drain_timeout=600)
+def test_a_drain_goes_on_over_a_new_connection(node: FakeNode, worker: Worker) -> None:
     release = holding(worker)
 
-    node.submit("hold")
-    worker.start()
-    node.wait(lambda: worker.running)
-    worker.stop()
-    worker.stop()
-
-    assert worker.join(10) == 1
-    release.set()
-
-
-def test_a_drain_goes_on_over_a_new_connection(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
-    release = holding(worker)
-
-    attempt = node.submit("hold")
+    attempt = node.submit()
     worker.start()
     node.wait(lambda: worker.running)
     worker.stop()
@@ -395,12 +308,10 @@ def test_a_drain_goes_on_over_a_new_connection(node: FakeNode, make_worker: Make
 def test_an_idle_worker_leaves_although_the_node_waits_for_somebody(node: FakeNode, make_worker: MakeWorker) -> None:
     worker = make_worker(drain_timeout=600)
     holding(worker)
-    node.script["drain"].append(SWALLOW)
 
     worker.start()
     node.wait(lambda: node.connections == 1)
-    node._session.attempts["f" * 32] = node.all["f" * 32] = Held("f" * 32, 1, "d" * 32, TaskState.RUNNING)
-    node.script["drain"].clear()
+    node.held["f" * 32] = node.all["f" * 32] = Held("f" * 32, 1, "d" * 32, TaskState.RUNNING)
     worker.stop()
 
     assert worker.join(10) == 0
@@ -418,25 +329,23 @@ def test_a_worker_without_a_connection_leaves_at_once(make_worker: MakeWorker, n
     assert worker.join(10) == 0
 
 
-def test_pausing_takes_no_new_tasks_until_it_is_resumed(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
+def test_pausing_takes_no_new_tasks_until_it_is_resumed(node: FakeNode, worker: Worker) -> None:
     holding(worker).set()
 
     with worker:
         node.wait(lambda: node.connections == 1)
         worker.pause()
         node.wait(lambda: node.capacity == 0)
-        attempt = node.submit("hold")
+        attempt = node.submit()
         assert attempt not in node.all
         worker.resume()
         assert node.report_of(attempt).result == "1"
 
 
-def test_a_worker_can_be_started_again(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker()
+def test_a_worker_can_be_started_again(node: FakeNode, worker: Worker) -> None:
     holding(worker).set()
     for _ in range(2):
-        attempt = node.submit("hold")
+        attempt = node.submit()
         with worker:
             node.report_of(attempt)
 
@@ -444,14 +353,9 @@ def test_a_worker_can_be_started_again(node: FakeNode, make_worker: MakeWorker) 
 
 
 @pytest.mark.parametrize("what", [CUT, CUT_AFTER, UNAVAILABLE])
-def test_a_step_whose_answer_was_lost_is_reported_again(node: FakeNode, make_worker: MakeWorker, what: str) -> None:
-    worker = make_worker()
+def test_a_step_whose_answer_was_lost_is_reported_again(node: FakeNode, worker: Worker, what: str) -> None:
     done: list[int] = []
-
-    @worker.handler("order", steps=True)
-    def order(ctx: Context, payload: Any) -> Any:
-        return ctx.step("charge", lambda: done.append(1), once=True)
-
+    worker.handler("order", steps=True)(lambda ctx, payload: ctx.step("charge", done.append, 1, once=True))
     node.script["step"].append(what)
     attempt = node.submit("order")
     with worker:

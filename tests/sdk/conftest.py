@@ -20,3 +20,10 @@ def api() -> Iterator[FakeApi]:
 def client(api: FakeApi) -> Iterator[OrbitClient]:
     with OrbitClient(api.url, "orbit_test_token", timeout=10, queues={"reports": QUEUE}) as orbit:
         yield orbit
+
+
+@pytest.fixture
+def no_orbit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An environment that names no Orbit."""
+    for name in ("ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE"):
+        monkeypatch.delenv(name, raising=False)

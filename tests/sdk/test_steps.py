@@ -37,6 +37,12 @@ def raising(error: BaseException) -> Any:
     raise error
 
 
+def ending(handler: Any, recorded: Any = None) -> tuple[str, str | None]:
+    """The outcome of an attempt and its error code."""
+    run = run_handler(handler, None, steps=recorded)
+    return run.outcome, run.error and run.error.code
+
+
 def test_a_step_that_is_recorded_is_not_run_and_gives_its_result() -> None:
     def handler(ctx: Context, payload: Any) -> Any:
         return [ctx.step("a", lambda: raising(AssertionError("ran again"))), ctx.step("b", lambda x: (x, x), payload)]
@@ -77,19 +83,12 @@ def test_what_an_exception_out_of_a_step_means(error: BaseException, once: bool,
                 raise AssertionError("an unknown outcome was taken for a failure") from caught
             raise
 
-    run = run_handler(handler, None)
-    assert run.error is not None
-    assert (run.outcome, run.error.code) == (outcome, code)
+    assert ending(handler) == (outcome, code)
 
 
 def test_a_name_stands_for_one_step_of_an_attempt() -> None:
-    def handler(ctx: Context, payload: Any) -> None:
-        ctx.step("a", int)
-        ctx.step("a", int)
-
-    run = run_handler(handler, None)
-    assert run.error is not None
-    assert (run.error.code, run.retryable) == ("DUPLICATE_STEP", False)
+    run = run_handler(lambda ctx, payload: [ctx.step("a", int), ctx.step("a", int)], None)
+    assert (run.error and run.error.code, run.retryable) == ("DUPLICATE_STEP", False)
 
 
 def test_steps_are_announced_and_need_a_handler_that_is_registered_with_them() -> None:
@@ -137,8 +136,7 @@ def test_without_a_default_a_time_out_is_raised() -> None:
 
     first = run_handler(handler, None)
     assert first.outcome == "WAITING", "a signal may have come since the attempt began"
-    run = run_handler(handler, None, steps=first.steps)
-    assert run.error is not None and run.error.code == "WaitTimeout"
+    assert ending(handler, first.steps) == ("FAILED", "WaitTimeout")
 
 
 async def charging() -> int:
@@ -183,9 +181,7 @@ def catches_everything(ctx: Context, payload: Any) -> str:
 def test_what_is_used_wrongly_is_said_and_never_taken_for_a_success(
     handler: Any, recorded: dict[str, Any], outcome: str, code: str
 ) -> None:
-    run = run_handler(handler, None, steps=recorded)
-    assert run.error is not None
-    assert (run.outcome, run.error.code) == (outcome, code)
+    assert ending(handler, recorded) == (outcome, code)
 
 
 @pytest.mark.parametrize(
@@ -235,9 +231,7 @@ def shop(worker: Worker, charged: list[Any]) -> None:
         photos = ctx.gather([ctx.child("photo", number) for number in range(3)])
         return [paid["id"], photos, ctx.wait_for("approved")]
 
-    @worker.handler("photo")
-    def photo(ctx: Context, payload: Any) -> Any:
-        return payload * 2
+    worker.handler("photo")(lambda ctx, payload: payload * 2)
 
 
 def in_memory() -> tuple[InMemoryOrbit, Worker, str]:
@@ -247,17 +241,14 @@ def in_memory() -> tuple[InMemoryOrbit, Worker, str]:
     return orbit, worker, orbit.submit_task("order-1", task).task_id
 
 
-@pytest.mark.parametrize("dies", ["after", "before report"])
+@pytest.mark.parametrize("dies", ["die_after", "die_before_report"])
 def test_a_worker_that_dies_around_a_charge_charges_once(dies: str) -> None:
     orbit, worker, task_id = in_memory()
     charged: list[Any] = []
     shop(worker, charged)
-    if dies == "after":
-        orbit.die_after("charge")
-    else:
-        orbit.die_before_report("charge")
+    getattr(orbit, dies)("charge")
     orbit.run_pending(worker)
-    if dies == "before report":
+    if dies == "die_before_report":
         left = orbit.get_task(task_id)
         assert left.state == "UNKNOWN" and [step.state for step in orbit.task_steps(task_id)] == ["OPEN"]
         orbit.reconcile_task(task_id, left.revision, "CONTINUE", "in the books", step="charge", result={"id": 7})
@@ -298,12 +289,7 @@ def test_a_child_that_fails_is_told_with_all_outcomes() -> None:
         seen.append((one, two.outcomes[0].error["code"]))
         ctx.gather([ctx.child("photo", 2)])
 
-    @worker.handler("photo")
-    def photo(ctx: Context, payload: Any) -> Any:
-        if payload == 2:
-            raise Fail("TORN")
-        return payload
-
+    worker.handler("photo")(lambda ctx, payload: raising(Fail("TORN")) if payload == 2 else payload)
     orbit.run_pending(worker)
     (failed,) = orbit.list_tasks(handler="order")
     assert seen and set(seen) == {(1, "TORN")}

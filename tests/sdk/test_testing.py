@@ -66,11 +66,11 @@ def test_a_handler_runs_in_process() -> None:
 def test_a_coroutine_runs_in_process() -> None:
     async def handle(ctx: Context, payload: Any) -> Any:
         await asyncio.sleep(0)
-        await ctx.apublish("child", 1)
+        await ctx.apublish("child", 1, priority=3)
         return payload
 
     run = run_handler(handle, [1])
-    assert (run.outcome, run.result, len(run.published)) == ("SUCCEEDED", [1], 1)
+    assert (run.outcome, run.result, [task.priority for _, task in run.published]) == ("SUCCEEDED", [1], [3])
 
 
 def test_payloads_go_through_json() -> None:
@@ -94,8 +94,8 @@ def test_how_a_handler_failed_is_told(error: Exception, code: str, retryable: bo
 
     run = run_handler(handle, None)
 
-    assert run.error is not None
-    assert (run.outcome, run.error.code, run.retryable, run.retry_after) == ("FAILED", code, retryable, retry_after)
+    assert (run.outcome, run.error and run.error.code) == ("FAILED", code)
+    assert (run.retryable, run.retry_after) == (retryable, retry_after)
 
 
 def test_a_typed_payload_is_checked() -> None:
@@ -104,8 +104,7 @@ def test_a_typed_payload_is_checked() -> None:
 
     assert run_handler(handle, {"order": 5}).result == 5
     refused = run_handler(handle, {"order": "5"})
-    assert refused.error is not None
-    assert (refused.error.code, refused.retryable) == ("INVALID_PAYLOAD", False)
+    assert (refused.error and refused.error.code, refused.retryable) == ("INVALID_PAYLOAD", False)
 
 
 @pytest.mark.parametrize("as_coroutine", [False, True])
@@ -131,12 +130,23 @@ def test_it_is_a_client(orbit: InMemoryOrbit) -> None:
     assert isinstance(orbit, OrbitClient)
 
 
-@pytest.mark.parametrize("took_effect", [True, False])
-def test_a_lost_answer_is_resolved_by_the_same_key(orbit: InMemoryOrbit, took_effect: bool) -> None:
-    orbit.lose_next_answer(took_effect=took_effect)
-    with pytest.raises(ConnectionLost):
+@pytest.mark.parametrize(
+    ("fault", "error", "took_effect"),
+    [
+        (InMemoryOrbit.lose_next_answer, ConnectionLost, True),
+        (lambda orbit: orbit.lose_next_answer(took_effect=False), ConnectionLost, False),
+        (InMemoryOrbit.unknown_next_commit, Unavailable, True),
+        (InMemoryOrbit.garble_next_answer, UnverifiableResponse, True),
+    ],
+)
+def test_an_unknown_outcome_is_resolved_by_the_same_key(
+    orbit: InMemoryOrbit, fault: Any, error: Any, took_effect: bool
+) -> None:
+    fault(orbit)
+    with pytest.raises(error) as raised:
         orbit.submit_task("k", a_task())
 
+    assert raised.value.outcome_unknown
     assert orbit.submit_task("k", a_task()).deduplicated == took_effect
     assert len(list(orbit.list_tasks())) == 1
 
@@ -154,23 +164,6 @@ def test_an_unknown_commit_stops_a_batch(orbit: InMemoryOrbit, took_effect: bool
     assert second.all_accepted
     receipts = [item.receipt for item in second.items if item.receipt is not None]
     assert [receipt.deduplicated for receipt in receipts] == [True, took_effect, False]
-
-
-def test_an_unknown_commit_of_a_single_submit_is_unavailable(orbit: InMemoryOrbit) -> None:
-    orbit.unknown_next_commit()
-    with pytest.raises(Unavailable) as error:
-        orbit.submit_task("k", a_task())
-
-    assert error.value.outcome_unknown
-    assert orbit.submit_task("k", a_task()).deduplicated
-
-
-def test_a_garbled_answer_is_unverifiable(orbit: InMemoryOrbit) -> None:
-    orbit.garble_next_answer()
-    with pytest.raises(UnverifiableResponse):
-        orbit.submit_task("k", a_task())
-
-    assert orbit.submit_task("k", a_task()).deduplicated
 
 
 def test_the_opt_in_loop_gets_through_everything(orbit: InMemoryOrbit) -> None:

@@ -1,94 +1,100 @@
-"""A project of its own with an outbox, as a process that the tests kill: `relay_program.py K` dies at its K-th
-statement.
-
-The statements are those of one relay round against a real node; K = 0 never dies. The last line says how many there
-were.
-"""
+"""A Django project with an outbox, which the tests run as a process: `relay_program crash QUEUE_ID` or `idle`."""
 
 from __future__ import annotations
 
+import itertools
+import json
+import multiprocessing
 import os
 import signal
 import sys
+import threading
+from collections.abc import Callable
+from datetime import timedelta
 from typing import Any
 
 import django
 from django.conf import settings
+from django.core.management import call_command
+from django.db import connection, transaction
+from django.utils import timezone
+
+from orbit_project.setting_values import parse_database_url
+from orbit_sdk import OrbitClient, SubmitTask
+
+ENTRIES = 3  # two requests of at most two
 
 
-def database_settings(url: str) -> dict[str, Any]:
-    """What stands in DATABASES for a URL as the suite writes them."""
-    from orbit_project.setting_values import parse_database_url
-
+def set_up(url: str) -> None:
+    """With Django's own database backends."""
     place = parse_database_url(url)
-    if place.engine == "sqlite":
-        return {"ENGINE": "django.db.backends.sqlite3", "NAME": place.name}
-    return {
-        "ENGINE": "django.db.backends.mysql",
-        "NAME": place.name,
-        "USER": place.user,
-        "PASSWORD": place.password,
-        "HOST": place.host,
-        "PORT": place.port or "",
-        "OPTIONS": dict(place.options),
-    }
-
-
-def configure(url: str) -> None:
-    settings.configure(
-        INSTALLED_APPS=["orbit_sdk.contrib.django"],
-        DATABASES={"default": database_settings(url)},
-        USE_TZ=True,
-        DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
-    )
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": place.name}
+    if place.engine != "sqlite":
+        database |= {"ENGINE": "django.db.backends.mysql", "HOST": place.host, "PORT": place.port or ""}
+        database |= {"USER": place.user, "PASSWORD": place.password, "OPTIONS": dict(place.options)}
+    settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django"], DATABASES={"default": database}, USE_TZ=True)
     django.setup()
+    call_command("migrate", verbosity=0)
 
 
-class Killer:
-    """Dies before or after the K-th statement: each statement is two places."""
-
-    def __init__(self, at: int) -> None:
-        self.at = at
-        self.places = 0
-
-    def place(self) -> None:
-        self.places += 1
-        if self.places == self.at:
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    def __call__(self, execute: Any, sql: Any, params: Any, many: Any, context: Any) -> Any:
-        self.place()
-        result = execute(sql, params, many, context)
-        self.place()
-        return result
-
-
-def main() -> None:
-    configure(os.environ["BUSINESS_DATABASE_URL"])
-    from django.db import connection
-
-    from orbit_sdk import OrbitClient
+def crash_everywhere(queue: str) -> None:
+    """Kills a relay at each place of its work in turn, over new entries each time. A last one sends what is left."""
+    from orbit_sdk.contrib.django import outbox
     from orbit_sdk.contrib.django.models import OutboxEntry
     from orbit_sdk.contrib.django.relay import Relay
 
-    killer = Killer(int(sys.argv[1]))
-    with OrbitClient.from_env() as client, connection.execute_wrapper(killer):
-        # Death may also come while the answer is under way: a place around the request itself.
-        submit = client.submit_tasks
+    client = OrbitClient.from_env()  # used by the children only
 
-        def submit_tasks(items: Any) -> Any:
-            killer.place()
-            result = submit(items)
-            killer.place()
+    @transaction.atomic
+    def write(name: object, *, dies: bool = False) -> None:
+        for number in range(ENTRIES):
+            outbox.submit(f"{queue}-{name}-{number}", SubmitTask(queue=queue, handler="h", payload=number))
+        if dies:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def relay(dies_at: int) -> None:
+        places = itertools.count(1)
+
+        def mortal(function: Callable[..., Any], *args: Any) -> Any:
+            """Each statement and each request has two places: before it, and after it."""
+            if next(places) == dies_at:
+                os.kill(os.getpid(), signal.SIGKILL)
+            result = function(*args)
+            if next(places) == dies_at:
+                os.kill(os.getpid(), signal.SIGKILL)
             return result
 
-        client.submit_tasks = submit_tasks  # type: ignore[method-assign]
-        relay = Relay(client, batch=2)
-        while relay.run_once().seen:
-            pass
-        left = OutboxEntry.objects.filter(state="PENDING").count()
-    print(f"places={killer.places} pending={left}")
+        submit = client.submit_tasks
+        client.submit_tasks = lambda items: mortal(submit, items)
+        with connection.execute_wrapper(mortal):
+            while Relay(client, batch=2).run_once().seen:
+                pass
+
+    assert is_killed(lambda: write("never-committed", dies=True))
+    for place in itertools.count(1):
+        write(place)
+        if not is_killed(relay, place):
+            break
+        OutboxEntry.objects.update(next_attempt_at=timezone.now() + timedelta(days=1))
+    OutboxEntry.objects.update(next_attempt_at=timezone.now())
+    assert not is_killed(relay, 0)
+    print(json.dumps({"deaths": place - 1, "entries": list(OutboxEntry.objects.values_list("task_id", "state"))}))
+
+
+def is_killed(work: Callable[..., None], *args: Any) -> bool:
+    """Runs it in a process of its own."""
+    connection.close()
+    child = multiprocessing.get_context("fork").Process(target=work, args=args)
+    child.start()
+    child.join()
+    assert child.exitcode in (0, -signal.SIGKILL)
+    return child.exitcode != 0
 
 
 if __name__ == "__main__":
-    main()
+    set_up(os.environ["BUSINESS_DATABASE_URL"])
+    if sys.argv[1] == "crash":
+        crash_everywhere(sys.argv[2])
+    else:
+        threading.Thread(target=threading.Event().wait, daemon=True).start()  # as error trackers and tracers have one
+        call_command("orbit_outbox_relay")

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.core.checks import Error, Warning, run_checks
 from django.core.management import call_command
 from django.core.management.base import CommandError
@@ -17,18 +18,9 @@ from django.db import connection, transaction
 from django.test import override_settings
 
 from orbit_sdk import ApiError, Policy, SubmitTask, TaskState, WaitTimeout
-from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django import compat, outbox
 from orbit_sdk.contrib.django.backend import OrbitBackend, orbit_priority
-from orbit_sdk.contrib.django.compat import (
-    InvalidTaskError,
-    TaskResultDoesNotExist,
-    TaskResultStatus,
-    package,
-    task_backends,
-    task_enqueued,
-    task_finished,
-    task_started,
-)
+from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.relay import Relay
@@ -36,6 +28,7 @@ from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.limits import RESULT_BYTES_MAX
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+from tests.support.in_turn import in_turn
 from tests.support.server import ROOT
 
 pytestmark = pytest.mark.django_db
@@ -74,6 +67,12 @@ def sent(orbit: InMemoryOrbit, result: Any) -> str:
     return str(result.metadata["task_id"])
 
 
+def finished(orbit: InMemoryOrbit, result: Any) -> Any:
+    orbit.run_pending()
+    result.refresh()
+    return result
+
+
 def settle(orbit: InMemoryOrbit, result: Any, decision: str, value: Any) -> None:
     """The outcome is lost, and a person says what it was."""
     orbit.become_unknown(sent(orbit, result))
@@ -92,12 +91,7 @@ def tasks(orbit: InMemoryOrbit) -> Any:
 def test_a_task_is_enqueued_and_its_result_comes_back(orbit: InMemoryOrbit, tasks: Any) -> None:
     result = tasks.add.enqueue(1, b=2)
 
-    assert (result.status, result.args, result.kwargs, result.backend) == (
-        TaskResultStatus.READY,
-        [1],
-        {"b": 2},
-        "default",
-    )
+    assert (result.status, result.args, result.kwargs, result.backend) == ("READY", [1], {"b": 2}, "default")
     assert (result.attempts, result.metadata["orbit_state"]) == (0, "PENDING")
     assert result.enqueued_at is not None
     assert result.started_at is None and result.finished_at is None
@@ -107,7 +101,7 @@ def test_a_task_is_enqueued_and_its_result_comes_back(orbit: InMemoryOrbit, task
     assert orbit.run_pending() == 1
     result.refresh()
 
-    assert (result.status, result.return_value, result.attempts) == (TaskResultStatus.SUCCESSFUL, 3, 1)
+    assert (result.status, result.return_value, result.attempts) == ("SUCCESSFUL", 3, 1)
     assert result.is_finished
     assert result.started_at is not None and result.finished_at is not None
     assert result.last_attempted_at is not None
@@ -115,8 +109,6 @@ def test_a_task_is_enqueued_and_its_result_comes_back(orbit: InMemoryOrbit, task
 
 @pytest.mark.django_db(transaction=True)  # they use the database in another thread
 async def test_the_coroutine_forms(orbit: InMemoryOrbit, tasks: Any) -> None:
-    from asgiref.sync import sync_to_async
-
     result = await tasks.add.aenqueue(1, 2)
     assert await sync_to_async(orbit.run_pending)() == 1
     await result.arefresh()
@@ -126,17 +118,11 @@ async def test_the_coroutine_forms(orbit: InMemoryOrbit, tasks: Any) -> None:
 
 
 def test_coroutine_tasks_run(orbit: InMemoryOrbit, tasks: Any) -> None:
-    result = tasks.wait.enqueue(7)
-    orbit.run_pending()
-    result.refresh()
-
-    assert result.return_value == 7
+    assert finished(orbit, tasks.wait.enqueue(7)).return_value == 7
 
 
 def test_the_context_is_given_to_a_task_that_takes_it(orbit: InMemoryOrbit, tasks: Any) -> None:
-    result = tasks.with_context.enqueue(5)
-    orbit.run_pending()
-    result.refresh()
+    result = finished(orbit, tasks.with_context.enqueue(5))
 
     assert result.return_value == [1, result.id, "RUNNING", 5]
 
@@ -170,10 +156,18 @@ def test_priorities_are_mapped_as_documented(priority: int, strict: int, aged: i
     assert orbit_priority(priority, Policy.AGED) == aged
 
 
-@pytest.mark.parametrize("priority", [-101, 101, 1.5])
-def test_a_priority_out_of_range_is_refused(orbit: InMemoryOrbit, tasks: Any, priority: Any) -> None:
-    with pytest.raises(InvalidTaskError):
-        tasks.add.using(priority=priority)
+@in_turn(
+    ("changes", "complaint"),
+    [
+        *(({"priority": priority}, "priority") for priority in (-101, 101, 1.5)),
+        ({"run_after": datetime(2030, 1, 1)}, "aware"),  # noqa: DTZ001 (that is the point)
+        ({"run_after": datetime.now(UTC) + timedelta(days=32)}, "31 days"),
+        ({"key": "with blank"}, "key"),
+    ],
+)
+def test_options_that_orbit_cannot_take_are_refused(tasks: Any, changes: dict[str, Any], complaint: str) -> None:
+    with pytest.raises(InvalidTaskError, match=complaint):
+        tasks.add.using(**changes)
 
 
 @pytest.mark.parametrize("policy", ["STRICT", "AGED"])
@@ -182,27 +176,17 @@ def test_the_more_urgent_runs_first(orbit: InMemoryOrbit, tasks: Any) -> None:
     high = tasks.add.using(priority=100).enqueue(2)
     orbit.run_pending(limit=1)
 
-    assert (tasks.add.get_result(high.id).status, tasks.add.get_result(low.id).status) == (
-        TaskResultStatus.SUCCESSFUL,
-        TaskResultStatus.READY,
-    )
+    assert (tasks.add.get_result(high.id).status, tasks.add.get_result(low.id).status) == ("SUCCESSFUL", "READY")
 
 
 def test_run_after_defers(orbit: InMemoryOrbit, tasks: Any) -> None:
     result = tasks.add.using(run_after=datetime.now(UTC) + timedelta(minutes=1)).enqueue(1)
     sent(orbit, result)
 
-    assert (result.status, result.metadata["orbit_state"]) == (TaskResultStatus.READY, "SCHEDULED")
+    assert (result.status, result.metadata["orbit_state"]) == ("READY", "SCHEDULED")
     assert orbit.run_pending() == 0
     orbit.advance(61)
     assert orbit.run_pending() == 1
-
-
-def test_run_after_is_aware_and_at_most_31_days_ahead(orbit: InMemoryOrbit, tasks: Any) -> None:
-    with pytest.raises(InvalidTaskError, match="aware"):
-        tasks.add.using(run_after=datetime(2030, 1, 1))  # noqa: DTZ001 (that is the point)
-    with pytest.raises(InvalidTaskError, match="31 days"):
-        tasks.add.using(run_after=datetime.now(UTC) + timedelta(days=32))
 
 
 def test_a_local_function_is_no_task(orbit: InMemoryOrbit) -> None:
@@ -222,8 +206,6 @@ def test_a_key_makes_one_task_of_many_enqueues(orbit: InMemoryOrbit, tasks: Any)
     assert OutboxEntry.objects.count() == 2
     with pytest.raises(OutboxConflict):
         keyed.enqueue(2)
-    with pytest.raises(InvalidTaskError, match="key"):
-        tasks.add.using(key="with blank")
 
 
 @pytest.mark.django_db(transaction=True)
@@ -256,7 +238,7 @@ def test_a_result_can_be_read_and_waited_for_before_orbit_has_the_task(orbit: In
     result = tasks.add.enqueue(1)
     again = tasks.add.get_result(result.id)
 
-    assert (again.status, again.args, again.metadata) == (TaskResultStatus.READY, [1], {"orbit_state": "PENDING"})
+    assert (again.status, again.args, again.metadata) == ("READY", [1], {"orbit_state": "PENDING"})
     with pytest.raises(WaitTimeout, match="manage.py orbit"):
         again.wait(timeout=0)
 
@@ -270,7 +252,7 @@ def test_what_orbit_refuses_is_no_end_and_says_why(
     Relay(orbit).run_once()
     result.refresh()
 
-    assert (result.status, result.metadata["orbit_state"]) == (TaskResultStatus.READY, "REFUSED")
+    assert (result.status, result.metadata["orbit_state"]) == ("READY", "REFUSED")
     assert "INVALID_ARGUMENT" in result.metadata["refusal"]
     with pytest.raises(ApiError, match="priority"):
         result.wait()
@@ -284,16 +266,14 @@ def test_retry_is_a_number_of_attempts(orbit: InMemoryOrbit, tasks: Any) -> None
         orbit.advance(120)
     result.refresh()
 
-    assert (result.status, result.attempts) == (TaskResultStatus.FAILED, 3)
+    assert (result.status, result.attempts) == ("FAILED", 3)
 
 
 # -- Results
 
 
 def test_a_failure_names_the_exception(orbit: InMemoryOrbit, tasks: Any) -> None:
-    result = tasks.fail.enqueue()
-    orbit.run_pending()
-    result.refresh()
+    result = finished(orbit, tasks.fail.enqueue())
 
     (error,) = result.errors
     assert error.exception_class is tasks.Broken
@@ -302,51 +282,32 @@ def test_a_failure_names_the_exception(orbit: InMemoryOrbit, tasks: Any) -> None
         _ = result.return_value
 
 
-@pytest.mark.parametrize(
-    ("state", "status"),
+@in_turn(
+    ("state", "status", "exceptions"),
     [
-        ("SCHEDULED", "READY"),
-        ("READY", "READY"),
-        ("RESERVED", "READY"),
-        ("RUNNING", "RUNNING"),
-        ("UNKNOWN", "RUNNING"),
-        ("SUCCEEDED", "SUCCESSFUL"),
-        ("FAILED", "FAILED"),
-        ("CANCELED", "FAILED"),
-        ("EXPIRED", "FAILED"),
+        *((state, "READY", []) for state in ("SCHEDULED", "READY", "RESERVED")),
+        *((state, "RUNNING", []) for state in ("RUNNING", "UNKNOWN")),
+        ("SUCCEEDED", "SUCCESSFUL", []),
+        ("FAILED", "FAILED", [OrbitTaskFailed]),
+        ("CANCELED", "FAILED", [OrbitTaskCanceled]),
+        ("EXPIRED", "FAILED", [OrbitTaskExpired]),
     ],
 )
 def test_every_state_has_its_status_and_unknown_is_never_an_end(
-    orbit: InMemoryOrbit, tasks: Any, state: str, status: str
+    orbit: InMemoryOrbit, tasks: Any, state: str, status: str, exceptions: list[type]
 ) -> None:
     result = tasks.add.enqueue(1)
     row = orbit.store.tasks[sent(orbit, result)]
-    row.state, row.available_at = (
-        TaskState(state),
-        row.available_at + timedelta(minutes=1),
-    )  # else it would come due at once
+    row.state = TaskState(state)
+    row.available_at += timedelta(minutes=1)  # else it would come due at once
     result.refresh()
 
-    assert result.status == status
-    assert result.metadata["orbit_state"] == state
+    assert (result.status, result.metadata["orbit_state"]) == (status, state)
     assert result.is_finished == (state in ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED"))
+    assert [error.exception_class for error in result.errors] == exceptions
 
 
-@pytest.mark.parametrize(
-    ("state", "exception"),
-    [("FAILED", OrbitTaskFailed), ("CANCELED", OrbitTaskCanceled), ("EXPIRED", OrbitTaskExpired)],
-)
-def test_ends_without_an_exception_have_one_with_a_name(
-    orbit: InMemoryOrbit, tasks: Any, state: str, exception: type[Exception]
-) -> None:
-    result = tasks.add.enqueue(1)
-    orbit.store.tasks[sent(orbit, result)].state = TaskState(state)
-    result.refresh()
-
-    assert [error.exception_class for error in result.errors] == [exception]
-
-
-@pytest.mark.parametrize("result_id", ["", "unknown", "f" * 32, "../x"])
+@in_turn("result_id", ["", "unknown", "f" * 32, "../x"])
 def test_a_result_that_does_not_exist(orbit: InMemoryOrbit, result_id: str) -> None:
     with pytest.raises(TaskResultDoesNotExist):
         task_backends["default"].get_result(result_id)
@@ -367,44 +328,28 @@ def test_the_result_of_another_task_does_not_match(orbit: InMemoryOrbit, tasks: 
 
 
 def test_signals_are_sent(orbit: InMemoryOrbit, tasks: Any) -> None:
-    seen: list[tuple[str, Any]] = []
-    receivers = []
-    for name, sent in (("enqueued", task_enqueued), ("started", task_started), ("finished", task_finished)):
+    names = {compat.task_enqueued: "enqueued", compat.task_started: "started", compat.task_finished: "finished"}
+    seen: list[str] = []
 
-        def receive(sender: type, task_result: Any, name: str = name, **kwargs: Any) -> None:
-            assert sender is OrbitBackend
-            seen.append((name, task_result.status))
+    def receive(signal: Any, task_result: Any, **kwargs: Any) -> None:
+        seen.append(f"{names[signal]} {task_result.status}")
 
-        sent.connect(receive)
-        receivers.append((sent, receive))
-    try:
-        tasks.add.enqueue(1)
-        tasks.fail.enqueue()
-        orbit.run_pending()
-    finally:
-        for sent, receive in receivers:
-            sent.disconnect(receive)
+    for signal in names:
+        signal.connect(receive, sender=OrbitBackend)  # weakly: for as long as this test lasts
+    tasks.add.enqueue(1)
+    tasks.fail.enqueue()
+    orbit.run_pending()
 
-    assert seen == [
-        ("enqueued", "READY"),
-        ("enqueued", "READY"),
-        ("started", "RUNNING"),
-        ("finished", "SUCCESSFUL"),
-        ("started", "RUNNING"),
-        ("finished", "FAILED"),
-    ]
+    assert seen[:2] == ["enqueued READY"] * 2
+    assert seen[2:] == ["started RUNNING", "finished SUCCESSFUL", "started RUNNING", "finished FAILED"]
 
 
 # -- What an operator settled
 
 
 def test_the_project_hears_what_an_operator_settled(orbit: InMemoryOrbit, tasks: Any) -> None:
-    lost, again = tasks.charge.enqueue(4711), tasks.charge.enqueue(4712)
-    for result in (lost, again):
-        orbit.become_unknown(sent(orbit, result))
-        result.refresh()
-    orbit.reconcile_task(lost.metadata["task_id"], lost.metadata["revision"], "SUCCEEDED", "the bank has it")
-    orbit.reconcile_task(again.metadata["task_id"], again.metadata["revision"], "RETRY", "the bank has not")
+    settle(orbit, tasks.charge.enqueue(4711), "SUCCEEDED", None)
+    settle(orbit, tasks.charge.enqueue(4712), "RETRY", None)
 
     assert orbit.run_pending() == 2  # the second charge, and who hears of the first
     heard = OutboxEntry.objects.get(key__startswith="settled:")
@@ -481,12 +426,6 @@ def test_other_backends_take_our_options(name: str) -> None:
 
 
 # -- Set-up
-
-
-@pytest.fixture
-def no_orbit(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE"):
-        monkeypatch.delenv(name, raising=False)
 
 
 def findings(**options: Any) -> list[Any]:

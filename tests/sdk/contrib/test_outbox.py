@@ -6,6 +6,7 @@ import gettext
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,20 +18,14 @@ from django.db.utils import ConnectionDoesNotExist
 from django.test import Client
 from django.utils import timezone
 
-from orbit_sdk import (
-    BatchStatus,
-    InvalidRequest,
-    OrbitClient,
-    RetryPolicy,
-    SubmitTask,
-    Unauthenticated,
-)
+from orbit_sdk import InvalidRequest, OrbitClient, RetryPolicy, SubmitTask, Unauthenticated
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, receipt_object
+from tests.support.in_turn import in_turn
 
 pytestmark = pytest.mark.django_db
 
@@ -120,16 +115,11 @@ def test_a_request_is_committed_without_losing_a_digit() -> None:
     assert (again.available_at, again.retry, again.priority) == (task.available_at, task.retry, 0)
 
 
-def test_the_database_refuses_an_end_without_its_task() -> None:
-    (entry,) = write("k")
+@pytest.mark.parametrize("state", ["SENT", "DONE"])
+def test_the_database_refuses_an_end_without_its_task_and_a_state_that_does_not_exist(state: str) -> None:
+    write("k")
     with pytest.raises(IntegrityError), transaction.atomic():
-        OutboxEntry.objects.filter(pk=entry.pk).update(state=OutboxState.SENT)
-
-
-def test_the_database_refuses_a_state_that_does_not_exist() -> None:
-    (entry,) = write("k")
-    with pytest.raises(IntegrityError), transaction.atomic():
-        OutboxEntry.objects.filter(pk=entry.pk).update(state="DONE")
+        OutboxEntry.objects.update(state=state)
 
 
 # -- Sending
@@ -160,27 +150,24 @@ def test_large_entries_share_a_request_only_as_far_as_it_goes(orbit: InMemoryOrb
     assert [relay.run_once().sent, relay.run_once().sent] == [2, 1]
 
 
-@pytest.mark.parametrize(
+FINAL = "INVALID_ARGUMENT PAYLOAD_TOO_LARGE NOT_FOUND PERMISSION_DENIED IDEMPOTENCY_CONFLICT FAILED_PRECONDITION"
+PASSING = "QUEUE_FULL APPLICATION_FULL UNAUTHENTICATED SOMETHING_NEW"
+
+
+@in_turn(
     ("status", "code", "state"),
     [
-        (BatchStatus.ACCEPTED, "", OutboxState.SENT),
-        (BatchStatus.REJECTED, "INVALID_ARGUMENT", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "PAYLOAD_TOO_LARGE", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "NOT_FOUND", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "PERMISSION_DENIED", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "IDEMPOTENCY_CONFLICT", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "FAILED_PRECONDITION", OutboxState.REFUSED),
-        (BatchStatus.REJECTED, "QUEUE_FULL", OutboxState.PENDING),
-        (BatchStatus.REJECTED, "APPLICATION_FULL", OutboxState.PENDING),
-        (BatchStatus.REJECTED, "UNAUTHENTICATED", OutboxState.PENDING),
-        (BatchStatus.REJECTED, "SOMETHING_NEW", OutboxState.PENDING),
-        (BatchStatus.UNKNOWN, "UNAVAILABLE", OutboxState.PENDING),
-        (BatchStatus.NOT_ATTEMPTED, "BATCH_STOPPED", OutboxState.PENDING),
+        ("ACCEPTED", "", "SENT"),
+        *(("REJECTED", code, "REFUSED") for code in FINAL.split()),
+        *(("REJECTED", code, "PENDING") for code in PASSING.split()),
+        ("UNKNOWN", "UNAVAILABLE", "PENDING"),
+        ("NOT_ATTEMPTED", "BATCH_STOPPED", "PENDING"),
     ],
 )
 def test_every_answer_of_the_batch_contract(
     api: FakeApi, client: OrbitClient, status: str, code: str, state: str
 ) -> None:
+    OutboxEntry.objects.all().delete()
     write("k")
     answer = {"error": {"code": code, "message": "m"}} if code else {"receipt": receipt_object()}
     api.success({"items": [{"index": 0, "status": status, **answer}]})
@@ -204,10 +191,19 @@ def test_a_full_queue_is_asked_again_later_with_the_same_key(orbit: InMemoryOrbi
     assert Relay(orbit).run_once().sent == 1
 
 
-@pytest.mark.parametrize("took_effect", [True, False])
-def test_an_unknown_commit_leaves_the_entry_and_makes_one_task(orbit: InMemoryOrbit, took_effect: bool) -> None:
+@pytest.mark.parametrize(
+    "fault",
+    [
+        InMemoryOrbit.unknown_next_commit,
+        partial(InMemoryOrbit.unknown_next_commit, took_effect=False),
+        InMemoryOrbit.lose_next_answer,
+        partial(InMemoryOrbit.lose_next_answer, took_effect=False),
+        InMemoryOrbit.garble_next_answer,
+    ],
+)
+def test_an_unknown_outcome_leaves_the_entries_and_makes_one_task_of_each(orbit: InMemoryOrbit, fault: Any) -> None:
     write("a", "b", "c")
-    orbit.unknown_next_commit(took_effect=took_effect)
+    fault(orbit)
 
     first = Relay(orbit).run_once()
     make_due()
@@ -215,26 +211,6 @@ def test_an_unknown_commit_leaves_the_entry_and_makes_one_task(orbit: InMemoryOr
 
     assert (first.sent, first.later, second.sent) == (0, 3, 3)
     assert len(list(orbit.list_tasks())) == 3
-
-
-@pytest.mark.parametrize("took_effect", [True, False])
-def test_a_lost_answer_leaves_everything_and_makes_one_task_each(orbit: InMemoryOrbit, took_effect: bool) -> None:
-    write("a", "b")
-    orbit.lose_next_answer(took_effect=took_effect)
-
-    assert Relay(orbit).run_once().later == 2
-    make_due()
-    assert Relay(orbit).run_once().sent == 2
-    assert len(list(orbit.list_tasks())) == 2
-
-
-def test_a_garbled_answer_is_an_unknown_one(orbit: InMemoryOrbit) -> None:
-    write("a")
-    orbit.garble_next_answer()
-
-    assert Relay(orbit).run_once().later == 1
-    make_due()
-    assert Relay(orbit).run_once().sent == 1
 
 
 def test_what_is_refused_for_good_stays_visible_and_stops_nobody(orbit: InMemoryOrbit) -> None:
@@ -260,7 +236,7 @@ def test_an_entry_that_cannot_be_sent_does_not_hold_up_the_others(orbit: InMemor
     assert states() == {"a": "SENT", "nowhere": "REFUSED", "b": "SENT"}
 
 
-def test_a_refused_entry_can_be_sent_again_once_its_cause_is_mended(orbit: InMemoryOrbit) -> None:
+def test_a_refused_entry_can_be_sent_again_once_its_cause_is_fixed(orbit: InMemoryOrbit) -> None:
     (entry,) = write("k", queue="late")
     Relay(orbit).run_once()
     orbit.create_queue("late")
@@ -292,11 +268,11 @@ def test_two_relays_make_one_task_of_an_entry(orbit: InMemoryOrbit) -> None:
     assert len(list(orbit.list_tasks())) == 1
 
 
-def test_a_refused_relay_keeps_everything(api: FakeApi) -> None:
+def test_a_refused_relay_keeps_everything(api: FakeApi, client: OrbitClient) -> None:
     write("k")
     api.failure(401, "UNAUTHENTICATED")
 
-    with OrbitClient(api.url, "t", queues={"reports": "1" * 32}) as client, pytest.raises(Unauthenticated):
+    with pytest.raises(Unauthenticated):
         Relay(client).run_once()
 
     assert states() == {"k": "PENDING"}
@@ -342,10 +318,7 @@ def test_a_queue_is_made_with_its_first_task(command_orbit: InMemoryOrbit) -> No
     assert [queue.name for queue in command_orbit.list_queues()] == ["new"]
 
 
-def test_the_command_needs_credentials(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE"):
-        monkeypatch.delenv(name, raising=False)
-
+def test_the_command_needs_credentials(no_orbit: None) -> None:
     with pytest.raises(CommandError, match="ORBIT_CREDENTIALS_FILE"):
         call_command("orbit_outbox_relay", "--once")
 

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -18,6 +19,7 @@ import httpx2
 import pytest
 
 from orbit_sdk import OrbitClient, Task
+from tests.support.fixtures import migrated_database
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
@@ -30,6 +32,7 @@ class Shop:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.port = free_port()
+        self.web = httpx2.Client(base_url=f"http://127.0.0.1:{self.port}", timeout=SECONDS)
         left_out = shutil.ignore_patterns(".orbit", "db.sqlite3", "bank.txt", "sent-mail", "__pycache__")
         shutil.copytree(ROOT / "examples/shop", folder, ignore=left_out)
         # The node for development takes its settings from here: whoever is lost is missed soon.
@@ -58,17 +61,12 @@ class Shop:
     def said(self) -> str:
         return self.log.read_text() if self.log.exists() else ""
 
-    def client(self) -> OrbitClient:
-        return OrbitClient.from_credentials_file(self.folder / ".orbit/credentials.json")
-
     def order(self, number: int) -> dict[str, Any]:
-        return dict(httpx2.get(f"http://127.0.0.1:{self.port}/orders/{number}/", timeout=SECONDS).json())
+        time.sleep(0.05)  # it is polled, and each request costs the web server a thread and a connection
+        return dict(self.web.get(f"/orders/{number}/").json())
 
     def place_order(self, total: int) -> int:
-        answer = httpx2.post(
-            f"http://127.0.0.1:{self.port}/orders/", data={"email": "a@b.com", "total": total}, timeout=SECONDS
-        )
-        return int(answer.json()["order"])
+        return int(self.web.post("/orders/", data={"email": "a@b.com", "total": total}).json()["order"])
 
     def charges(self, number: int) -> int:
         ledger = self.folder / "bank.txt"
@@ -89,7 +87,7 @@ class Shop:
 def shop(tmp_path: Path) -> Iterator[Shop]:
     shop = Shop(tmp_path / "shop")
     shop.manage("migrate", "--verbosity", "0")
-    with ExitStack() as ends:
+    with shop.web, ExitStack() as ends:
         for arguments in (("runserver", "--noreload", str(shop.port)), ("orbit",)):
             process = ends.enter_context(shop.start(*arguments))
             ends.callback(process.terminate)
@@ -133,20 +131,25 @@ def test_a_charge_whose_worker_is_killed_is_settled_by_a_person_and_the_shop_hea
     large = shop.place_order(5000)  # the bank takes its time
     eventually(lambda: shop.charges(large) == 1, SECONDS, describe=shop.said)
     os.kill(worker_of(shop), signal.SIGKILL)
-    with shop.client() as orbit:
-        (unknown,) = eventually(lambda: list(orbit.list_tasks(states=["UNKNOWN"])), SECONDS, describe=shop.said)
-        assert shop.order(large)["payment"] == "PENDING"
-        settle_in_the_admin(shop, unknown)
+    with OrbitClient.from_credentials_file(shop.folder / ".orbit/credentials.json") as orbit:
+        charge = next(orbit.list_tasks(handler="shop.tasks.charge"))  # the newest
+        unknown = orbit.wait_task(charge.task_id, timeout=SECONDS)
+    assert (unknown.state, shop.order(large)["payment"]) == ("UNKNOWN", "PENDING")
+    settle_in_the_admin(shop, unknown)
 
     eventually(lambda: shop.order(large)["payment"] == "PAID", SECONDS, describe=shop.said)
     assert (shop.order(large)["receipt"], shop.charges(large)) == ("R-77", 1)
 
 
 @pytest.mark.slow
+@pytest.mark.database
 @pytest.mark.parametrize("step", ["migrate", "orbit_serve"])
 def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, step: str) -> None:
     shop = Shop(tmp_path / "shop")
-    with shop.start("orbit") as process:
+    with ExitStack() as stack:
+        if step == "orbit_serve":  # no need to wait for the migrations
+            shop.environ["ORBIT_DATABASE_URL"] = stack.enter_context(migrated_database("shop"))
+        process = stack.enter_context(shop.start("orbit"))
         eventually(lambda: shop.running(step), SECONDS, describe=shop.said)
         process.terminate()
         assert process.wait(SECONDS) == 128 + signal.SIGTERM, shop.said()

@@ -54,10 +54,11 @@ class Place:
         if not self.is_working:
             self.is_working = True
             self.worker.start()
-        return eventually(
-            lambda: (task := self.orbit.get_task(task_id)).state is state and task,
-            describe=lambda: self.orbit.get_task(task_id),
-        )
+        task = self.orbit.get_task(task_id)
+        while task.state is not state:
+            seen, task = task, self.orbit.get_task(task_id, wait_ms=30_000, revision=task.revision)
+            assert task.revision != seen.revision, task
+        return task
 
     def steps(self, task_id: str) -> list[tuple[str, str, Any]]:
         return [(step.name, step.state, step.result) for step in self.orbit.task_steps(task_id)]
@@ -143,7 +144,7 @@ def test_a_replay_goes_on_behind_what_is_done_unless_told_otherwise(place: Place
 
     def order(ctx: Context, payload: Any) -> Any:
         ctx.step("charge", lambda: charged.append(1), once=True)
-        if is_broken[0]:
+        if is_broken:
             raise Fail("BROKEN")
         return len(charged)
 
@@ -152,7 +153,6 @@ def test_a_replay_goes_on_behind_what_is_done_unless_told_otherwise(place: Place
     second = place.replay(first)
     place.until(second, TaskState.FAILED)
     is_broken.clear()
-    is_broken.append(False)
     assert place.until(place.replay(second, steps=False), TaskState.SUCCEEDED).result == 2
 
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import os
 import secrets
-import signal
-import subprocess
-import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -18,30 +14,35 @@ from typing import Any
 import pytest
 import time_machine
 
-import orbit_sdk
-from orbit_sdk import (
-    Context,
-    Fail,
-    OrbitClient,
-    Queue,
-    Retry,
-    RetryPolicy,
-    SubmitTask,
-    TaskState,
-    Worker,
-)
+from orbit_sdk import Context, Fail, OrbitClient, Queue, Retry, RetryPolicy, SubmitTask, TaskState, Worker
+from orbit_sdk.worker import processes
 from tests.sdk.worker import process_handlers
-from tests.support.fixtures import RunningOrbit
+from tests.support.fixtures import RunningOrbit, make_site
 from tests.support.link import SilentLink
+from tests.support.python import PythonProcess
+from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
 
-SDK = Path(orbit_sdk.__file__).parents[1]
 SECONDS = 60.0
 
 
+@pytest.fixture(scope="module")
+def short_leases() -> Iterator[RunningOrbit]:
+    """A node that soon misses a worker."""
+    timing = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_SCAN_CYCLE_MS": "500", "ORBIT_FINISH_GRACE_MS": "1000"}
+    with make_site() as site, ServerProcess(site.database_url, ORBIT_LEASE_MS="2500", **timing) as server:
+        yield RunningOrbit(site, server)
+
+
 @pytest.fixture
-def orbit(orbit_server: RunningOrbit) -> Iterator[OrbitClient]:
-    with OrbitClient.from_credentials_file(orbit_server.aged.path, url=orbit_server.url) as client:
+def node(request: pytest.FixtureRequest, orbit_server: RunningOrbit) -> RunningOrbit:
+    """The shared node, or the one with `short_leases` for a test that asks for that."""
+    return request.getfixturevalue("short_leases") if "short_leases" in request.fixturenames else orbit_server
+
+
+@pytest.fixture
+def orbit(node: RunningOrbit) -> Iterator[OrbitClient]:
+    with OrbitClient.from_credentials_file(node.aged.path, url=node.url) as client:
         yield client
 
 
@@ -164,122 +165,78 @@ def test_children_are_accepted_once_and_inherit(orbit: OrbitClient, queue: Queue
 PROGRAM = """
 import sys, time
 from orbit_sdk import Worker
-worker = Worker.from_env(queues=[sys.argv[1]], concurrency=1)
+worker = Worker.from_env(queues=[sys.argv[1]], concurrency=2)
 
 @worker.handler("h")
 def handle(ctx, payload):
-    ctx.progress(1)
+    ctx.progress(1, "runs")
     time.sleep(60)
 
 worker.run(quiet=True)
 """
 
 
-def killed_worker(running: RunningOrbit, orbit: OrbitClient, queue: Queue, task_id: str) -> None:
-    """A worker process that starts the task and is killed in the middle of it."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", PROGRAM, queue.queue_id],
-        env={
-            "PATH": os.environ["PATH"],
-            "PYTHONPATH": str(SDK),
-            "ORBIT_URL": running.url,
-            "ORBIT_CREDENTIALS_FILE": str(running.aged.path),
-        },
-    )
-    try:
-        eventually(lambda: orbit.get_task(task_id).state is TaskState.RUNNING, SECONDS)
-    finally:
-        process.send_signal(signal.SIGKILL)
-        process.wait(SECONDS)
-
-
 def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
-    start_orbit_server: Callable[..., RunningOrbit],
+    short_leases: RunningOrbit, orbit: OrbitClient, queue: Queue, worker: Worker, tmp_path: Path
 ) -> None:
-    running = start_orbit_server(
-        ORBIT_LEASE_MS="3000", ORBIT_RESERVATION_MS="2000", ORBIT_SCAN_CYCLE_MS="500", ORBIT_FINISH_GRACE_MS="1000"
-    )
-    with OrbitClient.from_credentials_file(running.aged.path, url=running.url) as orbit:
-        queue = orbit.create_queue("killed")
-        never = submit(orbit, queue)
-        killed_worker(running, orbit, queue, never)
-        safe = submit(orbit, queue, retry=RetryPolicy.safe(initial_backoff_ms=0))
-        killed_worker(running, orbit, queue, safe)
+    never, safe = submit(orbit, queue), submit(orbit, queue, retry=RetryPolicy.safe(initial_backoff_ms=0))
+    environ, log = {"ORBIT_URL": short_leases.url, "ORBIT_TOKEN": short_leases.aged.token}, tmp_path / "log"
+    killed = PythonProcess(["-c", PROGRAM, queue.queue_id], env=environ, cwd=tmp_path, stdout=log, stderr=log)
+    try:
+        for task_id in (never, safe):
+            progress_of(orbit, task_id)
+    finally:
+        killed.kill()
 
-        assert orbit.wait_task(never, timeout=SECONDS).state is TaskState.UNKNOWN
-        worker = Worker.from_credentials(orbit.credentials, queues=["killed"], concurrency=1)
-        worker.handler("h")(lambda ctx, payload: ctx.attempt)
-        with worker:
-            again = orbit.wait_task(safe, timeout=SECONDS)
+    assert orbit.wait_task(never, timeout=SECONDS).state is TaskState.UNKNOWN
+    worker.handler("h")(lambda ctx, payload: ctx.attempt)
+    with worker:
+        again = orbit.wait_task(safe, timeout=SECONDS)
 
-        assert (again.state, again.result, again.losses) == (TaskState.SUCCEEDED, 2, 1)
+    assert (again.state, again.result, again.losses) == (TaskState.SUCCEEDED, 2, 1)
 
 
-@pytest.mark.timeout(300)
 def test_without_its_node_a_worker_stops_what_it_runs_when_the_lease_ends(
-    start_orbit_server: Callable[..., RunningOrbit], tmp_path: Path
+    short_leases: RunningOrbit,
+    orbit: OrbitClient,
+    queue: Queue,
+    worker: Worker,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    running = start_orbit_server(ORBIT_LEASE_MS="8000", ORBIT_RESERVATION_MS="7000")
-    with (
-        SilentLink(running.server.port) as link,
-        OrbitClient.from_credentials_file(running.aged.path, url=running.url) as orbit,
-    ):
-        queue = orbit.create_queue("silent")
-        cut_off = Worker.from_credentials(
-            replace(orbit.credentials, url=link.url), queues=["silent"], concurrency=4, drain_timeout=0.1
-        )
-
-        reasons: list[str | None] = []
-
-        @cut_off.handler("coroutine")
-        async def wait(ctx: Context, payload: Any) -> None:
-            try:
-                await asyncio.sleep(SECONDS)
-            finally:
-                reasons.append(ctx.cancel_reason)
-
+    monkeypatch.setattr(processes, "KILL_SECONDS", 2.0)
+    retry = RetryPolicy.safe(10, initial_backoff_ms=0)
+    names = ["thread", "coroutine", "process", "stubborn"]
+    tasks = {name: submit(orbit, queue, handler=name, payload=str(tmp_path / name), retry=retry) for name in names}
+    with SilentLink(short_leases.server.port) as link:
+        credentials = replace(orbit.credentials, url=link.url)
+        cut_off = Worker.from_credentials(credentials, queues=[queue.queue_id], concurrency=4, drain_timeout=0.1)
         cut_off.handler("thread")(process_handlers.write_reason)
+        cut_off.handler("coroutine")(process_handlers.write_reason_in_coroutine)
         cut_off.handler("process", process=True)(process_handlers.write_reason)
         cut_off.handler("stubborn", process=True)(process_handlers.stubborn)
-        names = ["thread", "coroutine", "process", "stubborn"]
-        tasks = {
-            name: submit(
-                orbit,
-                queue,
-                handler=name,
-                payload=str(tmp_path / name),
-                retry=RetryPolicy.safe(10, initial_backoff_ms=0),
-            )
-            for name in names
-        }
-        cut_off.start()
-        try:
-            for name in ("thread", "process", "stubborn"):
-                eventually(lambda name=name: progress_of(orbit, tasks[name]), SECONDS)
-            child = int(progress_of(orbit, tasks["stubborn"])[-1])
-            eventually(lambda: cut_off.running == 4, SECONDS)
+        with cut_off:
+            progress = {name: progress_of(orbit, task_id) for name, task_id in tasks.items()}
             link.fall_silent()
 
-            eventually(lambda: "LEASE_LOST" in reasons, SECONDS)
-            for name in ("thread", "process"):
-                eventually((tmp_path / name).exists, SECONDS, describe=lambda name=name: name)
-                eventually(lambda name=name: (tmp_path / name).read_text() == "LEASE_LOST", SECONDS)
-            eventually(lambda: not Path(f"/proc/{child}").exists(), SECONDS)
-
-            other = Worker.from_credentials(orbit.credentials, queues=["silent"], concurrency=4)
+            for path in (tmp_path / name for name in ("thread", "coroutine", "process")):
+                eventually(lambda path=path: path.exists() and path.read_text() == "LEASE_LOST", describe=path.resolve)
+            eventually(lambda: not Path("/proc", progress["stubborn"]).exists())
             for name in names:
-                other.handler(name)(lambda ctx, payload: ctx.attempt)
-            with other:
+                worker.handler(name)(lambda ctx, payload: ctx.attempt)
+            with worker:
                 for task_id in tasks.values():
                     assert orbit.wait_task(task_id, timeout=SECONDS).result > 1
-        finally:
-            cut_off.stop()
-            cut_off.stop()
-            cut_off.join(SECONDS)
 
 
-def progress_of(orbit: OrbitClient, task_id: str) -> list[str]:
-    return [event.data["message"] for event in orbit.task_events(task_id) if event.type == "PROGRESS"]
+def progress_of(orbit: OrbitClient, task_id: str) -> str:
+    """The message of the task's latest progress, waited for."""
+
+    def messages() -> list[str]:
+        time.sleep(0.05)
+        return [event.data["message"] for event in orbit.task_events(task_id) if event.type == "PROGRESS"]
+
+    return eventually(messages)[-1]
 
 
 def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
@@ -294,21 +251,12 @@ def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, 
 
 @pytest.mark.parametrize("hours", [-30, 30])
 def test_a_worker_whose_clock_is_wrong_keeps_its_leases(
-    start_orbit_server: Callable[..., RunningOrbit], hours: int
+    short_leases: RunningOrbit, orbit: OrbitClient, queue: Queue, worker: Worker, hours: int
 ) -> None:
-    running = start_orbit_server(
-        ORBIT_LEASE_MS="1500", ORBIT_RESERVATION_MS="1400", ORBIT_SCAN_CYCLE_MS="500", ORBIT_FINISH_GRACE_MS="500"
-    )
-    with (
-        time_machine.travel(datetime.now(UTC) + timedelta(hours=hours), tick=True),
-        OrbitClient.from_credentials_file(running.aged.path, url=running.url) as orbit,
-    ):
-        queue = orbit.create_queue("wrong-clock")
-        worker = Worker.from_credentials(orbit.credentials, queues=["wrong-clock"], concurrency=1)
-        # Two leases long: it ends well only if it was renewed in time.
-        worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(3))
-        with worker:
-            task = orbit.wait_task(submit(orbit, queue, retry=RetryPolicy.safe(3)), timeout=SECONDS)
+    # Longer than a lease and the scan that would end it: it ends well only if it was renewed in time.
+    worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(3.5))
+    with time_machine.travel(datetime.now(UTC) + timedelta(hours=hours), tick=True), worker:
+        task = orbit.wait_task(submit(orbit, queue, retry=RetryPolicy.safe(3)), timeout=SECONDS)
 
     assert (task.state, task.result, task.attempts, task.losses) == (TaskState.SUCCEEDED, False, 1, 0)
 
@@ -331,9 +279,7 @@ def test_a_killed_node_interrupts_nothing_that_runs(start_orbit_server: Callable
         task_id = submit(orbit, queue)
         with worker:
             assert started.wait(SECONDS)
-            assert running.server.process is not None
-            running.server.process.kill()
-            running.server.process.wait(SECONDS)
+            running.server.kill()
             eventually(lambda: not worker.connected, SECONDS)
             running.server.start()
             eventually(lambda: worker.connected, SECONDS)

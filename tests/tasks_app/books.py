@@ -1,10 +1,11 @@
 """The books: what counters, permits, revisions and events must say after any test, counted again from the rows.
 
-These are the invariants N4, N8, N9, N10, N15 and N19 at rest. Written against the tables, not the domain's code.
+Written against the tables, not the domain's code.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from django.db import connection
@@ -17,9 +18,10 @@ _KEEPS_KEY = "state IN ('RESERVED', 'RUNNING', 'UNKNOWN')"
 _WITHOUT_REVISION = str(tuple(sorted(one.value for one in EVENTS_WITHOUT_REVISION)))
 
 
-def assert_balanced() -> None:
-    """Fails with everything that does not add up."""
-    found = [fault for check in (_counters, _permits, _waiters, _histories, _attempts, _records) for fault in check()]
+def assert_balanced(checks: Sequence[Callable[[], list[str]]] = ()) -> None:
+    """Fails with everything that does not add up; by default in all books."""
+    checks = checks or (_counters, _permits, _waiters, _histories, _attempts, _records)
+    found = [fault for check in checks for fault in check()]
     assert not found, "the books do not balance:\n" + "\n".join(found)
 
 
@@ -91,6 +93,9 @@ def _waiters() -> list[str]:
                 f"key {ref}, queue {queue_id}, handler {handler_ref}: open {open_ones}, wanted {sorted(wanted)}"
             )
     return found
+
+
+OF_RESOURCE_KEYS = (_permits, _waiters)
 
 
 def _histories() -> list[str]:

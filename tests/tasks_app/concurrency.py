@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from django.db import connection, connections
@@ -42,6 +43,13 @@ class Actor(threading.Thread):
             raise self.error
         return self._answer
 
+    def outcome(self) -> Any:
+        """Like `result`, but an error is returned."""
+        try:
+            return self.result()
+        except Exception as error:
+            return error
+
 
 def beside(action: Callable[[], Any]) -> Actor:
     """Starts an action in a thread of its own."""
@@ -56,13 +64,7 @@ def together(actions: Sequence[Callable[[], T]]) -> list[T | BaseException]:
     actors = [Actor(action, ready) for action in actions]
     for actor in actors:
         actor.start()
-    outcomes: list[T | BaseException] = []
-    for actor in actors:
-        try:
-            outcomes.append(actor.result())
-        except Exception as error:  # noqa: BLE001 - the caller judges it
-            outcomes.append(error)
-    return outcomes
+    return [actor.outcome() for actor in actors]
 
 
 def connect_outside() -> Any:
@@ -73,6 +75,16 @@ def connect_outside() -> Any:
     other.autocommit(True)
     other.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
     return other
+
+
+@contextmanager
+def holding(table: str, where: str, params: Sequence[Any] | None = None) -> Iterator[Any]:
+    """Another connection locks these rows until the block ends, or until it is rolled back (MariaDB)."""
+    with connect_outside() as other, other.cursor() as cursor:
+        cursor.execute("START TRANSACTION")
+        cursor.execute(f"SELECT 1 FROM {table} WHERE {where} FOR UPDATE", params)
+        yield other
+        other.rollback()
 
 
 # The server refreshes its table of transactions only when nobody has looked at it for a tenth of a second.

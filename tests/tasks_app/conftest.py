@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 from django.db import connection
 
 from tasks_app import faults, hints
 from tasks_app.domain.plans import firing
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.hints import Hint
 from tests.support.mysql_proxy import MysqlProxy
+from tests.tasks_app import factories as f
+from tests.tasks_app.concurrency import Actor, beside
 
 
 @pytest.fixture(autouse=True)
 def turns_of_plans_never_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """One call fires all that is due, however slow the machine is."""
     monkeypatch.setattr(firing, "TURN_SECONDS", 3600)
+
+
+@pytest.fixture
+def reserved(tenant: f.Tenant) -> Offer:
+    return f.reserved(tenant)
+
+
+@pytest.fixture
+def running(tenant: f.Tenant) -> Offer:
+    return f.running(tenant)
 
 
 @pytest.fixture
@@ -47,6 +62,14 @@ class Points:
                 action()
 
         self[name] = first
+
+    def pause(self, name: str, action: Callable[[], Any]) -> tuple[Actor, Callable[[], None]]:
+        """Runs `action` in a thread until it reaches the point. Returns its actor, and the function that resumes it."""
+        reached, resumed = threading.Event(), threading.Event()
+        self.once(name, lambda: (reached.set(), resumed.wait(60)))
+        actor = beside(action)
+        assert reached.wait(60)
+        return actor, resumed.set
 
     def __call__(self, name: str) -> None:
         action = self._actions.get(name)

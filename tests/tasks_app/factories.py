@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import itertools
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from django.db import connection
 
 from tasks_app import ids
@@ -50,7 +52,7 @@ from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.endings import Report
 from tasks_app.retries import NEVER, RetryPolicy
-from tasks_app.states import Action, Policy, TaskState
+from tasks_app.states import WAITING, Action, Policy, TaskState
 from tasks_app.submission_request import SubmitRequest, digest
 from tasks_app.transactions import Tx, insert_statement, reading, unit
 
@@ -59,6 +61,11 @@ _numbers = itertools.count(1)
 SAFE = RetryPolicy.safe(max_attempts=3)
 SAFE_AT_ONCE = RetryPolicy.safe(max_attempts=5, initial_backoff_ms=0, max_backoff_ms=0)
 SECOND = 1_000_000
+Task = str | Offer  # a task is named by its id, or by an offer of it
+
+
+def id_of(task: Task) -> str:
+    return task if isinstance(task, str) else task.task.task_id
 
 
 # -- who owns what
@@ -197,17 +204,8 @@ def make_queue(tenant: Tenant, name: str | None = None, **settings: Any) -> str:
 def make_credential(
     tenant: Tenant, *, actions: Iterable[str] = Action.values, queue_ids: Sequence[str] | None = None
 ) -> Principal:
-    issued = unit(
-        lambda tx: credentials.issue_credential(
-            tx,
-            namespace_id=tenant.namespace_id,
-            actions=actions,
-            queue_ids=queue_ids,
-            expires_in_seconds=None,
-            actor=SYSTEM,
-        )  # fmt: skip
-    )
-    return credentials.authenticate(issued.token)
+    wanted = {"namespace_id": tenant.namespace_id, "actions": actions, "queue_ids": queue_ids}
+    return credentials.authenticate(unit(lambda tx: credentials.issue_credential(tx, **wanted, actor=SYSTEM)).token)
 
 
 def revoke(tenant: Tenant) -> None:
@@ -238,19 +236,25 @@ def request(tenant: Tenant, **fields: Any) -> SubmitRequest:
     return replace(wanted, **fields)
 
 
+def submission_of(tenant: Tenant, key: str | None = None, **fields: Any) -> Submission:
+    wanted = request(tenant, **fields)
+    return Submission(key or f"key-{next(_numbers)}", wanted, digest(wanted, tenant.policy))
+
+
 def accept(tenant: Tenant, *, key: str | None = None, principal: Principal | None = None, **fields: Any) -> Accepted:
     """What the caller of one submit gets."""
-    wanted = request(tenant, **fields)
-    submitted = Submission(key or f"key-{next(_numbers)}", wanted, digest(wanted, tenant.policy))
-    return submission.accept(principal or tenant.principal, submitted)
+    return submission.accept(principal or tenant.principal, submission_of(tenant, key, **fields))
 
 
-def submit_together(tenant: Tenant, *tasks: dict[str, Any]) -> None:
-    """Many tasks in one transaction, each with the fields of `SubmitRequest`."""
-    wanted = [request(tenant, **fields) for fields in tasks]
-    keyed = [Submission(f"key-{next(_numbers)}", one, digest(one, tenant.policy), SYSTEM) for one in wanted]
-    outcomes = submission.accept_some(tenant.principal, keyed)
+def submit_together(tenant: Tenant, *tasks: dict[str, Any]) -> list[str]:
+    """Many tasks in one transaction, each with the fields of `SubmitRequest`; their ids."""
+    outcomes = submission.accept_some(tenant.principal, [submission_of(tenant, **fields) for fields in tasks])
     assert all(isinstance(outcome, Accepted) for outcome in outcomes) and len(outcomes) == len(tasks)
+    return [outcome.receipt.task_id for outcome in outcomes]
+
+
+def submit_many(tenant: Tenant, count: int, **fields: Any) -> list[str]:
+    return submit_together(tenant, *[fields] * count)
 
 
 def submit(tenant: Tenant, **fields: Any) -> str:
@@ -323,12 +327,8 @@ def start_all(tenant: Tenant, offers: Sequence[Offer], **changes: Any) -> list[R
     return attempts.start([StartItem(held(offer, **changes), starter(tenant)) for offer in offers])
 
 
-def start_all_knowing_steps(tenant: Tenant, offers: Sequence[Offer]) -> list[Result]:
+def start_knowing_steps(tenant: Tenant, *offers: Offer) -> list[Result]:
     return attempts.start([StartItem(held(offer), starter(tenant, knows_steps=True)) for offer in offers])
-
-
-def start_knowing_steps(tenant: Tenant, offer: Offer) -> Result:
-    return start_all_knowing_steps(tenant, [offer])[0]
 
 
 def run_one(tenant: Tenant, **more: Any) -> Offer:
@@ -336,6 +336,44 @@ def run_one(tenant: Tenant, **more: Any) -> Offer:
     offer = claim_one(tenant, **more)
     assert start(tenant, offer).answer is Answer.STARTED
     return offer
+
+
+def run_all(tenant: Tenant, limit: int) -> Sequence[Offer]:
+    """Claims and starts up to `limit` tasks."""
+    offers = claim(tenant, limit=limit).offers
+    start_all(tenant, offers)
+    return offers
+
+
+def reserved(tenant: Tenant, **fields: Any) -> Offer:
+    """Submits a task and claims it; nothing else may be ahead of it."""
+    submit(tenant, **fields)
+    return claim_one(tenant)
+
+
+def running(tenant: Tenant, **fields: Any) -> Offer:
+    """Submits a task and starts it; nothing else may be ahead of it."""
+    submit(tenant, **fields)
+    return run_one(tenant)
+
+
+def in_state(tenant: Tenant, wanted: TaskState, **fields: Any) -> Any:
+    """A new task that the domain has brought into that state: its offer if it was claimed, else its id."""
+    task: Any = submit(tenant, delay_ms=60_000 if wanted is TaskState.SCHEDULED else None, **fields)
+    if wanted is TaskState.CANCELED:
+        cancel(tenant, task)
+    elif wanted is TaskState.EXPIRED:
+        expire(task)
+    elif wanted is TaskState.RESERVED:
+        task = claim_one(tenant)
+    elif wanted not in WAITING:
+        task = run_one(tenant)
+    if wanted is TaskState.UNKNOWN:
+        lose(task)
+    elif wanted in (TaskState.SUCCEEDED, TaskState.FAILED):
+        finish(task, Report[wanted], retryable=False)
+    assert state(task) is wanted
+    return task
 
 
 def finish(offer: Offer, report: Report = Report.SUCCEEDED, **more: Any) -> Result:
@@ -365,13 +403,16 @@ def wait(offer: Offer, *signals: str, until: int | None = None, children: bool =
     return attempts.finish([FinishItem(held(offer), Report.WAITING, wait=Wait(until, signals, children))])[0]
 
 
+def child_of(parent: Offer) -> dict[str, Any]:
+    return {"parent_task_id": parent.task.task_id, "parent_fencing_token": str(parent.task.fencing_token)}
+
+
 def submit_child(tenant: Tenant, parent: Offer, **fields: Any) -> str:
-    token = str(parent.task.fencing_token)
-    return submit(tenant, parent_task_id=parent.task.task_id, parent_fencing_token=token, **fields)
+    return submit(tenant, **child_of(parent), **fields)
 
 
-def signal(tenant: Tenant, task_id: str, name: str, payload: str = "null", *, key: str | None = None) -> None:
-    signals.signal(tenant.principal, task_id, name, payload, key=key or f"key-{next(_numbers)}", actor=SYSTEM)
+def signal(tenant: Tenant, task: Task, name: str, payload: str = "null", *, key: str | None = None) -> None:
+    signals.signal(tenant.principal, id_of(task), name, payload, key=key or f"key-{next(_numbers)}", actor=SYSTEM)
 
 
 def release(*offers: Offer) -> list[Result]:
@@ -379,30 +420,36 @@ def release(*offers: Offer) -> list[Result]:
 
 
 def lose(offer: Offer) -> None:
-    """The lease of a running attempt ends and a sweep notices."""
-    expire_lease(offer.task.task_id)
+    """The lease ends and a sweep notices."""
+    expire_lease(offer)
+    sweep()
+
+
+def expire(task: Task) -> None:
+    """The deadline passes and a sweep notices."""
+    pass_deadline(task)
+    sweep()
+
+
+def come_due(task: Task) -> None:
+    due(task, seconds_ago=0)
     sweep()
 
 
 def sweep() -> int:
     """Sweeps until nothing is due; how many tasks changed."""
-    changed = 0
-    while True:
-        swept = sweeps.sweep_due()
-        changed += swept.changed
-        if not swept.changed:
-            return changed
+    return sum(iter(lambda: sweeps.sweep_due().changed, 0))
 
 
-def cancel(tenant: Tenant, task_id: str, *, revision: int | None = None, reason: str | None = None) -> TaskRow:
-    seen = row(task_id).revision if revision is None else revision
-    return cancellation.cancel(tenant.principal, task_id, revision=seen, reason=reason, actor=SYSTEM)
+def cancel(tenant: Tenant, task: Task, *, revision: int | None = None, reason: str | None = None) -> TaskRow:
+    seen = row(task).revision if revision is None else revision
+    return cancellation.cancel(tenant.principal, id_of(task), revision=seen, reason=reason, actor=SYSTEM)
 
 
-def reconcile(tenant: Tenant, task_id: str, decision: Decision, *, revision: int | None = None, **more: Any) -> TaskRow:
-    seen = row(task_id).revision if revision is None else revision
+def reconcile(tenant: Tenant, task: Task, decision: Decision, *, revision: int | None = None, **more: Any) -> TaskRow:
+    seen = row(task).revision if revision is None else revision
     verdict = Verdict(decision, more.pop("reason", "looked at it"), **more)
-    return reconciliation.reconcile(tenant.principal, task_id, verdict, revision=seen, actor=SYSTEM)
+    return reconciliation.reconcile(tenant.principal, id_of(task), verdict, revision=seen, actor=SYSTEM)
 
 
 # -- looking at rows
@@ -416,23 +463,28 @@ def rows_of(table: str, where: str = "1 = 1", params: Sequence[Any] = ()) -> lis
         return [SimpleNamespace(**dict(zip(names, values, strict=True))) for values in cursor.fetchall()]
 
 
-def row(task_id: str) -> SimpleNamespace:
-    (found,) = rows_of("orbit_task", "task_id = %s", [task_id])
+def execute(sql: str, params: Sequence[Any] | None = None) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+
+
+def row(task: Task) -> SimpleNamespace:
+    (found,) = rows_of("orbit_task", "task_id = %s", [id_of(task)])
     found.state = TaskState(found.state)
     return found
 
 
-def state(task_id: str) -> TaskState:
-    return row(task_id).state
+def state(task: Task) -> TaskState:
+    return row(task).state
 
 
-def attempts_of(task_id: str) -> list[SimpleNamespace]:
-    return rows_of("orbit_attempt", "task_id = %s ORDER BY number", [task_id])
+def attempts_of(task: Task) -> list[SimpleNamespace]:
+    return rows_of("orbit_attempt", "task_id = %s ORDER BY number", [id_of(task)])
 
 
-def events_of(task_id: str) -> list[str]:
+def events_of(task: Task) -> list[str]:
     """The types of its events, oldest first."""
-    return [event.type for event in rows_of("orbit_event", "task_id = %s ORDER BY event_id", [task_id])]
+    return [event.type for event in rows_of("orbit_event", "task_id = %s ORDER BY event_id", [id_of(task)])]
 
 
 def queue_row(queue_id: str) -> SimpleNamespace:
@@ -457,6 +509,20 @@ def snapshot() -> dict[str, list[Any]]:
     return {table: sorted(map(repr, rows_of(table))) for table in tables}
 
 
+@contextmanager
+def nothing_changes() -> Iterator[None]:
+    before = snapshot()
+    yield
+    assert snapshot() == before
+
+
+@contextmanager
+def refused(error: type[Exception], match: str | None = None) -> Iterator[pytest.ExceptionInfo[Any]]:
+    """The block raises `error` and changes nothing."""
+    with nothing_changes(), pytest.raises(error, match=match) as raised:
+        yield raised
+
+
 # -- time
 
 
@@ -466,30 +532,28 @@ def now() -> int:
         return tx.now_us
 
 
-def set_columns(task_id: str, **columns: Any) -> None:
-    with connection.cursor() as cursor:
-        assignments = ", ".join(f"{name} = %s" for name in columns)
-        cursor.execute(f"UPDATE orbit_task SET {assignments} WHERE task_id = %s", [*columns.values(), task_id])
+def set_columns(task: Task, **columns: Any) -> None:
+    assignments = ", ".join(f"{name} = %s" for name in columns)
+    execute(f"UPDATE orbit_task SET {assignments} WHERE task_id = %s", [*columns.values(), id_of(task)])
 
 
-def due(task_id: str, *, seconds_ago: float, at: int | None = None) -> None:
+def due(task: Task, *, seconds_ago: float, at: int | None = None) -> None:
     """Sets `available_at` back, which the API refuses to do: the table of the AGED order is about such rows."""
-    set_columns(task_id, available_at=(now() if at is None else at) - round(seconds_ago * SECOND))
+    set_columns(task, available_at=(now() if at is None else at) - round(seconds_ago * SECOND))
 
 
-def expire_lease(task_id: str) -> None:
+def expire_lease(task: Task) -> None:
     """The lease (reservation or running) ended just now."""
-    set_columns(task_id, lease_until=now())
+    set_columns(task, lease_until=now())
 
 
-def pass_deadline(task_id: str) -> None:
-    set_columns(task_id, deadline_at=now())
+def pass_deadline(task: Task) -> None:
+    set_columns(task, deadline_at=now())
 
 
-def pass_attempt_timeout(task_id: str) -> None:
+def pass_attempt_timeout(task: Task) -> None:
     """The running attempt began so long ago that its time-out has just passed."""
-    started_at = now() - row(task_id).attempt_timeout_ms * 1000
-    set_columns(task_id, started_at=started_at)
+    set_columns(task, started_at=now() - row(task).attempt_timeout_ms * 1000)
 
 
 # -- long lines
@@ -513,7 +577,7 @@ def backlog(task_id: str, count: int) -> None:
         values = {
             **{name: f"t.{name}" for name in columns},
             # A prefix of its own for each template, so that several backlogs stand beside each other.
-            "task_id": f"REPLACE({copy_id}, '00000000000000000000', '{_numbers_prefix()}')",
+            "task_id": f"REPLACE({copy_id}, '00000000000000000000', '{next(_numbers):020x}')",
             "available_at": f"t.available_at - {count} + ({number})",
         }
         cursor.execute(
@@ -527,7 +591,3 @@ def backlog(task_id: str, count: int) -> None:
                 f" WHERE {key} = (SELECT {key} FROM orbit_task WHERE task_id = %s)",
                 [count, task_id],
             )
-
-
-def _numbers_prefix() -> str:
-    return f"{next(_numbers):020x}"

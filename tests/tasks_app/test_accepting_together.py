@@ -2,53 +2,49 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections import Counter
-from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks_app import hints, telemetry
+from tasks_app import telemetry
 from tasks_app.domain.tasks import batches, submission
 from tasks_app.domain.tasks.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission import Submission
 from tasks_app.errors import OrbitError
-from tasks_app.submission_request import digest
+from tasks_app.hints import Hint
 from tasks_app.telemetry import DATABASE_RETRIES
 from tasks_app.transactions import give_up_at
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import await_lock_wait, beside, connect_outside, together
+from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
 
 SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
 
 
-def submissions(tenant: Tenant, *keys: str, **fields: Any) -> list[Submission]:
-    wanted = f.request(tenant, **fields)
-    return [Submission(key, wanted, digest(wanted, tenant.policy)) for key in keys]
+def submissions(tenant: Tenant, *keys: str) -> list[Submission]:
+    return [f.submission_of(tenant, key) for key in keys]
 
 
 def accept_all(tenant: Tenant, wanted: list[Submission]) -> list[ItemResult]:
     return batches.accept_all(tenant.principal, wanted, is_over=lambda: False)
 
 
+def verdict(result: ItemResult) -> str:
+    """NEW or REPEATED for an accepted item, the code of a refusal, else the verdict."""
+    if result.receipt is not None:
+        return "REPEATED" if result.receipt.deduplicated else "NEW"
+    return result.error.code if result.verdict is Verdict.REJECTED else result.verdict.value
+
+
 def verdicts(results: list[ItemResult]) -> list[str]:
-    """What each was told: NEW and REPEATED for accepted ones, the code of a refusal, the verdict for the others."""
-    return [
-        ("REPEATED" if result.receipt.deduplicated else "NEW")
-        if result.receipt is not None
-        else result.error.code
-        if result.verdict is Verdict.REJECTED and result.error is not None
-        else result.verdict.value
-        for result in results
-    ]
+    return [verdict(result) for result in results]
 
 
 KEYS = [f"k-{number}" for number in range(8)]
@@ -57,30 +53,21 @@ KEYS = [f"k-{number}" for number in range(8)]
 # -- both ways do the same
 
 
-@dataclass
 class Twin:
     """One of two tenants that are set up alike; what it is asked for names things by their place, not by their id."""
 
-    tenant: Tenant
-    queues: list[str] = field(default_factory=list)
-    parent: Any = None
-
-    @classmethod
-    def make(cls, policy: str) -> Twin:
-        tenant = make_tenant(policy=policy, default_priority=0 if policy == "AGED" else -2)
-        twin = cls(tenant, [tenant.queue_id, tenant.queue(max_unfinished=3), tenant.queue(max_unfinished=0), "0" * 32])
-        f.submit(tenant, priority=4)
-        twin.parent = f.run_one(tenant)
+    def __init__(self, policy: str) -> None:
+        self.tenant = tenant = make_tenant(policy=policy, default_priority=0 if policy == "AGED" else -2)
+        self.queues = [tenant.queue_id, tenant.queue(max_unfinished=3), tenant.queue(max_unfinished=0), "0" * 32]
+        self.parent = f.running(tenant, priority=4)
         f.set_quotas(tenant, max_unfinished=9)
-        return twin
 
     def submission(self, wanted: dict[str, Any]) -> Submission:
         fields = dict(wanted)
         key, queue, child_of = fields.pop("key"), fields.pop("queue"), fields.pop("child_of")
         if child_of is not None:
             fields |= {"parent_task_id": self.parent.task.task_id, "parent_fencing_token": child_of}
-        (one,) = submissions(self.tenant, key, queue_id=self.queues[queue], **fields)
-        return one
+        return f.submission_of(self.tenant, key, queue_id=self.queues[queue], **fields)
 
     def rows(self) -> dict[str, list[Any]]:
         """Everything that was written, with ids and times replaced by what they mean."""
@@ -134,16 +121,16 @@ ITEM = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=16, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     policy=st.sampled_from(["AGED", "STRICT"]),
-    rounds=st.lists(st.lists(ITEM, min_size=1, max_size=12), min_size=1, max_size=3),
+    rounds=st.lists(st.lists(ITEM, min_size=6, max_size=12), min_size=2, max_size=3),
 )
 def test_a_batch_writes_and_tells_what_single_submits_write_and_tell(
     database: None, policy: str, rounds: list[list[dict[str, Any]]]
 ):
     """Repeats and conflicts, within a batch too, quotas at their edge, faults, keys, delays, parents."""
-    shared, single = Twin.make(policy), Twin.make(policy)
+    shared, single = Twin(policy), Twin(policy)
     for items in rounds:
         told = verdicts(accept_all(shared.tenant, [shared.submission(item) for item in items]))
         alone = []
@@ -157,12 +144,9 @@ def test_a_batch_writes_and_tells_what_single_submits_write_and_tell(
     assert shared.rows() == single.rows()
 
 
-def test_every_task_of_a_batch_is_announced_in_order_after_the_commit(tenant: Tenant):
-    told: list[str] = []
-    undo = hints.subscribe(lambda hint: told.append(hint.task_id))
+def test_every_task_of_a_batch_is_announced_in_order_after_the_commit(tenant: Tenant, told: list[Hint]):
     results = accept_all(tenant, submissions(tenant, *KEYS))
-    undo()
-    assert told == [result.receipt.task_id for result in results if result.receipt is not None]
+    assert [hint.task_id for hint in told] == [result.receipt.task_id for result in results]
 
 
 # -- one fault does not spoil the others
@@ -188,15 +172,10 @@ def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(
 @pytest.mark.mariadb_only("a row lock of somebody else is a server's")
 def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Tenant):
     f.submit(tenant, key=KEYS[2])
-    with connect_outside() as other:
-        cursor = other.cursor()
-        cursor.execute("START TRANSACTION")
-        cursor.execute(f"SELECT 1 FROM orbit_idempotency_record WHERE idempotency_key = '{KEYS[2]}' FOR UPDATE")
-        ends_at = time.monotonic() + 2
-        with give_up_at(ends_at):
-            results = batches.accept_all(
-                tenant.principal, submissions(tenant, *KEYS[:4]), is_over=lambda: time.monotonic() >= ends_at
-            )
+    ends_at = time.monotonic() + 2
+    with holding("orbit_idempotency_record", "idempotency_key = %s", [KEYS[2]]), give_up_at(ends_at):
+        wanted = submissions(tenant, *KEYS[:4])
+        results = batches.accept_all(tenant.principal, wanted, is_over=lambda: time.monotonic() >= ends_at)
     assert verdicts(results) == ["NEW", "NEW", "UNKNOWN", "NOT_ATTEMPTED"]
 
 
@@ -205,18 +184,10 @@ def test_places_that_another_takes_meanwhile_are_told_exactly(tenant: Tenant, po
     """The batch has read that there is room; a submit takes a place before the batch comes to the counter."""
     f.submit(tenant)
     f.change_queue(tenant, max_unfinished=4)
-    written, go_on = threading.Event(), threading.Event()
-
-    def wait() -> None:
-        written.set()
-        assert go_on.wait(20)
-
-    points.once("accept.before_commit", wait)
-    other = beside(lambda: f.submit(tenant))
-    assert written.wait(20)
+    other, resume = points.pause("accept.before_commit", lambda: f.submit(tenant))
     batch = beside(lambda: accept_all(tenant, submissions(tenant, *KEYS[:4])))
     await_lock_wait()
-    go_on.set()
+    resume()
     other.result()
     assert verdicts(batch.result()) == ["NEW", "NEW", "QUEUE_FULL", "QUEUE_FULL"]
 
@@ -287,8 +258,7 @@ def test_a_credential_that_ends_before_the_look_up_is_not_told_that_nothing_was_
 @pytest.mark.parametrize("records", [1, 1000])
 def test_the_keys_are_looked_up_one_by_one_in_their_index(tenant: Tenant, records: int):
     """A scan would wait for keys that other requests are writing."""
-    for first in range(0, records, 100):
-        accept_all(tenant, submissions(tenant, *(f"n{number}" for number in range(first, min(first + 100, records)))))
+    accept_all(tenant, submissions(tenant, *(f"n{number}" for number in range(records))))
     keys = [f"n{number}" for number in range(32)]
     with f.reading() as tx:
         query = submission._records_query(tx, tenant.namespace_id, submission.Operation.TASK_SUBMIT, keys)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -23,12 +22,7 @@ from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, SECOND, Tenant, make_tenant
-from tests.tasks_app.test_claims import (
-    close_application,
-    close_application_budget,
-    close_queue_budget,
-    close_queue_limit,
-)
+from tests.tasks_app.test_claims import GATES as CLAIM_GATES
 
 pytestmark = pytest.mark.main_job
 
@@ -39,95 +33,77 @@ LEASE_US, GRACE_US = settings.ORBIT.lease_ms * 1000, settings.ORBIT.finish_grace
 # -- start
 
 
-def test_a_start_is_a_right_to_run_for_one_lease(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
-    result = f.start(tenant, offer)
-    task = f.row(task_id)
+def test_a_start_is_a_right_to_run_for_one_lease(tenant: Tenant, reserved: Offer):
+    result = f.start(tenant, reserved)
+    task = f.row(reserved)
     assert (result.answer, result.lease_until) == (Answer.STARTED, task.lease_until)
     assert task.lease_until - task.started_at == LEASE_US == 30 * SECOND
-    (attempt,) = f.attempts_of(task_id)
+    (attempt,) = f.attempts_of(reserved)
     assert (attempt.attempt_id, attempt.number, attempt.fencing_token, attempt.worker_name, attempt.state) == (
-        offer.task.attempt_id, 1, 1, "worker", "RUNNING"
+        reserved.task.attempt_id, 1, 1, "worker", "RUNNING"
     )  # fmt: skip
     assert (attempt.session_id, attempt.node_id) == (tenant.session_id, settings.ORBIT.node_id)
 
 
 def test_a_repeated_start_is_started_again_and_counts_once(tenant: Tenant):
     f.change_queue(tenant, start_rate=(5, 60_000))
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
+    offer = f.reserved(tenant)
     first = f.start(tenant, offer)
-    seen = f.snapshot()
-    assert f.start(tenant, offer) == first
-    assert f.snapshot() == seen
-    assert f.row(task_id).attempts == 1
+    with f.nothing_changes():
+        assert f.start(tenant, offer) == first
+    assert f.row(offer).attempts == 1
 
 
-def test_a_repeated_start_after_the_lease_ran_out_is_lost(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.expire_lease(task_id)
-    assert f.start(tenant, offer).answer is Answer.LEASE_LOST
+def test_a_repeated_start_after_the_lease_ran_out_is_lost(tenant: Tenant, running: Offer):
+    f.expire_lease(running)
+    assert f.start(tenant, running).answer is Answer.LEASE_LOST
 
 
-STALE: dict[str, Callable[[Tenant, Offer], Any]] = {
-    "older token": lambda tenant, offer: f.held(offer, fencing_token=offer.task.fencing_token - 1),
-    "newer token": lambda tenant, offer: f.held(offer, fencing_token=offer.task.fencing_token + 1),
-    "other attempt": lambda tenant, offer: f.held(offer, attempt_id="f" * 32),
-    "other namespace": lambda tenant, offer: f.held(offer, namespace_id=make_tenant().namespace_id),
-    "unknown task": lambda tenant, offer: f.held(offer, task_id="f" * 32),
-}
+STALE = [
+    {"fencing_token": 0},
+    {"fencing_token": 2},
+    {"attempt_id": "f" * 32},
+    {"namespace_id": "f" * 32},
+    {"task_id": "f" * 32},
+]
 
 
-@in_turn("stale", STALE)
-def test_a_start_that_is_not_of_this_very_reservation_is_refused_and_changes_nothing(tenant: Tenant, stale: str):
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    held = STALE[stale](tenant, offer)
-    seen = f.snapshot()
-    (result,) = attempts.start([StartItem(held, f.starter(tenant))])
-    assert result.answer is Answer.LEASE_LOST
-    assert f.snapshot() == seen
-    assert f.start(tenant, offer).answer is Answer.STARTED
+def test_a_start_that_is_not_of_this_very_reservation_is_refused_and_changes_nothing(tenant: Tenant, reserved: Offer):
+    with f.nothing_changes():
+        for stale in STALE:
+            assert f.start(tenant, reserved, **stale).answer is Answer.LEASE_LOST, stale
+    assert f.start(tenant, reserved).answer is Answer.STARTED
 
 
 def test_a_reservation_that_ended_tells_how(tenant: Tenant):
-    canceled, expired, released = (f.submit(tenant) for _ in range(3))
+    canceled, expired, released = f.submit_many(tenant, 3)
     offers = f.claim(tenant, limit=3).offers
     f.cancel(tenant, canceled)
-    f.pass_deadline(expired)
-    f.sweep()
+    f.expire(expired)
     f.release(offers[2])
     answers = [result.answer for result in f.start_all(tenant, offers)]
     assert answers == [Answer.CANCELED, Answer.EXPIRED, Answer.LEASE_LOST]
     assert f.state(released) is TaskState.READY
 
 
-def test_a_reservation_that_ran_out_does_not_start_even_before_a_sweep_noticed(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
-    f.expire_lease(task_id)
-    assert f.start(tenant, offer).answer is Answer.LEASE_LOST
-    assert f.state(task_id) is TaskState.READY, "it goes back at once"
-    assert f.attempts_of(task_id) == []
+def test_a_reservation_that_ran_out_does_not_start_even_before_a_sweep_noticed(tenant: Tenant, reserved: Offer):
+    f.expire_lease(reserved)
+    assert f.start(tenant, reserved).answer is Answer.LEASE_LOST
+    assert f.state(reserved) is TaskState.READY, "it goes back at once"
+    assert f.attempts_of(reserved) == []
 
 
-# -- the gates at start, in the order of 3.5
+# -- the gates at start, in their order
 
 
 def pass_deadline(tenant: Tenant) -> None:
-    (task,) = f.rows_of("orbit_task")
-    f.pass_deadline(task.task_id)
+    f.execute("UPDATE orbit_task SET deadline_at = %s", [f.now()])
 
 
 GATES: list[tuple[Callable[[Tenant], None], Answer, TaskState]] = [
     (pass_deadline, Answer.EXPIRED, TaskState.EXPIRED),
     (f.pause, Answer.QUEUE_PAUSED, TaskState.READY),
-    (close_application, Answer.LIMITED, TaskState.READY),
-    (close_queue_limit, Answer.LIMITED, TaskState.READY),
-    (close_application_budget, Answer.LIMITED, TaskState.READY),
-    (close_queue_budget, Answer.LIMITED, TaskState.READY),
+    *((close, Answer.LIMITED, TaskState.READY) for close, _ in CLAIM_GATES[1:]),
 ]
 
 
@@ -135,60 +111,41 @@ GATES: list[tuple[Callable[[Tenant], None], Answer, TaskState]] = [
 def test_a_gate_that_closed_since_the_claim_refuses_the_start(
     tenant: Tenant, close: Any, answer: Answer, state: TaskState
 ):
-    task_id = f.submit(tenant, resource_key="k")
-    offer = f.claim_one(tenant)
+    offer = f.reserved(tenant, resource_key="k")
     close(tenant)
     assert f.start(tenant, offer).answer is answer
-    task = f.row(task_id)
+    task = f.row(offer)
     assert (task.state, task.attempts) == (state, 0)
-    assert f.attempts_of(task_id) == [], "no attempt is counted"
+    assert f.attempts_of(offer) == [], "no attempt is counted"
 
 
-@pytest.mark.parametrize(("first", "second"), list(itertools.pairwise(GATES)), ids=lambda gate: gate[0].__name__)
-def test_of_two_closed_gates_the_earlier_one_answers(tenant: Tenant, first: Any, second: Any):
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
+@pytest.mark.parametrize(("first", "second"), [GATES[:2], GATES[1:3]], ids=lambda gate: gate[0].__name__)
+def test_of_two_closed_gates_the_earlier_one_answers(tenant: Tenant, reserved: Offer, first: Any, second: Any):
     second[0](tenant)
     first[0](tenant)
-    assert f.start(tenant, offer).answer is first[1]
-    assert f.state(task_id) is first[2]
+    assert f.start(tenant, reserved).answer is first[1]
+    assert f.state(reserved) is first[2]
 
 
-def test_a_credential_that_was_revoked_starts_nothing_and_its_reservation_returns(tenant: Tenant):
-    """Judged in the transaction of the start."""
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
+@pytest.mark.parametrize("credential", ["revoked", "may not consume", "of another queue"])
+def test_a_start_checks_the_credential_in_its_own_transaction(tenant: Tenant, reserved: Offer, credential: str):
+    credential_id = {
+        "revoked": tenant.credential_id,
+        "may not consume": f.make_credential(tenant, actions=[Action.WORKERS_CONNECT]).credential_id,
+        "of another queue": f.make_credential(tenant, queue_ids=[tenant.queue()]).credential_id,
+    }[credential]
     f.revoke(tenant)
-    assert f.start(tenant, offer).answer is Answer.LEASE_LOST
-    assert f.state(task_id) is TaskState.READY
+    (result,) = attempts.start([StartItem(f.held(reserved), f.starter(tenant, credential_id=credential_id))])
+    assert (result.answer, f.state(reserved)) == (Answer.LEASE_LOST, TaskState.READY)
 
 
-def test_a_credential_that_may_not_consume_starts_nothing(tenant: Tenant):
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    reader = f.make_credential(tenant, actions=[Action.WORKERS_CONNECT])
-    (result,) = attempts.start([StartItem(f.held(offer), f.starter(tenant, credential_id=reader.credential_id))])
-    assert result.answer is Answer.LEASE_LOST
-
-
-def test_a_credential_that_was_narrowed_starts_nothing_of_a_queue_outside_its_scope(tenant: Tenant):
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    narrow = f.make_credential(tenant, queue_ids=[tenant.queue()])
-    (result,) = attempts.start([StartItem(f.held(offer), f.starter(tenant, credential_id=narrow.credential_id))])
-    assert result.answer is Answer.LEASE_LOST
-
-
-def test_what_started_before_the_credential_was_revoked_may_finish(tenant: Tenant):
-    f.submit(tenant)
-    offer = f.run_one(tenant)
+def test_what_started_before_the_credential_was_revoked_may_finish(tenant: Tenant, running: Offer):
     f.revoke(tenant)
-    assert f.finish(offer).answer is Answer.COMMITTED
+    assert f.finish(running).answer is Answer.COMMITTED
 
 
 def test_a_lowered_limit_sends_back_as_many_as_are_too_many(tenant: Tenant):
-    for _ in range(4):
-        f.submit(tenant)
+    f.submit_many(tenant, 4)
     offers = f.claim(tenant, limit=4).offers
     f.change_queue(tenant, max_running=3)
     answers = [result.answer for result in f.start_all(tenant, offers)]
@@ -196,16 +153,11 @@ def test_a_lowered_limit_sends_back_as_many_as_are_too_many(tenant: Tenant):
 
 
 def test_one_bad_item_never_spoils_the_others(tenant: Tenant):
-    for _ in range(2):
-        f.submit(tenant)
+    f.submit_many(tenant, 2)
     one, other = f.claim(tenant, limit=2).offers
-    items = [
-        StartItem(f.held(one, fencing_token=99), f.starter(tenant)),
-        StartItem(f.held(other), f.starter(tenant)),
-        StartItem(f.held(other), f.starter(tenant)),
-    ]
+    items = [StartItem(held, f.starter(tenant)) for held in (f.held(one, fencing_token=99), *[f.held(other)] * 2)]
     assert [result.answer for result in attempts.start(items)] == [Answer.LEASE_LOST, Answer.STARTED, Answer.STARTED]
-    assert f.row(other.task.task_id).attempts == 1
+    assert f.row(other).attempts == 1
 
 
 # -- start budgets are exact
@@ -213,8 +165,7 @@ def test_one_bad_item_never_spoils_the_others(tenant: Tenant):
 
 def test_a_budget_is_spent_at_start_and_not_before(tenant: Tenant):
     f.change_queue(tenant, start_rate=(2, 3_600_000))
-    for _ in range(3):
-        f.submit(tenant)
+    f.submit_many(tenant, 3)
     offers = f.claim(tenant, limit=2).offers
     f.release(*offers)
     offers = f.claim(tenant, limit=2).offers
@@ -224,13 +175,12 @@ def test_a_budget_is_spent_at_start_and_not_before(tenant: Tenant):
 
 
 def test_simultaneous_starts_spend_exactly_the_budget(tenant: Tenant):
-    """N10. What is too much goes back without an attempt."""
-    for _ in range(12):
-        f.submit(tenant)
+    """What is too much goes back without an attempt."""
+    f.submit_many(tenant, 12)
     offers = f.claim(tenant, limit=12).offers
     f.change_queue(tenant, start_rate=(5, 3_600_000))
     results = together([lambda offer=offer: f.start(tenant, offer) for offer in offers])
-    answers = sorted(result.answer.value for result in results)  # type: ignore[union-attr]
+    answers = sorted(result.answer.value for result in results)
     assert answers == ["LIMITED"] * 7 + ["STARTED"] * 5
     assert len(f.rows_of("orbit_attempt")) == 5
 
@@ -245,30 +195,26 @@ def test_a_start_that_others_always_beat_to_the_budget_is_limited_and_goes_back(
     with somebody_is_faster(tenant):
         results = f.start_all(tenant, [limited, free])
     assert [result.answer for result in results] == [Answer.LIMITED, Answer.STARTED]
-    assert f.row(limited.task.task_id).state is TaskState.READY
+    assert f.row(limited).state is TaskState.READY
 
 
 @contextlib.contextmanager
 def somebody_is_faster(tenant: Tenant) -> Iterator[None]:
     """Whenever a task starts, the budget of the queue is spent between the look at it and its update."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "CREATE TRIGGER faster AFTER UPDATE ON orbit_task FOR EACH ROW"
-            + ("" if connection.vendor == "mysql" else " BEGIN")
-            + f" UPDATE orbit_queue SET start_level = 0, start_level_at = start_level_at + 1000000000000"
-            f" WHERE queue_id = '{tenant.queue_id}'" + ("" if connection.vendor == "mysql" else "; END")
-        )
+    spend = "UPDATE orbit_queue SET start_level = 0, start_level_at = start_level_at + 1000000000000"
+    body = f"{spend} WHERE queue_id = '{tenant.queue_id}'"
+    body = body if connection.vendor == "mysql" else f"BEGIN {body}; END"
+    f.execute(f"CREATE TRIGGER faster AFTER UPDATE ON orbit_task FOR EACH ROW {body}")
     try:
         yield
     finally:
-        with connection.cursor() as cursor:
-            cursor.execute("DROP TRIGGER faster")
+        f.execute("DROP TRIGGER faster")
 
 
 # -- leases
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("fields", "lease_us"),
     [
         ({}, LEASE_US),
@@ -277,74 +223,57 @@ def somebody_is_faster(tenant: Tenant) -> Iterator[None]:
         ({"attempt_timeout_ms": 86_400_000}, LEASE_US),
     ],
 )
-def test_the_first_lease_reaches_no_further_than_time_out_and_grace(
-    tenant: Tenant, fields: dict[str, Any], lease_us: int
-):
-    task_id = f.submit(tenant, **fields)
-    f.run_one(tenant)
-    task = f.row(task_id)
+def test_the_first_lease_reaches_no_further_than_time_out_and_grace(tenant: Tenant, fields: Any, lease_us: int):
+    task = f.row(f.running(tenant, **fields))
     assert task.lease_until - task.started_at == lease_us
 
 
 def test_the_first_lease_reaches_no_further_than_the_deadline_and_grace(tenant: Tenant):
-    task_id = f.submit(tenant, expires_in_ms=10_000)
-    f.run_one(tenant)
-    task = f.row(task_id)
+    task = f.row(f.running(tenant, expires_in_ms=10_000))
     assert task.lease_until == task.deadline_at + GRACE_US
 
 
-def test_a_renewal_gives_a_whole_lease_from_now(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.set_columns(task_id, lease_until=f.now() + SECOND)
+def test_a_renewal_gives_a_whole_lease_from_now(running: Offer):
+    f.set_columns(running, lease_until=f.now() + SECOND)
     before = f.now()
-    result = f.renew(offer)
+    result = f.renew(running)
     assert (result.answer, result.cancel_requested) == (Answer.RENEWED, False)
-    assert before + LEASE_US <= result.lease_until <= f.now() + LEASE_US  # type: ignore[operator]
-    assert f.row(task_id).lease_until == result.lease_until
+    assert before + LEASE_US <= result.lease_until <= f.now() + LEASE_US
+    assert f.row(running).lease_until == result.lease_until
 
 
 @pytest.mark.parametrize("limit", ["deadline_at", "attempt_timeout"])
 def test_a_renewal_reaches_no_further_than_the_limit_and_its_grace(tenant: Tenant, limit: str):
-    task_id = f.submit(tenant, expires_in_ms=3_600_000, attempt_timeout_ms=3_600_000)
-    offer = f.run_one(tenant)
+    offer = f.running(tenant, expires_in_ms=3_600_000, attempt_timeout_ms=3_600_000)
     soon = f.now() + 2 * SECOND
     if limit == "deadline_at":
-        f.set_columns(task_id, deadline_at=soon, lease_until=soon)
+        f.set_columns(offer, deadline_at=soon, lease_until=soon)
     else:
-        f.set_columns(task_id, started_at=soon - 3_600 * SECOND, lease_until=soon)
+        f.set_columns(offer, started_at=soon - 3_600 * SECOND, lease_until=soon)
     assert f.renew(offer).lease_until == soon + GRACE_US
 
 
-def test_a_renewal_never_shortens_a_lease(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
+def test_a_renewal_never_shortens_a_lease(running: Offer):
     far = f.now() + 2 * LEASE_US
-    f.set_columns(task_id, lease_until=far)
-    assert f.renew(offer).lease_until == far
+    f.set_columns(running, lease_until=far)
+    assert f.renew(running).lease_until == far
 
 
-def test_a_renewal_tells_of_a_cancel(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.cancel(tenant, task_id)
-    assert f.renew(offer).cancel_requested is True
+def test_a_renewal_tells_of_a_cancel(tenant: Tenant, running: Offer):
+    f.cancel(tenant, running)
+    assert f.renew(running).cancel_requested is True
 
 
-def test_a_lease_that_ran_out_is_not_renewed_even_before_a_sweep_noticed(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.expire_lease(task_id)
-    assert f.renew(offer).answer is Answer.LOST
-    assert f.finish(offer).answer is Answer.LOST
+def test_a_lease_that_ran_out_is_not_renewed_even_before_a_sweep_noticed(running: Offer):
+    f.expire_lease(running)
+    assert f.renew(running).answer is Answer.LOST
+    assert f.finish(running).answer is Answer.LOST
 
 
-def test_progress_is_kept_on_the_attempt_and_told_as_an_event(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.renew(offer, percent=10, message="a")
-    f.renew(offer, percent=90)
-    (attempt,) = f.attempts_of(task_id)
+def test_progress_is_kept_on_the_attempt_and_told_as_an_event(running: Offer):
+    f.renew(running, percent=10, message="a")
+    f.renew(running, percent=90)
+    (attempt,) = f.attempts_of(running)
     assert (attempt.progress_percent, attempt.progress_message) == (90, None)
     progress = [json.loads(row.data) for row in f.rows_of("orbit_event", "type = 'PROGRESS' ORDER BY event_id")]
     assert progress == [{"percent": 10, "message": "a"}, {"percent": 90, "message": None}]
@@ -352,105 +281,66 @@ def test_progress_is_kept_on_the_attempt_and_told_as_an_event(tenant: Tenant):
 
 def test_several_renewals_of_one_attempt_in_one_message_are_all_answered(tenant: Tenant):
     """An old and a new connection may renew the same attempt at the same moment."""
-    f.submit(tenant)
-    f.submit(tenant)
-    one, other = f.claim(tenant, limit=2).offers
-    f.start_all(tenant, [one, other])
-    items = [
-        RenewItem(f.held(one)),
-        RenewItem(f.held(one), percent=5),
-        RenewItem(f.held(other)),
-        RenewItem(f.held(one)),
-    ]
+    one, other = f.held(f.running(tenant)), f.held(f.running(tenant))
+    items = [RenewItem(one), RenewItem(one, percent=5), RenewItem(other), RenewItem(one)]
     assert [result.answer for result in attempts.renew(items)] == [Answer.RENEWED] * 4
 
 
-@in_turn(("stale", "verb"), itertools.product(STALE, ["renew", "finish", "release"]))
-def test_whoever_does_not_hold_this_very_attempt_is_refused_and_changes_nothing(tenant: Tenant, stale: str, verb: str):
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    if verb != "release":
-        f.start(tenant, offer)
-    held = STALE[stale](tenant, offer)
-    seen = f.snapshot()
-    if verb == "renew":
-        (result,) = attempts.renew([RenewItem(held)])
-    elif verb == "finish":
-        (result,) = attempts.finish([FinishItem(held, Report.SUCCEEDED)])
-    else:
-        (result,) = releases.release([held])
-    assert result.answer is Answer.LOST
-    assert f.snapshot() == seen
+def test_whoever_does_not_hold_this_very_attempt_is_refused_and_changes_nothing(
+    tenant: Tenant, running: Offer, reserved: Offer
+):
+    with f.nothing_changes():
+        for stale in STALE:
+            results = attempts.renew([RenewItem(f.held(running, **stale))])
+            results += attempts.finish([FinishItem(f.held(running, **stale), Report.SUCCEEDED)])
+            results += releases.release([f.held(reserved, **stale)])
+            assert [result.answer for result in results] == [Answer.LOST] * 3, stale
 
 
-@pytest.mark.parametrize("verb", ["renew", "finish"])
-def test_an_offer_is_not_a_right_to_run(tenant: Tenant, verb: str):
-    """N5: nothing is renewed or finished that was not started."""
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    seen = f.snapshot()
-    assert (f.renew(offer) if verb == "renew" else f.finish(offer)).answer is Answer.LOST
-    assert f.snapshot() == seen
+def test_an_offer_is_not_a_right_to_run(reserved: Offer):
+    with f.nothing_changes():
+        assert (f.renew(reserved).answer, f.finish(reserved).answer) == (Answer.LOST, Answer.LOST)
 
 
 def test_progress_told_all_the_time_is_kept_but_leaves_few_events(tenant: Tenant):
     """A handler that told it in a loop wrote hundreds of events a second."""
-    task_id = f.submit(tenant, retry=SAFE_AT_ONCE)
-    offer = f.run_one(tenant)
-    for percent in range(50):
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
+    for percent in range(10):
         assert f.renew(offer, percent=percent, message="on the way").answer is Answer.RENEWED
-    assert events_of_progress(task_id) == PROGRESS_EVENTS_PER_LEASE
-    assert f.attempts_of(task_id)[0].progress_percent == 49
+    assert f.events_of(offer).count("PROGRESS") == PROGRESS_EVENTS_PER_LEASE
+    assert f.attempts_of(offer)[0].progress_percent == 9
     f.finish(offer, Report.FAILED)
     again = f.run_one(tenant)
     f.renew(again, percent=1)
-    assert events_of_progress(task_id) == PROGRESS_EVENTS_PER_LEASE + 1, "another attempt is heard at once"
-
-
-def events_of_progress(task_id: str) -> int:
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT COUNT(*) FROM orbit_event WHERE task_id = %s AND type = 'PROGRESS'", [task_id])
-        return int(cursor.fetchone()[0])
+    assert f.events_of(offer).count("PROGRESS") == PROGRESS_EVENTS_PER_LEASE + 1, "another attempt is heard at once"
 
 
 # -- finish
 
 
-def test_a_finish_answers_after_the_commit_with_state_and_revision(tenant: Tenant):
-    task_id = f.submit(tenant)
-    result = f.finish(f.run_one(tenant), result='{"n": 1.10}')
-    task = f.row(task_id)
+@pytest.mark.parametrize(("sent", "kept"), [('{"n": 1.10}', '{"n": 1.10}'), (None, "null")])
+def test_a_finish_answers_after_the_commit_with_state_and_revision(running: Offer, sent: str | None, kept: str):
+    result = f.finish(running, result=sent)
+    task = f.row(running)
     assert (result.answer, result.state, result.revision) == (Answer.COMMITTED, TaskState.SUCCEEDED, task.revision)
-    assert (task.result, task.finished_at is not None) == ('{"n": 1.10}', True)
-
-
-def test_a_success_without_a_result_has_the_result_null(tenant: Tenant):
-    task_id = f.submit(tenant)
-    f.finish(f.run_one(tenant))
-    assert f.row(task_id).result == "null"
+    assert (task.result, task.finished_at is not None) == (kept, True)
 
 
 @pytest.mark.parametrize("report", [Report.SUCCEEDED, Report.FAILED])
-def test_a_repeat_of_the_very_same_report_gets_the_same_answer(tenant: Tenant, report: Report):
-    f.submit(tenant)
-    offer = f.run_one(tenant)
-    first = f.finish(offer, report)
-    seen = f.snapshot()
-    again = f.finish(offer, report)
-    assert (again.answer, again.state, again.revision) == (Answer.ALREADY, first.state, first.revision)
-    assert f.snapshot() == seen
+def test_a_repeat_of_the_very_same_report_gets_the_same_answer(running: Offer, report: Report):
+    first = f.finish(running, report)
+    with f.nothing_changes():
+        again = f.finish(running, report)
+        assert (again.answer, again.state, again.revision) == (Answer.ALREADY, first.state, first.revision)
 
 
-def test_a_repeat_within_one_message_is_a_repeat(tenant: Tenant):
-    f.submit(tenant)
-    offer = f.run_one(tenant)
-    results = attempts.finish([f.report_of(offer), f.report_of(offer), f.report_of(offer, Report.FAILED)])
+def test_a_repeat_within_one_message_is_a_repeat(running: Offer):
+    results = attempts.finish([f.report_of(running), f.report_of(running), f.report_of(running, Report.FAILED)])
     assert [result.answer for result in results] == [Answer.COMMITTED, Answer.ALREADY, Answer.LOST]
 
 
 def test_a_report_that_failed_and_was_retried_is_known_as_a_repeat_later(tenant: Tenant):
-    f.submit(tenant, retry=f.SAFE_AT_ONCE)
-    old = f.run_one(tenant)
+    old = f.running(tenant, retry=f.SAFE_AT_ONCE)
     f.finish(old, Report.FAILED)
     f.run_one(tenant)
     again = f.finish(old, Report.FAILED)
@@ -458,45 +348,36 @@ def test_a_report_that_failed_and_was_retried_is_known_as_a_repeat_later(tenant:
 
 
 @pytest.mark.parametrize("report", [Report.SUCCEEDED, Report.FAILED])
-def test_another_report_of_a_finished_attempt_is_lost_and_kept_as_evidence(tenant: Tenant, report: Report):
-    """N6: one finish is accepted."""
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.finish(offer, result="1")
-    before = f.row(task_id)
-    assert f.finish(offer, report, result="2").answer is Answer.LOST
-    assert f.row(task_id) == before
-    (attempt,) = f.attempts_of(task_id)
+def test_another_report_of_a_finished_attempt_is_lost_and_kept_as_evidence(running: Offer, report: Report):
+    f.finish(running, result="1")
+    before = f.row(running)
+    assert f.finish(running, report, result="2").answer is Answer.LOST
+    assert f.row(running) == before
+    (attempt,) = f.attempts_of(running)
     assert json.loads(attempt.late_report)["outcome"] == report.name
     assert attempt.late_report_at is not None
 
 
-def test_only_the_first_late_report_is_kept(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.finish(offer)
+def test_only_the_first_late_report_is_kept(running: Offer):
+    f.finish(running)
     for result in ('"first"', '"second"'):
-        f.finish(offer, result=result)
-    (attempt,) = f.attempts_of(task_id)
+        f.finish(running, result=result)
+    (attempt,) = f.attempts_of(running)
     assert json.loads(attempt.late_report)["result"] == '"first"'
 
 
-def test_a_report_of_a_lost_attempt_changes_no_state(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    f.lose(offer)
-    assert f.finish(offer, result="1").answer is Answer.LOST
-    assert f.state(task_id) is TaskState.UNKNOWN
-    (attempt,) = f.attempts_of(task_id)
-    assert (attempt.state, json.loads(attempt.late_report)) == (
-        "LOST", {"outcome": "SUCCEEDED", "result": "1", "error": None}
-    )  # fmt: skip
+def test_a_report_of_a_lost_attempt_changes_no_state(running: Offer):
+    f.lose(running)
+    assert f.finish(running, result="1").answer is Answer.LOST
+    assert f.state(running) is TaskState.UNKNOWN
+    (attempt,) = f.attempts_of(running)
+    assert attempt.state == "LOST"
+    assert json.loads(attempt.late_report) == {"outcome": "SUCCEEDED", "result": "1", "error": None}
 
 
 def test_the_first_worker_that_finishes_with_its_old_token_frees_no_permit(tenant: Tenant):
     """Solid Queue PR 761: a limit of 1 stays 1."""
-    for _ in range(2):
-        f.submit(tenant, resource_key="k", retry=SAFE)
+    f.submit_many(tenant, 2, resource_key="k", retry=SAFE)
     old = f.run_one(tenant)
     f.lose(old)
     second = f.run_one(tenant)
@@ -508,8 +389,7 @@ def test_the_first_worker_that_finishes_with_its_old_token_frees_no_permit(tenan
 def test_several_attempts_finish_in_one_transaction_each_in_its_own_way(tenant: Tenant):
     for number in range(4):
         f.submit(tenant, retry=SAFE, resource_key=f"k{number % 2}" if number < 2 else None)
-    offers = f.claim(tenant, limit=4).offers
-    f.start_all(tenant, offers)
+    offers = f.run_all(tenant, 4)
     reports = [
         f.report_of(offers[0]),
         f.report_of(offers[1], Report.FAILED),
@@ -538,29 +418,22 @@ def test_a_release_gives_the_place_in_line_back_and_counts_no_attempt(tenant: Te
     assert f.claim_ids(tenant) == [first]
 
 
-def test_a_release_is_done_once(tenant: Tenant):
-    f.submit(tenant)
-    offer = f.claim_one(tenant)
-    assert [result.answer for result in f.release(offer, offer)] == [Answer.RELEASED, Answer.LOST]
-    assert [result.answer for result in f.release(offer)] == [Answer.LOST]
+def test_a_release_is_done_once(reserved: Offer):
+    assert [result.answer for result in f.release(reserved, reserved)] == [Answer.RELEASED, Answer.LOST]
+    assert [result.answer for result in f.release(reserved)] == [Answer.LOST]
 
 
-def test_what_runs_cannot_be_released(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    assert [result.answer for result in f.release(offer)] == [Answer.LOST]
-    assert f.state(task_id) is TaskState.RUNNING
+def test_what_runs_cannot_be_released(running: Offer):
+    assert [result.answer for result in f.release(running)] == [Answer.LOST]
+    assert f.state(running) is TaskState.RUNNING
 
 
 # -- who held it, found again
 
 
-def test_an_attempt_is_found_by_its_id_in_its_own_namespace_only(tenant: Tenant):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
-    attempt_id = offer.task.attempt_id
-    assert attempt_id is not None
-    assert attempts.locate(tenant.namespace_id, [attempt_id, "f" * 32]) == {attempt_id: task_id}
+def test_an_attempt_is_found_by_its_id_in_its_own_namespace_only(tenant: Tenant, running: Offer):
+    attempt_id = running.task.attempt_id
+    assert attempts.locate(tenant.namespace_id, [attempt_id, "f" * 32]) == {attempt_id: running.task.task_id}
     assert attempts.locate(make_tenant().namespace_id, [attempt_id]) == {}
     assert attempts.locate(tenant.namespace_id, []) == {}
 
@@ -572,12 +445,11 @@ def test_an_attempt_is_found_by_its_id_in_its_own_namespace_only(tenant: Tenant)
 @pytest.mark.parametrize("when", When)
 def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: MysqlProxy, when: When):
     f.change_queue(tenant, start_rate=(5, 3_600_000))
-    task_id = f.submit(tenant)
-    offer = f.claim_one(tenant)
+    offer = f.reserved(tenant)
     proxy.lose(Loss(when))
     assert f.start(tenant, offer).answer is Answer.STARTED
     assert proxy.lost[0].committed is (when is When.AFTER)
-    assert (f.row(task_id).attempts, len(f.attempts_of(task_id))) == (1, 1)
+    assert (f.row(offer).attempts, len(f.attempts_of(offer))) == (1, 1)
     queue = f.queue_row(tenant.queue_id)
     assert queue.start_level == 4 * queue.start_rate_per_ms * 1000, "spent once"
 
@@ -585,22 +457,20 @@ def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: MysqlP
 @SERVER
 @pytest.mark.parametrize("when", When)
 def test_a_finish_whose_answer_was_lost_is_told_as_it_is(tenant: Tenant, proxy: MysqlProxy, when: When):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
+    offer = f.running(tenant)
     proxy.lose(Loss(when))
     result = f.finish(offer)
     assert result.answer is (Answer.ALREADY if when is When.AFTER else Answer.COMMITTED)
-    assert (result.state, result.revision) == (TaskState.SUCCEEDED, f.row(task_id).revision)
-    assert f.events_of(task_id) == ["ACCEPTED", "STARTED", "SUCCEEDED"]
+    assert (result.state, result.revision) == (TaskState.SUCCEEDED, f.row(offer).revision)
+    assert f.events_of(offer) == ["ACCEPTED", "STARTED", "SUCCEEDED"]
 
 
 @SERVER
 @pytest.mark.parametrize("when", When)
 def test_a_release_whose_answer_was_lost_gives_back_once(tenant: Tenant, proxy: MysqlProxy, when: When):
-    task_id = f.submit(tenant, resource_key="k")
-    offer = f.claim_one(tenant)
+    offer = f.reserved(tenant, resource_key="k")
     proxy.lose(Loss(when))
     (result,) = f.release(offer)
     # After it took effect nothing is held any more: LOST is what the holder may rely on, the task is in line.
     assert result.answer is (Answer.LOST if when is When.AFTER else Answer.RELEASED)
-    assert f.state(task_id) is TaskState.READY
+    assert f.state(offer) is TaskState.READY

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tasks_app.attempt_items import Answer
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import RevisionConflict
 from tasks_app.hints import Hint, HintKind
 from tasks_app.states import TaskState
@@ -12,24 +13,19 @@ from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
-from tests.tasks_app.test_transitions import in_state
 
 S = TaskState
 
 
-def test_the_one_who_holds_it_is_told(tenant: Tenant, told: list[Hint]):
-    reserved, running = in_state(tenant, S.RESERVED), in_state(tenant, S.RUNNING)
-    for subject in (reserved, running):
-        f.cancel(tenant, subject.task_id)
-    seen = [
-        (hint.kind, hint.task_id, hint.attempt_id, hint.session_id, hint.detail)
-        for hint in told
-        if hint.kind in (HintKind.CANCEL_REQUESTED, HintKind.RESERVATION_REVOKED)
-    ]
-    assert seen == [
-        (HintKind.RESERVATION_REVOKED, reserved.task_id, reserved.held.task.attempt_id, tenant.session_id, "CANCELED"),
-        (HintKind.CANCEL_REQUESTED, running.task_id, running.held.task.attempt_id, tenant.session_id, "REQUESTED"),
-    ]
+def test_the_one_who_holds_it_is_told(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
+    for offer, kind, reason in (
+        (reserved, HintKind.RESERVATION_REVOKED, "CANCELED"),
+        (running, HintKind.CANCEL_REQUESTED, "REQUESTED"),
+    ):
+        told.clear()
+        f.cancel(tenant, offer)
+        hints = [(one.kind, one.task_id, one.attempt_id, one.session_id, one.detail) for one in told if one.session_id]
+        assert hints == [(kind, offer.task.task_id, offer.task.attempt_id, tenant.session_id, reason)]
 
 
 def test_a_cancel_and_a_start_at_the_same_moment_leave_one_of_two_truths(tenant: Tenant):
@@ -40,11 +36,11 @@ def test_a_cancel_and_a_start_at_the_same_moment_leave_one_of_two_truths(tenant:
             [lambda o=offer: f.start(tenant, o), lambda t=task_id: f.cancel(tenant, t, revision=1)]
         )
         if isinstance(canceled, RevisionConflict):  # the start was first
-            assert started.answer is Answer.STARTED  # type: ignore[union-attr]
+            assert started.answer is Answer.STARTED
             assert f.state(task_id) is S.RUNNING
             f.finish(offer)
         else:
-            assert started.answer is Answer.CANCELED  # type: ignore[union-attr]
+            assert started.answer is Answer.CANCELED
             assert f.state(task_id) is S.CANCELED
 
 
@@ -52,7 +48,7 @@ def test_a_cancel_and_a_start_at_the_same_moment_leave_one_of_two_truths(tenant:
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("state", [S.READY, S.RUNNING])
 def test_a_cancel_whose_answer_was_lost_is_done_once(tenant: Tenant, proxy: MysqlProxy, when: When, state: TaskState):
-    task_id = in_state(tenant, state).task_id
+    task_id = f.id_of(f.in_state(tenant, state))
     proxy.lose(Loss(when))
     f.cancel(tenant, task_id)
     assert len(f.rows_of("orbit_audit_entry", "action = 'task.cancel'")) == 1

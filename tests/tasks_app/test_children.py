@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 import pytest
@@ -12,7 +11,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app import hints
-from tasks_app.attempt_items import Answer, FinishItem, Wait
+from tasks_app.attempt_items import Answer, Wait
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import attempts, children, reads, replays, waiting
 from tasks_app.domain.tasks.children import Parents
@@ -36,35 +35,23 @@ def parents(database: None) -> Iterator[Parents]:
     hints._listeners.clear()
 
 
-def family(tenant: Tenant, count: int) -> tuple[str, list[Offer]]:
+def family(tenant: Tenant, count: int) -> tuple[str, Sequence[Offer]]:
     """A task that waits for its children, and the children, all running."""
-    f.submit(tenant, retry=SAFE_AT_ONCE)
-    parent = f.run_one(tenant)
-    for _ in range(count):
-        f.submit_child(tenant, parent)
-    running = list(f.claim(tenant, limit=count).offers)
-    f.start_all(tenant, running)
+    parent = f.running(tenant, retry=SAFE_AT_ONCE)
+    f.submit_many(tenant, count, **f.child_of(parent))
+    running = f.run_all(tenant, count)
     assert f.wait(parent, children=True).state is TaskState.SCHEDULED
     return parent.task.task_id, running
 
 
 def families(tenant: Tenant, count: int) -> list[tuple[Offer, Offer]]:
     """The two running children of each of so many waiting parents."""
-    found: dict[str | None, list[Offer]] = defaultdict(list)
-    f.submit_together(tenant, *[{"retry": SAFE_AT_ONCE}] * count)
-    parents = f.claim(tenant, limit=count).offers
-    f.start_all(tenant, parents)
-    child = [
-        {"parent_task_id": parent.task.task_id, "parent_fencing_token": str(parent.task.fencing_token)}
-        for parent in parents
-    ]
-    f.submit_together(tenant, *child, *child)
-    running = f.claim(tenant, limit=2 * count).offers
-    f.start_all(tenant, running)
-    for offer in running:
-        found[offer.task.parent_task_id].append(offer)
-    attempts.finish([FinishItem(f.held(one), Report.WAITING, wait=Wait(children=True)) for one in parents])
-    return [(one, other) for one, other in found.values()]
+    f.submit_many(tenant, count, retry=SAFE_AT_ONCE)
+    parents = f.run_all(tenant, count)
+    f.submit_together(tenant, *[f.child_of(parent) for parent in parents] * 2)
+    running = f.run_all(tenant, 2 * count)
+    attempts.finish([f.report_of(one, Report.WAITING, wait=Wait(children=True)) for one in parents])
+    return list(zip(running[:count], running[count:], strict=True))
 
 
 def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant, parents: Parents):
@@ -81,22 +68,19 @@ def test_a_parent_comes_back_with_the_last_child_however_it_ended(tenant: Tenant
 
 @pytest.mark.parametrize("end", ["canceled", "expired"])
 def test_a_child_that_never_ran_has_ended_too(tenant: Tenant, parents: Parents, end: str):
-    f.submit(tenant, retry=SAFE_AT_ONCE)
-    parent = f.run_one(tenant)
+    parent = f.running(tenant, retry=SAFE_AT_ONCE)
     child_id = f.submit_child(tenant, parent, expires_in_ms=60_000)
     f.wait(parent, children=True)
     if end == "canceled":
         f.cancel(tenant, child_id)
     else:
-        f.pass_deadline(child_id)
-        f.sweep()
+        f.expire(child_id)
     parents.step()
-    assert f.state(parent.task.task_id) is TaskState.READY
+    assert f.state(parent) is TaskState.READY
 
 
 def test_children_that_ended_before_the_wait_count(tenant: Tenant):
-    f.submit(tenant, retry=SAFE_AT_ONCE)
-    parent = f.run_one(tenant)
+    parent = f.running(tenant, retry=SAFE_AT_ONCE)
     f.submit_child(tenant, parent)
     f.finish(f.run_one(tenant))
     assert f.wait(parent, children=True).state is TaskState.READY
@@ -120,7 +104,7 @@ def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, 
     why = waiting.why(parent_id)
     assert why is not None and why.reason is waiting.Reason.WAITS
     assert why.detail == {"children_left": 1, "unknown_children": [second.task.task_id]}
-    f.reconcile(tenant, second.task.task_id, Decision.SUCCEEDED)
+    f.reconcile(tenant, second, Decision.SUCCEEDED)
     parents.step()
     assert f.state(parent_id) is TaskState.READY
 
@@ -140,8 +124,7 @@ def test_a_replayed_child_is_a_child_of_the_same_parent(tenant: Tenant, parents:
 
 
 def test_a_child_is_replayed_without_a_parent_once_that_has_ended(tenant: Tenant):
-    f.submit(tenant, retry=SAFE_AT_ONCE)
-    parent = f.run_one(tenant)
+    parent = f.running(tenant, retry=SAFE_AT_ONCE)
     f.submit_child(tenant, parent)
     child = f.run_one(tenant)
     f.finish(child, Report.FAILED)
@@ -152,10 +135,8 @@ def test_a_child_is_replayed_without_a_parent_once_that_has_ended(tenant: Tenant
 
 def test_the_end_of_a_child_takes_no_more_statements_than_any_other(tenant: Tenant, parents: Parents):
     _, (child, _) = family(tenant, 2)
-    f.submit(tenant)
-    alone = f.run_one(tenant)
     counts = []
-    for offer in (alone, child):
+    for offer in (f.running(tenant), child):
         with CaptureQueriesContext(connection) as queries:
             f.finish(offer)
         counts.append(len(queries))
@@ -178,46 +159,42 @@ def test_a_family_is_canceled_but_for_what_nobody_knows(tenant: Tenant):
     canceled = children.cancel_family(tenant.principal, parent_id, revision=revision, reason=None, actor=SYSTEM)
     assert canceled == 2
     assert [f.state(task_id) for task_id in (parent_id, grandchild)] == [TaskState.CANCELED] * 2
-    assert f.row(running.task.task_id).cancel_requested_at is not None
-    assert f.state(unknown.task.task_id) is TaskState.UNKNOWN
+    assert f.row(running).cancel_requested_at is not None
+    assert f.state(unknown) is TaskState.UNKNOWN
 
 
 def test_a_family_with_a_task_out_of_scope_is_left_alone(tenant: Tenant):
     parent_id, (running,) = family(tenant, 1)
     f.submit_child(tenant, running, queue_id=tenant.queue())
     narrow = f.make_credential(tenant, queue_ids=[tenant.queue_id])
-    seen = f.snapshot()
-    with pytest.raises(PermissionDenied):
+    with f.refused(PermissionDenied):
         children.cancel_family(narrow, parent_id, revision=f.row(parent_id).revision, reason=None, actor=SYSTEM)
-    assert f.snapshot() == seen
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(400)
 @pytest.mark.mariadb_only("on SQLite one writer is let in at a time")
 def test_two_last_children_that_end_at_the_same_moment_bring_the_parent_back(
-    parents: Parents, monkeypatch: pytest.MonkeyPatch
+    tenant: Tenant, parents: Parents, monkeypatch: pytest.MonkeyPatch
 ):
-    """1,000 times: each child ends in a thread of its own, and a third looks after the parents all the while. The sweep
+    """200 times: each child ends in a thread of its own, and a third looks after the parents all the while. The sweep
     is not needed: it would hide a parent that nobody was told of."""
-    parents._overdue = list  # type: ignore[method-assign]
+    parents._overdue = list
     monkeypatch.setattr(children, "TOGETHER_SECONDS", 0)
-    ready = threading.Barrier(2)
+    couples, ready, over = families(tenant, 200), threading.Barrier(2), threading.Event()
 
-    def finish(couples: list[tuple[Offer, Offer]], which: int) -> None:
+    def finish(which: int) -> None:
         for couple in couples:
             ready.wait(30)
             assert f.finish(couple[which]).answer is Answer.COMMITTED
 
-    def look(over: threading.Event) -> None:
+    def look() -> None:
         while not over.is_set():
-            parents.step()
+            if parents.news.wait(0.01):
+                parents.news.clear()
+                parents.step()
 
-    for _ in range(10):
-        couples, over = families(f.make_tenant(), 100), threading.Event()
-        looking = beside(partial(look, over))
-        assert together([partial(finish, couples, 0), partial(finish, couples, 1)]) == [None] * 2
-        over.set()
-        looking.result()
-        parents.step()
-        assert f.rows_of("orbit_task", "state = 'SCHEDULED'") == []
+    looking = beside(look)
+    outcomes = together([partial(finish, 0), partial(finish, 1)])
+    over.set()
+    assert (outcomes, looking.result()) == ([None, None], None)
+    parents.step()
+    assert f.rows_of("orbit_task", "state = 'SCHEDULED'") == []

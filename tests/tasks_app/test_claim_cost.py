@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks import claims, sweeps
+from tasks_app.domain.tasks import claims, submission, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
@@ -60,8 +60,7 @@ def assert_not_more(loaded: int, alone: int) -> None:
 
 
 def behind_a_busy_key(tenant: Tenant) -> str:
-    f.submit(tenant, resource_key="busy")
-    f.run_one(tenant)
+    f.running(tenant, resource_key="busy")
     return f.submit(tenant, resource_key="busy")
 
 
@@ -88,24 +87,17 @@ HELD = [behind_a_busy_key, of_a_foreign_handler, urgent_of_a_foreign_handler, no
 
 
 @pytest.mark.parametrize("held", HELD, ids=lambda held: held.__name__)
-def test_held_work_does_not_slow_the_claim_of_what_stands_behind_it(tenant: Tenant, held: Any):
+def test_held_work_slows_neither_the_claim_of_what_is_behind_it_nor_an_empty_claim(tenant: Tenant, held: Any):
     template = held(tenant)
-    behind = [f.submit(tenant) for _ in range(2)]
-    order = f.order(tenant)  # its look-ups of handlers are not the claim's
-    alone = work_of(lambda: claim_of(order, behind[0]))
-    f.backlog(template, BACKLOG)
-    assert_not_more(work_of(lambda: claim_of(order, behind[1])), alone)
 
+    def costs() -> tuple[int, int]:
+        behind, order = f.submit(tenant), f.order(tenant)  # its look-ups of handlers are not the claim's
+        return work_of(lambda: claim_of(order, behind)), work_of(lambda: claim_of(order, None))
 
-@pytest.mark.parametrize("held", HELD, ids=lambda held: held.__name__)
-def test_held_work_does_not_slow_a_claim_that_finds_nothing(tenant: Tenant, held: Any):
-    template = held(tenant)
-    f.submit(tenant)
-    f.run_one(tenant)
-    order = f.order(tenant)
-    alone = work_of(lambda: claim_of(order, None))
+    alone = costs()
     f.backlog(template, BACKLOG)
-    assert_not_more(work_of(lambda: claim_of(order, None)), alone)
+    for with_backlog, without in zip(costs(), alone, strict=True):
+        assert_not_more(with_backlog, without)
 
 
 def claim_of(order: Any, expected: str | None) -> None:
@@ -127,8 +119,7 @@ def test_many_handlers_cost_a_claim_no_row_of_theirs(tenant: Tenant):
     names = [f"h{number}" for number in range(30)]
     f.submit(tenant, handler="h0")
     f.backlog(f.submit(tenant, handler="foreign"), BACKLOG)
-    for name in names:
-        f.submit(tenant, handler=name, delay_ms=60_000)  # the handler is known and has nothing ready
+    f.submit_together(tenant, *({"handler": name, "delay_ms": 60_000} for name in names))  # known, with nothing ready
     order = f.order(tenant, handlers=names)
     loaded = work_of(lambda: claims.claim(order))
     assert loaded < (200 if connection.vendor == "mysql" else 20_000)
@@ -136,12 +127,14 @@ def test_many_handlers_cost_a_claim_no_row_of_theirs(tenant: Tenant):
 
 @pytest.mark.parametrize("with_work", ["", "a", "e", "x", "cx", "ae", "bd", "axe", "abcde", "abxcyde"])
 def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(tenant: Tenant, with_work: str):
-    for name in "abxcyde":  # x and y are foreign, and stand between the worker's own in the index
-        f.submit(tenant, handler=name, delay_ms=60_000)
+    # x and y are foreign, and stand between the worker's own in the index.
+    submission.handler_refs(tenant.namespace_id, [(name, "1") for name in "abxcyde"])
     tasks = {name: f.submit(tenant, handler=name) for name in with_work}
     if "x" in tasks:
         f.backlog(tasks["x"], BACKLOG)
     order = f.order(tenant, handlers="edcba", limit=10)
+    _, d, _, b, _ = order.claimant.handler_refs
+    assert d - b == 4, "x, c and y lie between them"
     offers: list[claims.Offer] = []
     with statements() as seen:
         work = work_of(lambda: offers.extend(claims.claim(order).offers))
@@ -186,8 +179,7 @@ def test_a_freed_permit_finds_the_best_of_many_waiters_by_a_seek(tenant: Tenant)
 
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "keyed"])
 def test_a_submit_beside_many_waiters_looks_at_none_of_them(tenant: Tenant, resource_key: str | None):
-    f.submit(tenant, resource_key="k")
-    f.run_one(tenant)
+    f.running(tenant, resource_key="k")
     template = f.submit(tenant, resource_key="k")
     f.submit(tenant)
     alone = work_of(lambda: f.submit(tenant, resource_key=resource_key))
@@ -201,16 +193,14 @@ def test_a_sweep_reads_only_what_is_due(tenant: Tenant, held: Any):
     alone = work_of(sweeps.sweep_due)
     f.backlog(template, BACKLOG)
     if connection.vendor == "mysql":  # as the server does by itself, soon after a tenth of a table has changed
-        with connection.cursor() as cursor:
-            cursor.execute("ANALYZE TABLE orbit_task")
+        f.execute("ANALYZE TABLE orbit_task")
     assert_not_more(work_of(sweeps.sweep_due), alone)
 
 
 def test_a_recheck_of_a_key_with_many_waiters_is_a_few_seeks(tenant: Tenant):
     template = behind_a_busy_key(tenant)
     f.backlog(template, BACKLOG)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_resource_key SET recheck_at = 1")
+    f.execute("UPDATE orbit_resource_key SET recheck_at = 1")
     loaded = work_of(sweeps.recheck_resource_keys)
     assert loaded < (60 if connection.vendor == "mysql" else 10_000)
 
@@ -240,6 +230,12 @@ def plan_of(sql: str, params: Any) -> list[str]:
     return [" ".join(str(value) for value in line.values()) for line in explain(sql, params)]
 
 
+def line_of(tenant: Tenant, rows: int) -> None:
+    template = f.submit(tenant)
+    if rows > 1:
+        f.backlog(template, rows)
+
+
 def is_by_primary_key(lines: list[str]) -> bool:
     """Whether the tasks are found by their ids; a single id that is gone is found out before any plan is made."""
     touching = [line for line in lines if "orbit_task" in line]
@@ -252,9 +248,7 @@ def is_by_primary_key(lines: list[str]) -> bool:
 @pytest.mark.parametrize("rows", [1, BACKLOG])
 def test_the_candidates_come_from_the_claim_index_in_its_order(strict_tenant: Tenant, rows: int, more: dict[str, Any]):
     """A filesort under SKIP LOCKED would lock every candidate."""
-    template = f.submit(strict_tenant)
-    if rows > 1:
-        f.backlog(template, rows)
+    line_of(strict_tenant, rows)
     with statements() as seen:
         f.claim(strict_tenant, limit=2, **more)
     candidates = [(sql, params) for sql, params in seen if "dispatch_at, available_at, task_id, queue_id" in sql][0]
@@ -271,23 +265,13 @@ def test_the_candidates_come_from_the_claim_index_in_its_order(strict_tenant: Te
 
 
 @pytest.mark.parametrize("rows", [1, BACKLOG])
-def test_the_chosen_rows_are_locked_by_their_primary_key(tenant: Tenant, rows: int):
-    """A scan would wait for, or lock, rows that are none of the claim's business."""
-    template = f.submit(tenant)
-    if rows > 1:
-        f.backlog(template, rows)
-    with statements() as seen:
-        f.claim(tenant, limit=2)
-    (locking,) = [(sql, params) for sql, params in seen if "payload_version" in sql]
+def test_claim_start_and_finish_lock_their_tasks_by_the_primary_key(tenant: Tenant, rows: int):
+    """A scan would wait for, or lock, unrelated rows."""
+    line_of(tenant, rows)
+    with statements() as claimed:
+        offers = f.claim(tenant, limit=3).offers
+    (locking,) = [(sql, params) for sql, params in claimed if "payload_version" in sql]
     assert is_by_primary_key(plan_of(*locking))
-
-
-@pytest.mark.parametrize("rows", [1, BACKLOG])
-def test_a_start_and_a_finish_read_their_tasks_by_the_primary_key(tenant: Tenant, rows: int):
-    template = f.submit(tenant)
-    if rows > 1:
-        f.backlog(template, rows)
-    offers = f.claim(tenant, limit=3).offers
     with statements() as seen:
         for offer in offers:
             f.start(tenant, offer)

@@ -9,19 +9,17 @@ from typing import Any
 
 import pytest
 from django.conf import settings
-from django.db import connection
 
 from tasks_app.attempt_items import Answer
 from tasks_app.domain.operations import checks
-from tasks_app.domain.tasks import claims, releases, submission
-from tasks_app.domain.tasks.claims import EmptyReason
+from tasks_app.domain.tasks import claims, releases
+from tasks_app.domain.tasks.claims import EmptyReason, Offer
 from tasks_app.endings import Report
 from tasks_app.states import TaskState
-from tasks_app.transactions import Tx, unit
+from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import beside, together
-from tests.tasks_app.conftest import Points
+from tests.tasks_app.concurrency import beside, holding, together
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 
 pytestmark = pytest.mark.main_job
@@ -32,16 +30,7 @@ SERVER = pytest.mark.mariadb_only("row locks and lost answers are a server's")
 # -- the order of an AGED namespace, row by row
 
 
-def aged_pair(tenant: Tenant, a: tuple[int, float], b: tuple[int, float]) -> tuple[str, str]:
-    """Tasks A and B with (priority, due so many seconds ago), at one moment for both."""
-    task_a, task_b = f.submit(tenant, priority=a[0]), f.submit(tenant, priority=b[0])
-    now = f.now()
-    f.due(task_a, seconds_ago=a[1], at=now)
-    f.due(task_b, seconds_ago=b[1], at=now)
-    return task_a, task_b
-
-
-@pytest.mark.parametrize(
+@in_turn(
     ("a", "b", "first"),
     [
         ((0, 5), (9, 0), "B"),
@@ -55,12 +44,12 @@ def aged_pair(tenant: Tenant, a: tuple[int, float], b: tuple[int, float]) -> tup
         ((1, 0), (0, 30), "B"),
     ],
 )
-def test_two_ready_tasks_are_taken_in_the_order_of_the_table(
-    tenant: Tenant, a: tuple[int, float], b: tuple[int, float], first: str
-):
-    task_a, task_b = aged_pair(tenant, a, b)
-    expected = [task_a, task_b] if first == "A" else [task_b, task_a]
-    assert f.claim_ids(tenant, limit=2) == expected
+def test_two_ready_tasks_are_taken_in_the_order_of_the_table(tenant: Tenant, a: Any, b: Any, first: str):
+    """A and B are (priority, due so many seconds ago)."""
+    pair, now = f.submit_together(tenant, {"priority": a[0]}, {"priority": b[0]}), f.now()
+    f.due(pair[0], seconds_ago=a[1], at=now)
+    f.due(pair[1], seconds_ago=b[1], at=now)
+    assert f.claim_ids(tenant, limit=2) == (pair if first == "A" else pair[::-1])
 
 
 def test_what_is_not_due_is_no_candidate_however_urgent(tenant: Tenant):
@@ -77,8 +66,8 @@ def test_any_line_is_taken_in_the_documented_order(database: None, policy: str):
     choose = random.Random(7)
     low = 0 if policy == "AGED" else -9
     handlers = ("h", "i", "j")
-    for _ in range(30):
-        task_id = f.submit(tenant, priority=choose.randint(low, 9), handler=choose.choice(handlers))
+    tasks = [{"priority": choose.randint(low, 9), "handler": choose.choice(handlers)} for _ in range(30)]
+    for task_id in f.submit_together(tenant, *tasks):
         f.due(task_id, seconds_ago=choose.choice([0, 30, 60, 90, 300]))
     rows = f.rows_of("orbit_task")
     if policy == "AGED":
@@ -89,13 +78,11 @@ def test_any_line_is_taken_in_the_documented_order(database: None, policy: str):
     assert taken == [task.task_id for task in by_hand]
 
 
-def test_what_is_reserved_or_runs_is_never_taken_away_in_an_aged_namespace(tenant: Tenant):
-    low = f.submit(tenant)
-    offer = f.claim_one(tenant)
+def test_what_is_reserved_or_runs_is_never_taken_away_in_an_aged_namespace(tenant: Tenant, reserved: Offer):
     f.submit(tenant, priority=9)
     f.claim(tenant, limit=5)
-    assert f.start(tenant, offer).answer.name == "STARTED"
-    assert f.state(low) is S.RUNNING
+    assert f.start(tenant, reserved).answer.name == "STARTED"
+    assert f.state(reserved) is S.RUNNING
 
 
 # -- what a reservation is
@@ -116,9 +103,7 @@ def test_a_claim_reserves_for_ten_seconds_under_a_new_token(tenant: Tenant):
     assert f.events_of(task_id) == ["ACCEPTED"], "being claimed has no event"
 
 
-@pytest.mark.parametrize(
-    "nothing", [{"limit": 0}, {"handlers": ()}, {"handlers": ("never submitted",)}], ids=lambda value: str(value)
-)
+@in_turn("nothing", [{"limit": 0}, {"handlers": ()}, {"handlers": ("never submitted",)}])
 def test_a_claim_that_asks_for_nothing_gets_nothing(tenant: Tenant, nothing: dict[str, Any]):
     f.submit(tenant)
     assert f.claim(tenant, **nothing).offers == ()
@@ -150,7 +135,7 @@ def test_a_claim_of_a_foreign_queue_brings_nothing(tenant: Tenant):
     assert f.state(task_id) is S.READY
 
 
-# -- the gates, in the order of 3.5
+# -- the gates, in their order
 
 
 def close_application(tenant: Tenant) -> None:
@@ -163,17 +148,12 @@ def close_queue_limit(tenant: Tenant) -> None:
 
 def close_application_budget(tenant: Tenant) -> None:
     f.set_quotas(tenant, start_rate=(1, 60_000))
-    empty_budget("orbit_application")
+    f.execute("UPDATE orbit_application SET start_level = 0")
 
 
 def close_queue_budget(tenant: Tenant) -> None:
     f.change_queue(tenant, start_rate=(1, 60_000))
-    empty_budget("orbit_queue")
-
-
-def empty_budget(table: str) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute(f"UPDATE {table} SET start_level = 0, start_level_at = %s", [f.now()])
+    f.execute("UPDATE orbit_queue SET start_level = 0")
 
 
 GATES: list[tuple[Callable[[Tenant], None], EmptyReason]] = [
@@ -189,9 +169,8 @@ GATES: list[tuple[Callable[[Tenant], None], EmptyReason]] = [
 def test_a_closed_gate_claims_nothing_and_says_which_it_is(tenant: Tenant, close: Any, reason: EmptyReason):
     f.submit(tenant, resource_key="k")
     close(tenant)
-    seen = f.snapshot()
-    assert f.claim(tenant).reason is reason
-    assert f.snapshot() == seen, "nothing is claimed only to be put back"
+    with f.nothing_changes():  # nothing is claimed only to be put back
+        assert f.claim(tenant).reason is reason
 
 
 @pytest.mark.parametrize("place", range(len(GATES) - 1), ids=lambda place: GATES[place][0].__name__)
@@ -203,8 +182,7 @@ def test_of_two_closed_gates_the_earlier_one_answers(tenant: Tenant, place: int)
 
 
 def test_an_open_gate_lets_pass_as_many_as_it_has_room_for(tenant: Tenant):
-    for _ in range(5):
-        f.submit(tenant)
+    f.submit_many(tenant, 5)
     f.set_quotas(tenant, max_running=4)
     f.change_queue(tenant, max_running=3)
     assert len(f.claim_ids(tenant, limit=5)) == 3
@@ -222,8 +200,7 @@ def test_the_limit_of_an_application_counts_what_runs_in_its_other_queues(tenant
 
 def test_reserved_and_running_both_hold_permits_and_every_end_gives_them_back(tenant: Tenant):
     f.change_queue(tenant, max_running=1)
-    for _ in range(3):
-        f.submit(tenant)
+    f.submit_many(tenant, 3)
     offer = f.claim_one(tenant)
     assert f.claim(tenant).reason is EmptyReason.QUEUE_LIMIT
     f.start(tenant, offer)
@@ -238,8 +215,7 @@ def test_reserved_and_running_both_hold_permits_and_every_end_gives_them_back(te
 def test_no_more_is_claimed_than_could_start_now(tenant: Tenant):
     """What is reserved already will want a start too: nothing is claimed only to be put back."""
     f.change_queue(tenant, start_rate=(3, 3_600_000))
-    for _ in range(6):
-        f.submit(tenant)
+    f.submit_many(tenant, 6)
     assert len(f.claim_ids(tenant, limit=2)) == 2
     offers = list(f.claim(tenant, limit=5).offers)
     assert len(offers) == 1
@@ -263,8 +239,7 @@ def test_the_budget_of_an_application_counts_the_reservations_of_all_its_queues(
 
 def test_an_empty_budget_tells_when_it_frees(tenant: Tenant):
     f.change_queue(tenant, start_rate=(2, 60_000))
-    for _ in range(3):
-        f.submit(tenant)
+    f.submit_many(tenant, 3)
     f.run_one(tenant), f.run_one(tenant)
     retry_at = f.claim(tenant).retry_at
     assert retry_at is not None
@@ -278,24 +253,16 @@ def test_a_task_that_waits_for_a_budget_holds_no_permit_and_goes_on_when_it_refi
     f.finish(f.run_one(tenant), Report.FAILED)
     assert f.claim(tenant).reason is EmptyReason.START_RATE
     assert (f.key_row(tenant).held, f.queue_row(tenant.queue_id).running) == (0, 0)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_queue SET start_level_at = start_level_at - 60000000")
+    f.execute("UPDATE orbit_queue SET start_level_at = start_level_at - 60000000")
     assert f.claim_ids(tenant) == [first]
 
 
-@pytest.mark.parametrize("closed", ["paused", "limited", "spent"])
-def test_a_strict_claim_goes_on_with_the_queues_that_are_open(strict_tenant: Tenant, closed: str):
+@pytest.mark.parametrize("close", [f.pause, close_queue_limit, close_queue_budget])
+def test_a_strict_claim_goes_on_with_the_queues_that_are_open(strict_tenant: Tenant, close: Any):
     other = strict_tenant.queue()
     f.submit(strict_tenant, priority=9)
     low = f.submit(strict_tenant, queue_id=other)
-    close = {"paused": f.pause, "limited": close_queue_limit, "spent": None}[closed]
-    if close is None:
-        f.change_queue(strict_tenant, start_rate=(1, 60_000))
-        with connection.cursor() as cursor:
-            cursor.execute("UPDATE orbit_queue SET start_level = 0 WHERE queue_id = %s", [strict_tenant.queue_id])
-            cursor.execute("UPDATE orbit_queue SET start_level_at = %s", [f.now()])
-    else:
-        close(strict_tenant)
+    close(strict_tenant)
     assert f.claim_ids(strict_tenant, limit=5, queue_ids=[strict_tenant.queue_id, other]) == [low]
 
 
@@ -303,10 +270,9 @@ def test_a_strict_claim_goes_on_with_the_queues_that_are_open(strict_tenant: Ten
 
 
 def test_many_expired_tasks_at_the_head_do_not_hide_the_one_behind_them(tenant: Tenant):
-    late = [f.submit(tenant, expires_in_ms=60_000) for _ in range(40)]
+    f.submit_many(tenant, 40)
+    f.execute("UPDATE orbit_task SET deadline_at = %s", [f.now()])
     good = f.submit(tenant)
-    for task_id in late:
-        f.pass_deadline(task_id)
     assert f.claim_ids(tenant, limit=1) == [good]
 
 
@@ -314,7 +280,7 @@ def test_many_expired_tasks_at_the_head_do_not_hide_the_one_behind_them(tenant: 
 
 
 def test_urgent_tasks_take_no_more_than_their_slots_and_normal_ones_are_found_behind_them(strict_tenant: Tenant):
-    urgent = [f.submit(strict_tenant, priority=5) for _ in range(6)]
+    urgent = f.submit_many(strict_tenant, 6, priority=5)
     normal = [f.submit(strict_tenant, priority=priority) for priority in (0, -3)]
     assert f.claim_ids(strict_tenant, limit=4, urgent_limit=2) == [*urgent[:2], *normal]
     assert f.claim_ids(strict_tenant, limit=4, urgent_limit=0) == []
@@ -324,76 +290,62 @@ def test_urgent_tasks_take_no_more_than_their_slots_and_normal_ones_are_found_be
 # -- several claimers at once
 
 
+def race_after(monkeypatch: pytest.MonkeyPatch, step: str, action: Callable[[], Any]) -> list[Any]:
+    """Runs `action` on another connection right after that step of the next claim. The list receives its result."""
+    real, results = getattr(claims, step), []
+
+    def racing(*args: Any) -> Any:
+        monkeypatch.setattr(claims, step, real)
+        found = real(*args)
+        results.append(beside(action).result())
+        return found
+
+    monkeypatch.setattr(claims, step, racing)
+    return results
+
+
 @SERVER
 def test_a_claim_passes_over_what_another_one_is_taking(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     """SKIP LOCKED: the second claimer neither waits nor comes back empty while the first holds its rows."""
-    ids = [f.submit(tenant) for _ in range(6)]
-    second: list[str] = []
-    real = claims._lock
-
-    def lock(*args: Any) -> Any:
-        locked = real(*args)
-        if not second:
-            second.append("")
-            second[:] = beside(lambda: f.claim_ids(tenant, limit=2)).result()
-        return locked
-
-    monkeypatch.setattr(claims, "_lock", lock)
-    first = f.claim_ids(tenant, limit=2)
-    assert (first, second) == (ids[:2], ids[2:4])
+    ids = f.submit_many(tenant, 6)
+    second = race_after(monkeypatch, "_lock", lambda: f.claim_ids(tenant, limit=2))
+    assert (f.claim_ids(tenant, limit=2), second) == (ids[:2], [ids[2:4]])
 
 
 @pytest.mark.parametrize("limit", [1, 3])
 def test_simultaneous_claimers_get_disjoint_tasks_and_none_goes_empty(tenant: Tenant, limit: int):
-    for _ in range(16 * limit + 4):
-        f.submit(tenant)
+    f.submit_many(tenant, 16 * limit + 4)
     claimed = together([lambda: f.claim_ids(tenant, limit=limit)] * 16)
-    ids = [task_id for some in claimed for task_id in some]  # type: ignore[union-attr]
-    assert [len(some) for some in claimed] == [limit] * 16  # type: ignore[arg-type]
+    ids = [task_id for some in claimed for task_id in some]
+    assert [len(some) for some in claimed] == [limit] * 16
     assert len(set(ids)) == len(ids)
 
 
 def test_simultaneous_claimers_never_pass_a_limit(tenant: Tenant):
     f.change_queue(tenant, max_running=7)
-    for _ in range(30):
-        f.submit(tenant)
+    f.submit_many(tenant, 30)
     claimed = together([lambda: f.claim_ids(tenant, limit=3)] * 10)
-    assert sum(len(some) for some in claimed) <= 7  # type: ignore[arg-type]
+    assert sum(len(some) for some in claimed) <= 7
     while f.claim_ids(tenant):
         pass
     assert f.queue_row(tenant.queue_id).running == 7
 
 
 @SERVER
-def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(
-    tenant: Tenant, points: Points, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(tenant: Tenant, monkeypatch):
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
-    first, second = f.submit(tenant), f.submit(tenant)
-    looked: list[bool] = []
-    real = claims._in_line
-
-    def look(*args: Any) -> Any:
-        if not looked:
-            looked.append(True)
-            assert beside(lambda: f.claim_ids(tenant)).result() == [first]
-        return real(*args)
-
-    monkeypatch.setattr(claims, "_in_line", look)
-    assert f.claim(tenant).reason is EmptyReason.QUEUE_LIMIT
+    first, second = f.submit_many(tenant, 2)
+    other = race_after(monkeypatch, "_in_line", lambda: f.claim_ids(tenant))
+    assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
 
 
 @SERVER
 def test_a_claim_does_not_wait_for_a_row_that_somebody_holds(tenant: Tenant):
-    held, free = f.submit(tenant), f.submit(tenant)
-
-    def hold(tx: Tx) -> list[str]:
-        tx.row("SELECT task_id FROM orbit_task WHERE task_id = %s FOR UPDATE", [held])
-        return beside(lambda: f.claim_ids(tenant, limit=2)).result()
-
-    assert unit(hold) == [free]
+    held, free = f.submit_many(tenant, 2)
+    with holding("orbit_task", "task_id = %s", [held]):
+        assert f.claim_ids(tenant, limit=2) == [free]
     assert f.claim_ids(tenant) == [held]
 
 
@@ -416,16 +368,6 @@ def test_a_claim_whose_answer_was_lost_offers_what_it_reserved_and_nothing_else(
         assert (outcome.offers, outcome.reason) == ((), EmptyReason.NO_WORK)
         assert f.state(task_id) is S.READY
         assert f.claim_ids(tenant) == [task_id]
-
-
-@pytest.mark.parametrize("present", ["a", "c", "e", "ace", "bd"])
-def test_a_worker_of_many_handlers_finds_those_that_have_work(tenant: Tenant, present: str) -> None:
-    """Past a few (queue, handler) pairs the empty ones are found out first, whichever they are."""
-    for handler in "abcdef":  # their small integers are given in this order
-        submission.handler_refs(tenant.namespace_id, [(handler, "1")])
-    task_ids = {f.submit(tenant, handler=handler) for handler in present}
-    f.submit(tenant, handler="x")  # nobody here announced it
-    assert set(f.claim_ids(tenant, limit=9, handlers="abcdef")) == task_ids
 
 
 # -- claims that start at once

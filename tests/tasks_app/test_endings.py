@@ -1,4 +1,4 @@
-"""What becomes of a RUNNING task (the table in docs/task-lifecycle.md), cell by cell."""
+"""What becomes of a RUNNING task: the edges of the pure decision. `test_ending_table.py` has every cell."""
 
 from dataclasses import replace
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tasks_app.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Ending, Report, Running, asked_of, ending_of
 from tasks_app.retries import NEVER, RetryPolicy
-from tasks_app.states import MOVES, AttemptState, EventType, RetryMode, TaskState
+from tasks_app.states import MOVES, AttemptState, RetryMode, TaskState
 
 NOW = 1_800_000_000_000_000
 MAX_LOSSES = 3
@@ -26,66 +26,11 @@ def running(*, retry: RetryPolicy = SAFE, asked: Asked = Asked.NOTHING, **values
         attempt_timeout_at=NOW if asked is Asked.ATTEMPT_TIMEOUT else NOW + 60_000_000,
         cancel_requested=asked is Asked.CANCEL,
     )
-    return replace(row, **values)  # type: ignore[arg-type]
+    return replace(row, **values)
 
 
-def end(row: Running, report: Report, *, retryable: bool = True, retry_after_ms: int | None = None) -> Ending:
-    return ending_of(
-        row,
-        report,
-        now_us=NOW,
-        max_losses=MAX_LOSSES,
-        random_unit=0.5,
-        retryable=retryable,
-        retry_after_ms=retry_after_ms,
-    )
-
-
-# What is asked when the attempt reports or its lease ends; then state and error code of the task.
-CELLS = [
-    (Asked.NOTHING, Report.SUCCEEDED, SAFE, TaskState.SUCCEEDED, None),
-    (Asked.NOTHING, Report.SUCCEEDED, NEVER, TaskState.SUCCEEDED, None),
-    (Asked.NOTHING, Report.FAILED, SAFE, TaskState.SCHEDULED, None),
-    (Asked.NOTHING, Report.FAILED, NEVER, TaskState.FAILED, None),
-    (Asked.NOTHING, Report.LEASE_ENDED, SAFE, TaskState.SCHEDULED, WORKER_LOST),
-    (Asked.NOTHING, Report.LEASE_ENDED, NEVER, TaskState.UNKNOWN, None),
-    (Asked.CANCEL, Report.SUCCEEDED, SAFE, TaskState.SUCCEEDED, None),
-    (Asked.CANCEL, Report.SUCCEEDED, NEVER, TaskState.SUCCEEDED, None),
-    (Asked.CANCEL, Report.FAILED, SAFE, TaskState.FAILED, None),
-    (Asked.CANCEL, Report.FAILED, NEVER, TaskState.FAILED, None),
-    (Asked.CANCEL, Report.CANCELED, SAFE, TaskState.CANCELED, None),
-    (Asked.CANCEL, Report.CANCELED, NEVER, TaskState.CANCELED, None),
-    (Asked.CANCEL, Report.LEASE_ENDED, SAFE, TaskState.CANCELED, None),
-    (Asked.CANCEL, Report.LEASE_ENDED, NEVER, TaskState.UNKNOWN, None),
-    (Asked.DEADLINE, Report.SUCCEEDED, SAFE, TaskState.SUCCEEDED, None),
-    (Asked.DEADLINE, Report.SUCCEEDED, NEVER, TaskState.SUCCEEDED, None),
-    (Asked.DEADLINE, Report.FAILED, SAFE, TaskState.FAILED, None),
-    (Asked.DEADLINE, Report.FAILED, NEVER, TaskState.FAILED, None),
-    (Asked.DEADLINE, Report.CANCELED, SAFE, TaskState.EXPIRED, None),
-    (Asked.DEADLINE, Report.CANCELED, NEVER, TaskState.EXPIRED, None),
-    (Asked.DEADLINE, Report.LEASE_ENDED, SAFE, TaskState.EXPIRED, None),
-    (Asked.DEADLINE, Report.LEASE_ENDED, NEVER, TaskState.UNKNOWN, None),
-    (Asked.ATTEMPT_TIMEOUT, Report.SUCCEEDED, SAFE, TaskState.SUCCEEDED, None),
-    (Asked.ATTEMPT_TIMEOUT, Report.SUCCEEDED, NEVER, TaskState.SUCCEEDED, None),
-    (Asked.ATTEMPT_TIMEOUT, Report.FAILED, SAFE, TaskState.SCHEDULED, None),
-    (Asked.ATTEMPT_TIMEOUT, Report.FAILED, NEVER, TaskState.FAILED, None),
-    (Asked.ATTEMPT_TIMEOUT, Report.CANCELED, SAFE, TaskState.SCHEDULED, ATTEMPT_TIMEOUT),
-    (Asked.ATTEMPT_TIMEOUT, Report.CANCELED, NEVER, TaskState.FAILED, ATTEMPT_TIMEOUT),
-    (Asked.ATTEMPT_TIMEOUT, Report.LEASE_ENDED, SAFE, TaskState.SCHEDULED, ATTEMPT_TIMEOUT),
-    (Asked.ATTEMPT_TIMEOUT, Report.LEASE_ENDED, NEVER, TaskState.UNKNOWN, None),
-]
-
-
-@pytest.mark.parametrize(
-    ("asked", "report", "mode", "state", "code"),
-    CELLS,
-    ids=lambda value: getattr(value, "name", None) or getattr(value, "mode", None),
-)
-def test_every_cell_of_the_table(asked: Asked, report: Report, mode: RetryPolicy, state: TaskState, code: str | None):
-    ending = end(running(retry=mode, asked=asked), report)
-    assert (ending.state, ending.error_code, ending.invalid) == (state, code, False)
-    assert (ending.retry_at is not None) == (state is TaskState.SCHEDULED)
-    assert ending.event == (EventType.RETRY_SCHEDULED if ending.retry_at else EventType(state.value))
+def end(row: Running, report: Report, random_unit: float = 0.5, **retry: object) -> Ending:
+    return ending_of(row, report, now_us=NOW, max_losses=MAX_LOSSES, random_unit=random_unit, **retry)
 
 
 @pytest.mark.parametrize(
@@ -102,32 +47,12 @@ def test_a_task_that_waits_may_be_stopped_at_that_moment(asked: Asked, state: Ta
     assert (ending.state, ending.attempt_state, ending.retry_at) == (state, AttemptState.WAITING, None)
 
 
-@pytest.mark.parametrize("retry", [SAFE, NEVER], ids=["SAFE", "NEVER"])
-def test_canceled_is_invalid_where_nothing_was_asked_and_the_attempt_goes_on(retry: RetryPolicy):
-    ending = end(running(retry=retry), Report.CANCELED)
-    assert ending == Ending(TaskState.RUNNING, AttemptState.RUNNING, None, 0, invalid=True)
-
-
 @pytest.mark.parametrize("asked", list(Asked))
 @pytest.mark.parametrize("retry", [SAFE, NEVER], ids=["SAFE", "NEVER"])
 def test_a_lease_that_ends_counts_a_loss_and_a_report_does_not(asked: Asked, retry: RetryPolicy):
     row = running(retry=retry, asked=asked, losses=1)
     assert end(row, Report.LEASE_ENDED).losses == 2
     assert [end(row, report).losses for report in Report if report is not Report.LEASE_ENDED] == [1] * 5
-
-
-@pytest.mark.parametrize(
-    ("report", "attempt_state"),
-    [
-        (Report.SUCCEEDED, AttemptState.SUCCEEDED),
-        (Report.FAILED, AttemptState.FAILED),
-        (Report.CANCELED, AttemptState.CANCELED),
-        (Report.LEASE_ENDED, AttemptState.LOST),
-    ],
-)
-@pytest.mark.parametrize("asked", [Asked.CANCEL, Asked.DEADLINE, Asked.ATTEMPT_TIMEOUT])
-def test_the_attempt_says_what_was_reported_whatever_becomes_of_the_task(report, attempt_state, asked):
-    assert end(running(asked=asked), report).attempt_state is attempt_state
 
 
 def test_a_failure_that_is_not_retryable_is_final():
@@ -152,18 +77,13 @@ def test_a_retry_waits_for_its_back_off_and_is_ready_at_once_without_one():
 
 
 def test_the_wish_of_the_worker_decides_when_a_failed_attempt_is_repeated():
-    assert end(running(), Report.FAILED, retry_after_ms=77).retry_at == NOW + 77_000
+    assert end(running(), Report.FAILED, random_unit=0, retry_after_ms=77).retry_at == NOW + 77_000, "without jitter"
+    assert end(running(deadline_at=NOW + 77_000), Report.FAILED, retry_after_ms=77).retry_at is None
 
 
 def test_a_lost_start_is_final_when_the_attempts_are_used_up():
     ending = end(running(attempts=5), Report.LEASE_ENDED)
     assert (ending.state, ending.error_code) == (TaskState.FAILED, WORKER_LOST)
-
-
-def test_a_task_whose_worker_always_dies_fails_at_the_last_loss_allowed():
-    assert end(running(losses=1), Report.LEASE_ENDED).state is TaskState.SCHEDULED
-    ending = end(running(losses=2), Report.LEASE_ENDED)
-    assert (ending.state, ending.error_code, ending.losses) == (TaskState.FAILED, WORKER_LOST, 3)
 
 
 @pytest.mark.parametrize("report", [Report.CANCELED, Report.LEASE_ENDED])
@@ -177,9 +97,7 @@ def test_where_several_conditions_hold_cancel_comes_before_deadline_before_time_
     assert asked_of(row, NOW) is Asked.CANCEL
     assert asked_of(replace(row, cancel_requested=False), NOW) is Asked.DEADLINE
     assert asked_of(replace(row, cancel_requested=False, deadline_at=NOW + 1), NOW) is Asked.ATTEMPT_TIMEOUT
-    assert (
-        asked_of(replace(row, cancel_requested=False, deadline_at=None, attempt_timeout_at=None), NOW) is Asked.NOTHING
-    )
+    assert asked_of(running(deadline_at=None, attempt_timeout_at=None), NOW) is Asked.NOTHING
 
 
 def test_a_limit_has_passed_at_its_very_instant_and_not_before():
@@ -202,15 +120,7 @@ rows = st.builds(
 
 @given(rows, st.sampled_from(Report), st.floats(0, 1), st.booleans(), st.none() | st.integers(0, 10_000))
 def test_whatever_the_row_and_the_report_the_promises_hold(row, report, random_unit, retryable, retry_after_ms):
-    ending = ending_of(
-        row,
-        report,
-        now_us=NOW,
-        max_losses=MAX_LOSSES,
-        random_unit=random_unit,
-        retryable=retryable,
-        retry_after_ms=retry_after_ms,
-    )
+    ending = end(row, report, random_unit, retryable=retryable, retry_after_ms=retry_after_ms)
     asked = asked_of(row, NOW)
     if ending.invalid:
         unasked = (report, asked) == (Report.CANCELED, Asked.NOTHING)

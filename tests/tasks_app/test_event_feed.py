@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import random
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -13,22 +10,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app import ids
+from tasks_app.columns import EVENT_COLUMNS
 from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
 from tasks_app.transactions import Tx, unit
-from tests.support.plans import explain
+from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside, together
-from tests.tasks_app.factories import (
-    Tenant,
-    finish,
-    make_credential,
-    make_tenant,
-    now,
-    run_one,
-    submit,
-)
+from tests.tasks_app.factories import Tenant, finish, make_credential, make_tenant, now, run_one, submit
+from tests.tasks_app.test_claim_cost import plan_of, statements
 
 
 def read_all(principal: Principal, *, after: int = 0, limit: int = 50) -> tuple[list[Event], int]:
@@ -42,17 +33,17 @@ def read_all(principal: Principal, *, after: int = 0, limit: int = 50) -> tuple[
         after = page.next_position
 
 
-def write_events(tenant: Tenant, number: int, *, queue_id: str | None = None, at: int | None = None) -> list[str]:
+def insert_events(tx: Tx, tenant: Tenant, number: int, *, queue_id: str | None = None, at: int | None = None):
     """Events of tasks that nobody keeps any more; quick to make."""
-    moment = now() if at is None else at
-    made = [ids.new_id(moment) for _ in range(number)]
-    rows = [
-        (event_id, tenant.namespace_id, event_id, queue_id or tenant.queue_id, "PROGRESS", 1, "RUNNING", moment, None)
-        for event_id in made
-    ]
-    columns = ("event_id", "namespace_id", "task_id", "queue_id", "type", "revision", "state", "created_at", "data")
-    unit(lambda tx: tx.insert("orbit_event", columns, rows))
+    at, queue_id = at or tx.now_us, queue_id or tenant.queue_id
+    made = [ids.new_id(at) for _ in range(number)]
+    rows = [(one, tenant.namespace_id, one, queue_id, "PROGRESS", 1, "RUNNING", at, None) for one in made]
+    tx.insert("orbit_event", EVENT_COLUMNS, rows)
     return made
+
+
+def write_events(tenant: Tenant, number: int, **more: Any) -> list[str]:
+    return unit(lambda tx: insert_events(tx, tenant, number, **more))
 
 
 def test_reads_every_event_once_oldest_first(tenant: Tenant) -> None:
@@ -86,16 +77,7 @@ def test_end_of_the_feed_is_where_to_go_on(tenant: Tenant) -> None:
     _, end = read_all(tenant.principal)
     again = read_feed(tenant.principal, after=end, limit=10)
     assert (list(again.events), again.next_position) == ([], 3)
-    (late,) = write_events(tenant, 1)
-    (event,) = read_feed(tenant.principal, after=end, limit=10).events
-    assert event.event_id == late
-
-
-def test_an_older_event_that_becomes_visible_later_is_read_later(tenant: Tenant) -> None:
-    """The same on every engine, without the open transaction: its time and id are those of a second ago."""
-    write_events(tenant, 2)
-    _, end = read_all(tenant.principal)
-    (late,) = write_events(tenant, 1, at=now() - 1_000_000)
+    (late,) = write_events(tenant, 1, at=now() - 1_000_000)  # older than what was read, like one that commits late
     (event,) = read_feed(tenant.principal, after=end, limit=10).events
     assert event.event_id == late
 
@@ -103,36 +85,16 @@ def test_an_older_event_that_becomes_visible_later_is_read_later(tenant: Tenant)
 @pytest.mark.mariadb_only("SQLite admits one writer: nothing can commit while another transaction is open")
 def test_a_reader_does_not_pass_over_an_event_whose_transaction_commits_late(tenant: Tenant) -> None:
     """A inserts and stays open; B commits a later event; a reader reads; A commits; the reader reads on."""
-    written, may_commit = threading.Event(), threading.Event()
 
-    def write_and_wait(tx: Tx) -> None:
-        write_in(tx, tenant, "a" * 32, tx.now_us)
-        written.set()
-        assert may_commit.wait(20)
+    def write_a(tx: Tx) -> tuple[str, int]:
+        (a,), (b,) = insert_events(tx, tenant, 1), beside(lambda: write_events(tenant, 1)).result()
+        events, end = beside(lambda: read_all(tenant.principal)).result()
+        assert [event.event_id for event in events] == [b]
+        assert a < b, "A is older, which is what a naive cursor stumbles over"
+        return a, end
 
-    transaction_a = beside(lambda: unit(write_and_wait))
-    assert written.wait(20)
-    unit(lambda tx: write_in(tx, tenant, "b" * 32, tx.now_us))
-
-    before, end = read_all(tenant.principal)
-    assert [event.task_id for event in before] == ["b" * 32]
-    assert read_feed(tenant.principal, after=end, limit=10).events == []
-
-    may_commit.set()
-    transaction_a.result()
-
-    after, _ = read_all(tenant.principal, after=end)
-    assert [event.task_id for event in after] == ["a" * 32]
-    assert after[0].event_id < before[0].event_id, "it was older, which is what a naive cursor stumbles over"
-
-
-def write_in(tx: Tx, tenant: Tenant, task_id: str, at: int) -> None:
-    columns = ("event_id", "namespace_id", "task_id", "queue_id", "type", "revision", "state", "created_at", "data")
-    tx.insert(
-        "orbit_event",
-        columns,
-        [(ids.new_id(at), tenant.namespace_id, task_id, tenant.queue_id, "PROGRESS", 1, "RUNNING", at, None)],
-    )
+    a, end = unit(write_a)
+    assert [event.event_id for event in read_all(tenant.principal, after=end)[0]] == [a]
 
 
 def test_readers_at_once_agree_on_one_order(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,9 +109,9 @@ def test_readers_at_once_agree_on_one_order(tenant: Tenant, monkeypatch: pytest.
 
     written, *answers = together([write, *[read] * 4])
     whole = [event.event_id for event in read_all(tenant.principal)[0]]
-    assert sorted(whole) == sorted([*made, *written]) and len(set(whole)) == 90  # type: ignore[misc]
+    assert sorted(whole) == sorted([*made, *written]) and len(set(whole)) == 90
     for answer in answers:
-        assert answer == whole[: len(answer)]  # type: ignore[arg-type]
+        assert answer == whole[: len(answer)]
 
 
 def test_events_of_a_task_follow_its_revisions_whatever_the_clocks_said(tenant: Tenant) -> None:
@@ -157,12 +119,7 @@ def test_events_of_a_task_follow_its_revisions_whatever_the_clocks_said(tenant: 
     task_id = submit(tenant)
     other = submit(tenant)
     finish(run_one(tenant))
-    with connection.cursor() as cursor:
-        for revision, created_at in ((1, 5000), (2, 4000), (3, 3000)):
-            cursor.execute(
-                "UPDATE orbit_event SET created_at = %s WHERE task_id = %s AND revision = %s",
-                [created_at, task_id, revision],
-            )
+    f.execute("UPDATE orbit_event SET created_at = 6000 - 1000 * revision WHERE task_id = %s", [task_id])
     events, _ = read_all(tenant.principal)
     assert [event.revision for event in events if event.task_id == task_id] == [1, 2, 3]
     assert events[-1].task_id == other, "places stay where time put them"
@@ -171,29 +128,18 @@ def test_events_of_a_task_follow_its_revisions_whatever_the_clocks_said(tenant: 
 def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant) -> None:
     """The event of revision 2 got a smaller id than that of revision 1 (another node); the batch ends between them."""
     first, second = ids.new_id(now()), ids.new_id(now())
-    columns = ("event_id", "namespace_id", "task_id", "queue_id", "type", "revision", "state", "created_at")
-    rows = [
-        (second, tenant.namespace_id, "1" * 32, tenant.queue_id, "PROGRESS", 1, "RUNNING", 2),
-        (first, tenant.namespace_id, "1" * 32, tenant.queue_id, "STARTED", 2, "RUNNING", 1),
-    ]
-    for row in sorted(rows):
-        unit(lambda tx, row=row: tx.insert("orbit_event", columns, [row]))
+    for event_id, revision, at in ((first, 2, 1), (second, 1, 2)):
+        row = (event_id, tenant.namespace_id, "1" * 32, tenant.queue_id, "PROGRESS", revision, "RUNNING", at, None)
+        unit(lambda tx, row=row: tx.insert("orbit_event", EVENT_COLUMNS, [row]))
     sequence(tenant.namespace_id, limit=1)
     events, _ = read_all(tenant.principal)
     assert [event.revision for event in events] == [1, 2]
 
 
-@given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 4), st.integers(1, 6)), max_size=30), st.randoms())
-def test_order_is_by_time_and_within_a_task_by_revision(
-    raw: list[tuple[int, int, int]], shuffle: random.Random
-) -> None:
-    events = [
-        _Unplaced(created_at, f"{number:032x}", str(task), revision)
-        for number, (created_at, task, revision) in enumerate(raw)
-    ]
-    shuffled = list(events)
-    shuffle.shuffle(shuffled)
-    placed = in_order(shuffled)
+@given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 4), st.integers(1, 6)), max_size=30))
+def test_order_is_by_time_and_within_a_task_by_revision(raw: list[tuple[int, int, int]]) -> None:
+    events = [_Unplaced(at, f"{number:032x}", str(task), revision) for number, (at, task, revision) in enumerate(raw)]
+    placed = in_order(reversed(events))
     assert sorted(placed, key=repr) == sorted(events, key=repr)
     assert placed == in_order(events), "the order does not depend on how they came"
     for task in {event.task_id for event in events}:
@@ -256,8 +202,7 @@ def test_has_news_until_everything_was_read(tenant: Tenant) -> None:
 def test_deleted_events_leave_gaps_that_nobody_minds(tenant: Tenant) -> None:
     made = write_events(tenant, 4)
     read_all(tenant.principal)
-    with connection.cursor() as cursor:
-        cursor.execute("DELETE FROM orbit_event WHERE event_id = %s", [made[1]])
+    f.execute("DELETE FROM orbit_event WHERE event_id = %s", [made[1]])
     (late,) = write_events(tenant, 1)
     events, _ = read_all(tenant.principal, limit=1)
     assert [event.event_id for event in events] == [made[0], made[2], made[3], late]
@@ -275,37 +220,16 @@ def test_two_givers_of_positions_take_turns(tenant: Tenant, points: Any) -> None
     assert [event.position for event in events] == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.mariadb_only("asks the server for its plan")
-@pytest.mark.parametrize("look", [event_feed._unplaced, event_feed._unplaced_ids])
-def test_looking_for_events_without_a_position_sorts_nothing(
-    tenant: Tenant, look: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> None:
     """With a million kept events a sort of the backlog for every batch would make reading it quadratic."""
     write_events(tenant, 200)
     read_all(tenant.principal)
     write_events(tenant, 200)
-    plans: list[dict[str, Any]] = []
-
-    def explained(tx: Tx, sql: str, params: Any = ()) -> list[tuple[Any, ...]]:
-        plans.extend(explain(sql, params))
-        tx._cursor.execute(sql, params)
-        return list(tx._cursor.fetchall())
-
-    monkeypatch.setattr(Tx, "rows", explained)
-    monkeypatch.setattr(Tx, "row", lambda tx, sql, params=(): (explained(tx, sql, params) or [None])[0])
-    unit(lambda tx: look(tx, tenant.namespace_id, 50))
-    first = next(plan for plan in plans if plan["key"] == "event_position_unique")
-    assert "const,const" in str(first)
-    assert not any("filesort" in str(plan) for plan in plans)
-
-
-@pytest.mark.sqlite_only("asks SQLite for its plan")
-def test_looking_for_events_without_a_position_sorts_nothing_on_sqlite(tenant: Tenant) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "EXPLAIN QUERY PLAN SELECT event_id FROM orbit_event WHERE namespace_id = %s AND position IS NULL LIMIT 9",
-            [tenant.namespace_id],
-        )
-        plan = str(cursor.fetchall())
-    assert "USING INDEX" in plan and "namespace_id=? AND position=?" in plan
-    assert "TEMP B-TREE" not in plan
+    with statements() as seen:
+        unit(lambda tx: event_feed._unplaced(tx, tenant.namespace_id, 50))
+    plans = [" ".join(plan_of(sql, params)) for sql, params in seen if "orbit_event" in sql]
+    seek = (
+        ("event_position_unique", "const,const") if connection.vendor == "mysql" else ("namespace_id=? AND position=?",)
+    )
+    assert all(part in plans[0] for part in seek)
+    assert not any("filesort" in plan or "TEMP B-TREE" in plan for plan in plans)

@@ -30,15 +30,13 @@ def test_the_next_task_takes_the_slot_the_place_and_the_permit_of_the_one_that_e
     tenant: Tenant, settings: Any, resource_key: str | None
 ):
     f.change_queue(tenant, **settings)
-    first, second, third = (f.submit(tenant, resource_key=resource_key) for _ in range(3))
+    task_ids = f.submit_many(tenant, 3, resource_key=resource_key)
     running = f.run_one(tenant)
     results, outcome = finish_and_claim([f.report_of(running)], f.order(tenant, limit=1))
     assert [result.answer for result in results] == [Answer.COMMITTED]
-    assert outcome is not None and [offer.task.task_id for offer in outcome.offers] == [second]
+    assert outcome is not None and [offer.task.task_id for offer in outcome.offers] == [task_ids[1]]
     assert outcome.is_unlimited is (not settings and resource_key is None)
-    assert [f.state(one) for one in (first, second, third)] == [
-        TaskState.SUCCEEDED, TaskState.RESERVED, TaskState.READY,
-    ]  # fmt: skip
+    assert [f.state(one) for one in task_ids] == [TaskState.SUCCEEDED, TaskState.RESERVED, TaskState.READY]
     assert_sound()
 
 
@@ -51,10 +49,10 @@ def test_without_work_in_line_the_reason_is_told(tenant: Tenant):
 
 def test_an_attempt_that_goes_on_keeps_its_slot(tenant: Tenant):
     """Its report is refused, and the worker still has it to run."""
-    f.submit(tenant), f.submit(tenant)
+    f.submit_many(tenant, 2)
     running = f.run_one(tenant)
     (result,), outcome = finish_and_claim([f.report_of(running, Report.CANCELED)], f.order(tenant, limit=1))
-    assert (result.answer, f.state(running.task.task_id)) == (Answer.INVALID, TaskState.RUNNING)
+    assert (result.answer, f.state(running)) == (Answer.INVALID, TaskState.RUNNING)
     assert outcome is not None and (outcome.offers, outcome.look_again) == ((), True)
 
 
@@ -75,7 +73,7 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("key", [None, "k"])
 def test_a_lost_answer_leaves_neither_in_doubt(tenant: Tenant, proxy: MysqlProxy, when: When, key: str | None):
-    f.submit(tenant, resource_key=key), f.submit(tenant, resource_key=key)
+    f.submit_many(tenant, 2, resource_key=key)
     running = f.run_one(tenant)
     proxy.lose(Loss(when))
     (result,), outcome = finish_and_claim([f.report_of(running)], f.order(tenant))

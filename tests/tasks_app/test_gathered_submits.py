@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,31 +10,21 @@ import pytest
 
 from tasks_app.domain.tasks import gathered_submits, submission
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
-from tasks_app.domain.tasks.submission import Accepted, Submission
-from tasks_app.submission_request import digest
+from tasks_app.domain.tasks.submission import Accepted
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, connect_outside
+from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
-
-LONG_SECONDS = 60.0
+from tests.tasks_app.test_submission_races import kind
 
 
 def accept(tenant: Tenant, key: str, **fields: Any) -> Accepted:
-    wanted = f.request(tenant, **fields)
-    return accept_with_others(tenant.principal, Submission(key, wanted, digest(wanted, tenant.policy)))
+    return accept_with_others(tenant.principal, f.submission_of(tenant, key, **fields))
 
 
 def told(actors: list[Actor]) -> list[str]:
-    """`new`, `repeated`, or the name of the error, for each in order."""
-    words = []
-    for actor in actors:
-        try:
-            words.append("repeated" if actor.result().receipt.deduplicated else "new")
-        except Exception as error:
-            words.append(type(error).__name__)
-    return words
+    return [kind(actor.outcome()) for actor in actors]
 
 
 @pytest.fixture(autouse=True)
@@ -47,26 +36,18 @@ def no_line_is_left() -> Iterator[None]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody stops waiting for the transaction that is under way."""
-    monkeypatch.setattr(gathered_submits, "PATIENCE_SECONDS", LONG_SECONDS)
+    monkeypatch.setattr(gathered_submits, "PATIENCE_SECONDS", 60.0)
 
 
 def while_one_is_under_way(tenant: Tenant, points: Points, others: list[Callable[[], Accepted]]) -> list[Actor]:
     """Starts the others, in order, while a submit stands before its COMMIT; lets it go on when all of them wait."""
     f.submit(tenant)  # the handler's row exists
-    written, go_on = threading.Event(), threading.Event()
-
-    def wait() -> None:
-        written.set()
-        assert go_on.wait(LONG_SECONDS)
-
-    points.once("accept.before_commit", wait)
-    actors = [beside(lambda: accept(tenant, "first"))]
-    assert written.wait(LONG_SECONDS)
-    line = gathered_submits._lines[tenant.credential_id]
+    first, resume = points.pause("accept.before_commit", lambda: accept(tenant, "first"))
+    actors, line = [first], gathered_submits._lines[tenant.credential_id]
     for count, other in enumerate(others, start=1):
         actors.append(beside(other))
-        eventually(lambda count=count: len(line.waiting) == count)  # type: ignore[misc]
-    go_on.set()
+        eventually(lambda count=count: len(line.waiting) == count)
+    resume()
     return actors
 
 
@@ -128,11 +109,8 @@ def test_no_tenant_waits_for_another(database: None, points: Points, patient: No
 def held_key(tenant: Tenant) -> Iterator[Callable[[], None]]:
     """Somebody holds the record of the key `held`, until this is called."""
     f.submit(tenant, key="held")
-    with connect_outside() as other:
-        cursor = other.cursor()
-        cursor.execute("START TRANSACTION")
-        cursor.execute("SELECT 1 FROM orbit_idempotency_record WHERE idempotency_key = 'held' FOR UPDATE")
-        yield lambda: cursor.execute("COMMIT")
+    with holding("orbit_idempotency_record", "idempotency_key = 'held'") as other:
+        yield other.rollback
 
 
 ROW_LOCK = pytest.mark.mariadb_only("a row lock of somebody else is a server's")

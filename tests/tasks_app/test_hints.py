@@ -5,12 +5,17 @@ from __future__ import annotations
 import pytest
 
 from tasks_app import hints
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 
 HINT = Hint(HintKind.WORK_ADDED, task_id="t")
+
+
+def broken(hint: Hint) -> None:
+    raise RuntimeError("not my day")
 
 
 @pytest.fixture(autouse=True)
@@ -31,9 +36,6 @@ def test_every_listener_hears_every_hint_in_order_until_it_stops():
 
 def test_a_listener_that_fails_is_logged_and_the_others_hear(caplog: pytest.LogCaptureFixture):
     heard: list[Hint] = []
-
-    def broken(hint: Hint) -> None:
-        raise RuntimeError("not my day")
 
     subscribe(broken)
     subscribe(heard.append)
@@ -56,34 +58,21 @@ def test_a_listener_may_stop_listening_while_it_hears():
 
 
 def test_a_verb_whose_listener_fails_has_committed_and_answers(tenant: Tenant):
-    def broken(hint: Hint) -> None:
-        raise RuntimeError("not my day")
-
     subscribe(broken)
     assert f.state(f.submit(tenant)) == "READY"
 
 
-def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant):
-    heard: list[Hint] = []
-    f.submit(tenant)
-    offer = f.run_one(tenant)
-    subscribe(heard.append)
-    f.finish(offer)
-    freed = [hint for hint in heard if hint.kind is HintKind.PERMIT_FREED]
-    assert [(hint.queue_id, hint.namespace_id) for hint in freed] == [(tenant.queue_id, tenant.namespace_id)]
-    changed = [hint for hint in heard if hint.kind is HintKind.TASK_CHANGED]
-    assert [hint.task_id for hint in changed] == [offer.task.task_id]
+def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant, running: Offer, told: list[Hint]):
+    f.finish(running)
+    freed = [(hint.queue_id, hint.namespace_id) for hint in told if hint.kind is HintKind.PERMIT_FREED]
+    assert freed == [(tenant.queue_id, tenant.namespace_id)]
+    assert [hint.task_id for hint in told if hint.kind is HintKind.TASK_CHANGED] == [running.task.task_id]
 
 
-@pytest.mark.parametrize(("next_key", "is_told"), [("k", False), ("another", True), (None, True)])
-def test_a_permit_that_the_same_transaction_takes_again_is_not_told(
-    tenant: Tenant, next_key: str | None, is_told: bool
-):
-    heard: list[Hint] = []
-    f.submit(tenant, resource_key="k")
-    report = f.report_of(f.run_one(tenant))
+@pytest.mark.parametrize("next_key", ["k", "another", None])
+def test_a_permit_that_the_same_transaction_takes_again_is_not_told(tenant: Tenant, told: list[Hint], next_key: str):
+    report = f.report_of(f.running(tenant, resource_key="k"))
     f.submit(tenant, resource_key=next_key)
-    subscribe(heard.append)
     _, outcome = finish_and_claim([report], f.order(tenant))
-    assert outcome is not None and len(outcome.offers) == 1
-    assert any(hint.kind is HintKind.PERMIT_FREED for hint in heard) is is_told
+    assert len(outcome.offers) == 1
+    assert any(hint.kind is HintKind.PERMIT_FREED for hint in told) is (next_key != "k")

@@ -137,9 +137,8 @@ def test_a_node_with_a_wrong_clock_decides_by_the_databases(
 ):
     real = instants.process_now_us
     monkeypatch.setattr(transactions, "process_now_us", lambda: real() + skew_us)
-    task_id = f.submit(tenant, expires_in_ms=60_000)
-    offer = f.run_one(tenant)
+    offer = f.running(tenant, expires_in_ms=60_000)
     assert f.sweep() == 0
-    assert abs(f.row(task_id).lease_until - real()) < 60_000_000
+    assert abs(f.row(offer).lease_until - real()) < 60_000_000
     assert f.renew(offer).answer.name == "RENEWED"
     assert f.finish(offer).answer.name == "COMMITTED"

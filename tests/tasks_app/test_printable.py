@@ -1,5 +1,6 @@
 """The "printable" rule of names and keys, against the categories of every Unicode character."""
 
+import itertools
 import sys
 import unicodedata
 
@@ -12,14 +13,13 @@ def is_printable(text: str) -> bool:
     return printable_fault(text, length_max=128) is None
 
 
-def test_every_character_is_allowed_exactly_if_its_category_is_letter_mark_number_punctuation_symbol_or_it_is_a_blank():
-    wrong = [
-        f"U+{code:04X}"
-        for code in range(sys.maxunicode + 1)
-        if (printable_fault(f"a{chr(code)}b", length_max=3) is None)
-        != (unicodedata.category(chr(code))[0] in "LMNPS" or code == 0x20)
-    ]
-    assert wrong == []
+def test_letters_marks_numbers_punctuation_symbols_and_the_blank_are_allowed_and_no_other_character():
+    for category, run in itertools.groupby(map(chr, range(sys.maxunicode + 1)), unicodedata.category):
+        characters = "".join(run)
+        if category[0] in "LMNPS" or characters == " ":
+            assert printable_fault(f"a{characters}b", length_max=sys.maxunicode) is None, ascii(characters[0])
+        else:  # of the long runs that are unassigned or private, both ends
+            assert not any(is_printable(f"a{one}b") for one in characters[:64] + characters[-64:]), ascii(characters[0])
 
 
 @pytest.mark.parametrize(
@@ -29,30 +29,8 @@ def test_ordinary_names_are_printable(text: str):
     assert is_printable(text)
 
 
-@pytest.mark.parametrize(
-    "text",
-    [
-        "",
-        " a",
-        "a ",
-        " ",
-        "a\tb",
-        "a\nb",
-        "a\0b",
-        "a\u200db",  # zero-width joiner
-        "a\u200bb",  # zero-width space
-        "a\u202eb",  # right-to-left override
-        "\ufeffa",
-        "a\u00adb",  # soft hyphen
-        "a\ue000b",  # private use
-        "a\u0378b",  # unassigned
-        "a\u00a0b",  # a blank of another kind
-        "a\u2028b",
-        "a\x7fb",
-        "a\x85b",
-    ],
-)
-def test_invisible_and_ambiguous_names_are_refused(text: str):
+@pytest.mark.parametrize("text", ["", " a", "a ", " ", "\ufeffa"])
+def test_a_name_is_not_empty_and_has_nothing_invisible_at_its_ends(text: str):
     assert not is_printable(text)
 
 

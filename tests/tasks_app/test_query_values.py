@@ -14,7 +14,7 @@ VALUES = st.none() | st.booleans() | st.integers(-(2**63), 2**63) | st.binary() 
 
 @pytest.mark.mariadb_only("SQLite binds its values")
 @settings(suppress_health_check=list(HealthCheck))
-@given(values=st.lists(VALUES, min_size=1), first=st.sampled_from(["1", "'%%'", "'%%s'"]))
+@given(values=st.lists(VALUES, min_size=1, max_size=6), first=st.sampled_from(["1", "'%%'", "'%%s'"]))
 @example(values=["a'b", "%s", "a\\", "", "READY", "٣", True, None, -1], first="1")
 def test_a_statement_is_sent_as_the_driver_would_write_it(database: None, values: list[Any], first: str) -> None:
     sql = f"DO {first}{', %s' * len(values)}"

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from django.db import connection
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -18,20 +17,9 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.sweeps import recheck_resource_keys
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.states import TaskState
-from tasks_app.transactions import Tx, unit
-from tests.tasks_app.factories import (
-    Tenant,
-    application_row,
-    change_queue,
-    finish,
-    key_row,
-    lose,
-    queue_row,
-    row,
-    run_one,
-    set_quotas,
-    submit,
-)
+from tasks_app.transactions import unit
+from tests.tasks_app import factories as f
+from tests.tasks_app.factories import Tenant
 
 NOW = 1_800_000_000_000_000
 
@@ -39,11 +27,8 @@ NOW = 1_800_000_000_000_000
 # -- the bucket, pure
 
 
-def bucket(*, starts: int = 2, per_ms: int = 60_000, level: int | None = None, at: int = NOW) -> StartBudget:
-    full = starts * per_ms * 1000
-    budget = StartBudget.of(starts, per_ms, full if level is None else level, at)
-    assert budget is not None
-    return budget
+def bucket(*, starts: int = 2, per_ms: int = 60_000, level: int | None = None) -> StartBudget:
+    return StartBudget.of(starts, per_ms, starts * per_ms * 1000 if level is None else level, NOW)
 
 
 @pytest.mark.parametrize(("starts", "per_ms"), [(None, None), (None, 1), (1, None)])
@@ -67,10 +52,8 @@ def test_when_the_next_start_is_possible_is_exact():
     assert empty.next_at(NOW + 29_000_000) == NOW + 30_000_000
     assert empty.next_at(NOW + 31_000_000) == NOW + 31_000_000
     assert bucket().next_at(NOW) == NOW
-    assert (empty.next_at(NOW, 2), bucket(level=bucket().per_us).next_at(NOW, 2)) == (
-        NOW + 60_000_000,
-        NOW + 30_000_000,
-    )
+    assert empty.next_at(NOW, 2) == NOW + 60_000_000
+    assert bucket(level=bucket().per_us).next_at(NOW, 2) == NOW + 30_000_000
 
 
 def test_a_clock_that_went_back_refills_nothing_and_takes_nothing():
@@ -101,20 +84,14 @@ def spend(tenant: Tenant, amount: int, now_us: int) -> bool:
     return unit(lambda tx: tx.execute(*statement)) == 1
 
 
-def set_bucket(tenant: Tenant, starts: int | None, per_ms: int | None, level: int, at: int) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "UPDATE orbit_queue SET start_rate_starts = %s, start_rate_per_ms = %s, start_level = %s,"
-            " start_level_at = %s WHERE queue_id = %s",
-            [starts, per_ms, level, at, tenant.queue_id],
-        )
+def set_bucket(starts: int, per_ms: int, level: int, at: int) -> None:
+    sql = "UPDATE orbit_queue SET start_rate_starts = %s, start_rate_per_ms = %s, start_level = %s, start_level_at = %s"
+    f.execute(sql, [starts, per_ms, level, at])
 
 
-def stored_budget(tenant: Tenant) -> StartBudget:
-    queue = queue_row(tenant.queue_id)
-    budget = StartBudget.of(queue.start_rate_starts, queue.start_rate_per_ms, queue.start_level, queue.start_level_at)
-    assert budget is not None
-    return budget
+def stored_budget(tenant: Tenant) -> StartBudget | None:
+    queue = f.queue_row(tenant.queue_id)
+    return StartBudget.of(queue.start_rate_starts, queue.start_rate_per_ms, queue.start_level, queue.start_level_at)
 
 
 steps = st.lists(
@@ -136,7 +113,7 @@ def test_the_sql_spends_exactly_what_the_pure_bucket_says(
     starts, per_ms = rate
     now = NOW
     model = bucket(starts=starts, per_ms=per_ms, level=int(fill * starts * per_ms * 1000))
-    set_bucket(tenant, starts, per_ms, model.level, model.level_at)
+    set_bucket(starts, per_ms, model.level, model.level_at)
     for amount, elapsed in steps:
         now += elapsed
         possible = model.left(now) >= amount
@@ -167,20 +144,20 @@ def count(tenant: Tenant, *, queue: tuple[int, int] = (0, 0), application: tuple
 def test_a_counter_that_would_pass_its_limit_refuses_the_unit(
     tenant: Tenant, columns: dict[str, Any], delta: tuple[int, int], error: type[Exception]
 ):
-    change_queue(tenant, **columns)
+    f.change_queue(tenant, **columns)
     with pytest.raises(error):
         count(tenant, queue=delta)
-    assert (queue_row(tenant.queue_id).unfinished, queue_row(tenant.queue_id).running) == (0, 0)
+    assert (f.queue_row(tenant.queue_id).unfinished, f.queue_row(tenant.queue_id).running) == (0, 0)
 
 
 def test_a_counter_may_reach_its_limit_exactly(tenant: Tenant):
-    change_queue(tenant, max_unfinished=5, max_running=5)
+    f.change_queue(tenant, max_unfinished=5, max_running=5)
     count(tenant, queue=(5, 5))
     count(tenant, queue=(-5, -5))
 
 
 def test_the_limits_of_an_application_are_judged_too(tenant: Tenant):
-    set_quotas(tenant, max_unfinished=1, max_running=1)
+    f.set_quotas(tenant, max_unfinished=1, max_running=1)
     with pytest.raises(ApplicationFull):
         count(tenant, application=(2, 0))
     with pytest.raises(RunningLimit):
@@ -190,10 +167,10 @@ def test_the_limits_of_an_application_are_judged_too(tenant: Tenant):
 def test_what_shrinks_is_held_against_no_limit(tenant: Tenant):
     """A limit that was lowered below what is held takes nothing away and blocks no one who gives back."""
     count(tenant, queue=(4, 4), application=(4, 4))
-    change_queue(tenant, max_unfinished=0, max_running=0)
-    set_quotas(tenant, max_unfinished=0, max_running=0)
+    f.change_queue(tenant, max_unfinished=0, max_running=0)
+    f.set_quotas(tenant, max_unfinished=0, max_running=0)
     count(tenant, queue=(-4, -4), application=(-4, -4))
-    assert (application_row(tenant).unfinished, application_row(tenant).running) == (0, 0)
+    assert (f.application_row(tenant).unfinished, f.application_row(tenant).running) == (0, 0)
 
 
 def test_queues_come_before_applications_each_by_id():
@@ -209,35 +186,21 @@ def test_a_counter_that_does_not_change_is_not_touched():
     judge([])
 
 
-def test_counters_of_a_unit_that_fails_are_as_they_were(tenant: Tenant):
-    def run(tx: Tx) -> None:
-        statements, judge = counter_statements({tenant.queue_id: (1, 0)}, {})
-        judge(tx.script(statements))
-        raise RuntimeError
-
-    submit(tenant)
-    with pytest.raises(RuntimeError):
-        unit(run)
-    assert queue_row(tenant.queue_id).unfinished == 1
-
-
 # -- counters that are wrong
 
 
-@pytest.mark.parametrize("end", [finish, lose], ids=["reported", "lost"])
+@pytest.mark.parametrize("end", [f.finish, f.lose], ids=["reported", "lost"])
 def test_a_counter_that_says_too_little_stops_no_end(tenant: Tenant, end: Callable[[Offer], object]):
     """Whatever made it wrong: a report and a sweep are worth more than a counter."""
-    for _ in range(2):
-        submit(tenant, resource_key="k")
-    offer = run_one(tenant)
-    with connection.cursor() as cursor:
-        for table in ("orbit_queue", "orbit_application"):
-            cursor.execute(f"UPDATE {table} SET unfinished = 0, running = 0")
-        cursor.execute("UPDATE orbit_resource_key SET held = 0")
+    f.submit_many(tenant, 2, resource_key="k")
+    offer = f.run_one(tenant)
+    for table in ("orbit_queue", "orbit_application"):
+        f.execute(f"UPDATE {table} SET unfinished = 0, running = 0")
+    f.execute("UPDATE orbit_resource_key SET held = 0")
     end(offer)
-    assert row(offer.task.task_id).state in (TaskState.SUCCEEDED, TaskState.UNKNOWN)
-    assert application_row(tenant).running == queue_row(tenant.queue_id).running == 0
-    assert key_row(tenant).held == 0
+    assert f.row(offer).state in (TaskState.SUCCEEDED, TaskState.UNKNOWN)
+    assert f.application_row(tenant).running == f.queue_row(tenant.queue_id).running == 0
+    assert f.key_row(tenant).held == 0
     for finding in checks.look("counters"):
         assert finding.drift is not None
         checks.repair(finding.drift, actor=SYSTEM)

@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tasks_app.attempt_items import StepEvent
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, QueueFull, RevisionConflict
 from tasks_app.states import Lane, TaskState
@@ -18,12 +19,8 @@ from tests.tasks_app.factories import Tenant
 S = TaskState
 
 
-def unknown(tenant: Tenant, **fields: object) -> str:
-    """A task of which nobody knows what became."""
-    task_id = f.submit(tenant, **fields)
-    f.lose(f.run_one(tenant))
-    assert f.state(task_id) is S.UNKNOWN
-    return task_id
+def unknown(tenant: Tenant, **fields: object) -> Offer:
+    return f.in_state(tenant, S.UNKNOWN, **fields)
 
 
 def test_unknown_keeps_its_resource_key_and_counts_as_unfinished_and_holds_no_running_permit(tenant: Tenant):
@@ -37,10 +34,10 @@ def test_unknown_keeps_its_resource_key_and_counts_as_unfinished_and_holds_no_ru
 
 
 def test_a_waiter_of_the_key_waits_until_the_unknown_one_is_settled(tenant: Tenant):
-    task_id = unknown(tenant, resource_key="k")
+    offer = unknown(tenant, resource_key="k")
     waiting = f.submit(tenant, resource_key="k")
     assert (f.row(waiting).lane, f.claim_ids(tenant)) == (Lane.HELD, [])
-    f.reconcile(tenant, task_id, Decision.SUCCEEDED)
+    f.reconcile(tenant, offer, Decision.SUCCEEDED)
     assert f.claim_ids(tenant) == [waiting]
 
 
@@ -51,10 +48,10 @@ def test_a_waiter_of_the_key_waits_until_the_unknown_one_is_settled(tenant: Tena
 def test_a_decision_settles_the_task_and_tells_who_and_why(
     tenant: Tenant, decision: Decision, state: TaskState, unfinished: int
 ):
-    task_id = unknown(tenant)
-    revision = f.row(task_id).revision
-    settled = f.reconcile(tenant, task_id, decision, reason="the bank says so")
-    task = f.row(task_id)
+    offer = unknown(tenant)
+    revision = f.row(offer).revision
+    settled = f.reconcile(tenant, offer, decision, reason="the bank says so")
+    task = f.row(offer)
     assert (settled.state, task.state, task.revision) == (state, state, revision + 1)
     assert f.queue_row(tenant.queue_id).unfinished == unfinished
     event = f.rows_of("orbit_event", "type = 'RECONCILED'")[0]
@@ -67,43 +64,38 @@ def test_a_decision_settles_the_task_and_tells_who_and_why(
 
 def test_a_retry_gives_one_more_start_whatever_the_retry_mode(tenant: Tenant):
     """A NEVER task has one start, plus one for each RETRY decision."""
-    task_id = unknown(tenant)
+    offer = unknown(tenant)
     for round_ in (2, 3):
-        f.reconcile(tenant, task_id, Decision.RETRY)
-        task = f.row(task_id)
+        f.reconcile(tenant, offer, Decision.RETRY)
+        task = f.row(offer)
         assert (task.max_attempts, task.attempts, task.retry_mode) == (round_, round_ - 1, "NEVER")
         f.lose(f.run_one(tenant))
-        assert f.state(task_id) is S.UNKNOWN
+        assert f.state(offer) is S.UNKNOWN
 
 
 def test_a_retry_goes_through_its_key_like_any_other_waiter(tenant: Tenant):
-    task_id = unknown(tenant, resource_key="k")
+    offer = unknown(tenant, resource_key="k")
     waiting = f.submit(tenant, resource_key="k", priority=9)
-    f.reconcile(tenant, task_id, Decision.RETRY)
+    f.reconcile(tenant, offer, Decision.RETRY)
     assert f.claim_ids(tenant, limit=2) == [waiting], "the freed permit goes to whom the order puts first"
-    assert f.row(task_id).lane == Lane.HELD
+    assert f.row(offer).lane == Lane.HELD
 
 
 def test_a_retry_stands_above_a_deadline_that_passed_meanwhile_and_a_cancel(tenant: Tenant):
-    task_id = f.submit(tenant, expires_in_ms=3_600_000)
-    offer = f.run_one(tenant)
-    f.cancel(tenant, task_id)
-    f.pass_deadline(task_id)
+    offer = f.running(tenant, expires_in_ms=3_600_000)
+    f.cancel(tenant, offer)
+    f.pass_deadline(offer)
     f.lose(offer)
-    assert f.state(task_id) is S.UNKNOWN
-    f.reconcile(tenant, task_id, Decision.RETRY)
+    assert f.state(offer) is S.UNKNOWN
+    f.reconcile(tenant, offer, Decision.RETRY)
     assert f.finish(f.run_one(tenant)).state is S.SUCCEEDED
 
 
 def test_of_two_simultaneous_decisions_one_counts(tenant: Tenant):
-    task_id = unknown(tenant)
-    revision = f.row(task_id).revision
-    outcomes = together(
-        [
-            lambda decision=decision: f.reconcile(tenant, task_id, decision, revision=revision)
-            for decision in (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)
-        ]
-    )
+    offer = unknown(tenant)
+    revision = f.row(offer).revision
+    decisions = (Decision.SUCCEEDED, Decision.FAILED, Decision.RETRY)
+    outcomes = together([lambda one=one: f.reconcile(tenant, offer, one, revision=revision) for one in decisions])
     errors = [outcome for outcome in outcomes if isinstance(outcome, Exception)]
     assert [type(error) for error in errors] == [FailedPrecondition] * 2
     assert len(f.rows_of("orbit_event", "type = 'RECONCILED'")) == 1
@@ -115,29 +107,28 @@ def test_of_two_simultaneous_decisions_one_counts(tenant: Tenant):
 def test_a_decision_whose_answer_was_lost_is_made_once_and_told(
     tenant: Tenant, proxy: MysqlProxy, when: When, decision: Decision
 ):
-    task_id = f.submit(tenant)
-    offer = f.run_one(tenant)
+    offer = f.running(tenant)
     if decision is Decision.CONTINUE:  # behind a step of which nobody knows whether it happened
         f.step(offer, "charge", StepEvent.BEGUN)
     f.lose(offer)
     proxy.lose(Loss(when))
-    settled = f.reconcile(tenant, task_id, decision, step="charge" if decision is Decision.CONTINUE else None)
-    assert settled.state is f.state(task_id)
+    settled = f.reconcile(tenant, offer, decision, step="charge" if decision is Decision.CONTINUE else None)
+    assert settled.state is f.state(offer)
     assert len(f.rows_of("orbit_event", "type = 'RECONCILED'")) == 1
 
 
 @pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
 def test_somebody_elses_decision_is_not_taken_for_ones_own(tenant: Tenant, proxy: MysqlProxy):
     """The lost decision did not take effect, and another person decided before the look-up."""
-    task_id = unknown(tenant)
-    revision = f.row(task_id).revision
-    proxy.lose(Loss(When.BEFORE, then=lambda: _decided_by_another(tenant, task_id, revision)))
+    offer = unknown(tenant)
+    revision = f.row(offer).revision
+    proxy.lose(Loss(When.BEFORE, then=lambda: _decided_by_another(tenant, offer, revision)))
     with pytest.raises((FailedPrecondition, RevisionConflict)):
-        f.reconcile(tenant, task_id, Decision.SUCCEEDED)
-    assert f.state(task_id) is S.FAILED
+        f.reconcile(tenant, offer, Decision.SUCCEEDED)
+    assert f.state(offer) is S.FAILED
 
 
-def _decided_by_another(tenant: Tenant, task_id: str, revision: int) -> None:
+def _decided_by_another(tenant: Tenant, offer: Offer, revision: int) -> None:
     # It gets the row's lock when the server sees the lost connection close, ahead of the look-up, which comes later.
-    beside(lambda: f.reconcile(tenant, task_id, Decision.FAILED, revision=revision, reason="somebody else"))
+    beside(lambda: f.reconcile(tenant, offer, Decision.FAILED, revision=revision, reason="somebody else"))
     await_lock_wait()

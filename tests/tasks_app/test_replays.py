@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Callable
 from typing import Any
 
 import pytest
-from django.db import connection
 
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.batches import Verdict
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replays import ReplayedItem, SelectionOrder
-from tasks_app.domain.tenants.credentials import Principal, operator_of
+from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.endings import Report
 from tasks_app.errors import (
     AlreadyExists,
@@ -26,52 +26,26 @@ from tasks_app.errors import (
 )
 from tasks_app.models import ActorKind
 from tasks_app.states import TaskState
+from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
-from tests.tasks_app.factories import (
-    SAFE_AT_ONCE,
-    Tenant,
-    cancel,
-    change_queue,
-    events_of,
-    finish,
-    lose,
-    make_credential,
-    make_tenant,
-    now,
-    reconcile,
-    revoke,
-    row,
-    rows_of,
-    run_one,
-    set_columns,
-    snapshot,
-    submit,
-    sweep,
-)
+from tests.tasks_app.factories import SAFE_AT_ONCE, Tenant, finish, row, rows_of, run_one, submit
 
 
 def failed(tenant: Tenant, **fields: Any) -> str:
     """A dead letter."""
-    task_id = submit(tenant, **fields)
-    more = {"queue_ids": [fields["queue_id"]]} if "queue_id" in fields else {}
-    handlers = {"handlers": [fields["handler"]]} if "handler" in fields else {}
-    finish(run_one(tenant, **more, **handlers), Report.FAILED, retryable=False)
-    assert row(task_id).state == TaskState.FAILED
-    return task_id
+    return f.id_of(f.in_state(tenant, TaskState.FAILED, **fields))
 
 
 def expired(tenant: Tenant) -> str:
     task_id = submit(tenant, expires_in_ms=60_000)
-    accepted_at = now() - 61_000_000
-    set_columns(task_id, created_at=accepted_at, available_at=accepted_at, deadline_at=accepted_at + 60_000_000)
-    sweep()
+    accepted_at = f.now() - 61_000_000
+    f.set_columns(task_id, created_at=accepted_at, available_at=accepted_at, deadline_at=accepted_at + 60_000_000)
+    f.sweep()
     return task_id
 
 
 def canceled(tenant: Tenant) -> str:
-    task_id = submit(tenant)
-    cancel(tenant, task_id)
-    return task_id
+    return f.in_state(tenant, TaskState.CANCELED)
 
 
 def replay(tenant: Tenant, source_id: str, *, key: str = "again", **more: Any) -> str:
@@ -80,11 +54,8 @@ def replay(tenant: Tenant, source_id: str, *, key: str = "again", **more: Any) -
 
 
 def refusal(act: Callable[[], Any], kind: type[OrbitError]) -> OrbitError:
-    """The error of an act that changes nothing."""
-    before = snapshot()
-    with pytest.raises(kind) as refused:
+    with f.refused(kind) as refused:
         act()
-    assert snapshot() == before
     return refused.value
 
 
@@ -104,8 +75,8 @@ def test_a_task_that_ended_without_success_is_submitted_again(tenant: Tenant, en
     assert (new.state, new.revision, new.attempts, new.replayed_from) == (TaskState.READY, 1, 0, source_id)
     assert (old.state, old.replayed_as, old.revision) == (before.state, new_id, before.revision + 1)
     assert old.attention is None, "it left the dead letters"
-    assert events_of(source_id)[-1] == "REPLAYED"
-    assert events_of(new_id) == ["ACCEPTED"]
+    assert f.events_of(source_id)[-1] == "REPLAYED"
+    assert f.events_of(new_id) == ["ACCEPTED"]
 
 
 def test_the_new_task_asks_for_what_the_old_one_asked_for(tenant: Tenant) -> None:
@@ -129,15 +100,14 @@ def test_the_new_task_asks_for_what_the_old_one_asked_for(tenant: Tenant) -> Non
 
 
 def test_priority_is_kept_in_a_strict_namespace_whose_default_is_another(database: None) -> None:
-    tenant = make_tenant(policy="STRICT", default_priority=5)
+    tenant = f.make_tenant(policy="STRICT", default_priority=5)
     assert row(replay(tenant, failed(tenant, priority=-3))).priority == -3
 
 
 def test_an_attempt_that_an_operator_added_is_not_asked_for_again(tenant: Tenant) -> None:
     """NEVER means one start; after a RETRY decision the row says two, which no submit may ask for."""
-    task_id = submit(tenant)
-    lose(run_one(tenant))
-    reconcile(tenant, task_id, Decision.RETRY)
+    task_id = f.id_of(f.in_state(tenant, TaskState.UNKNOWN))
+    f.reconcile(tenant, task_id, Decision.RETRY)
     finish(run_one(tenant), Report.FAILED)
     assert row(task_id).max_attempts == 2
     assert row(replay(tenant, task_id)).max_attempts == 1
@@ -159,60 +129,41 @@ def test_a_replay_that_failed_can_be_replayed_itself(tenant: Tenant) -> None:
 def test_receipt_outlives_the_old_task(tenant: Tenant) -> None:
     source_id = failed(tenant)
     new_id = replay(tenant, source_id)
-    delete_task(source_id)
-    replayed = replays.replay(tenant.principal, source_id, key="again")
-    assert replayed.task_id == new_id
-    with pytest.raises(NotFound):
-        replay(tenant, source_id, key="another")
-    delete_records(source_id)
+    prune(source_id)
+    assert replay(tenant, source_id) == new_id
+    refusal(lambda: replay(tenant, source_id, key="another"), NotFound)
 
 
-def delete_task(task_id: str) -> None:
-    """As retention does, but for the receipt."""
-    with connection.cursor() as cursor:
-        cursor.execute("DELETE FROM orbit_task WHERE task_id = %s", [task_id])
-        cursor.execute("DELETE FROM orbit_attempt WHERE task_id = %s", [task_id])
-        cursor.execute("DELETE FROM orbit_event WHERE task_id = %s", [task_id])
+def prune(task_id: str) -> None:
+    for table in ("orbit_task", "orbit_attempt", "orbit_event", "orbit_idempotency_record"):
+        f.execute(f"DELETE FROM {table} WHERE task_id = %s", [task_id])
 
 
-def delete_records(task_id: str) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute("DELETE FROM orbit_idempotency_record WHERE task_id = %s", [task_id])
-
-
-@pytest.mark.parametrize("state", ["READY", "RUNNING", "UNKNOWN", "SUCCEEDED"])
-def test_other_states_cannot_be_replayed(tenant: Tenant, state: str) -> None:
-    task_id = submit(tenant)
-    if state != "READY":
-        offer = run_one(tenant)
-        if state == "UNKNOWN":
-            lose(offer)
-        if state == "SUCCEEDED":
-            finish(offer)
-    assert row(task_id).state == state
-    error = refusal(lambda: replay(tenant, task_id), FailedPrecondition)
-    assert error.details[0]["state"] == state
+@pytest.mark.parametrize("state", [TaskState.READY, TaskState.RUNNING, TaskState.UNKNOWN, TaskState.SUCCEEDED])
+def test_other_states_cannot_be_replayed(tenant: Tenant, state: TaskState) -> None:
+    task_id = f.id_of(f.in_state(tenant, state))
+    assert refusal(lambda: replay(tenant, task_id), FailedPrecondition).details[0]["state"] == state
 
 
 def test_rights_are_looked_at_in_the_unit(tenant: Tenant) -> None:
     source_id = failed(tenant)
-    reader = make_credential(tenant, actions=["tasks:submit", "tasks:read"])
+    reader = f.make_credential(tenant, actions=["tasks:submit", "tasks:read"])
     refusal(lambda: replay(tenant, source_id, principal=reader), PermissionDenied)
-    revoke(tenant)
+    f.revoke(tenant)
     refusal(lambda: replay(tenant, source_id), Unauthenticated)
 
 
 def test_replayed_before_is_said_even_when_the_queue_is_full(tenant: Tenant) -> None:
     source_id = failed(tenant)
     replay(tenant, source_id)
-    change_queue(tenant, max_unfinished=0)
+    f.change_queue(tenant, max_unfinished=0)
     refusal(lambda: replay(tenant, source_id, key="another"), AlreadyExists)
     assert replay(tenant, source_id)
 
 
 def test_an_operator_replays_without_a_credential(tenant: Tenant) -> None:
     source_id = failed(tenant)
-    revoke(tenant)
+    f.revoke(tenant)
     user = Actor(ActorKind.USER, "ada")
     new_id = replay(tenant, source_id, principal=operator_of(tenant.namespace_id), actor=user)
     entries = rows_of("orbit_audit_entry", "object_id IN (%s, %s) AND actor = 'ada'", [source_id, new_id])
@@ -224,7 +175,7 @@ def test_an_operator_replays_without_a_credential(tenant: Tenant) -> None:
 
 def test_many_keys_at_once_make_one_task_and_name_it(tenant: Tenant) -> None:
     source_id = failed(tenant)
-    answers = together([lambda key=f"key {n}": replay(tenant, source_id, key=key.replace(" ", "-")) for n in range(6)])
+    answers = together([lambda n=n: replay(tenant, source_id, key=f"key-{n}") for n in range(6)])
     (new,) = rows_of("orbit_task", "replayed_from = %s", [source_id])
     assert answers.count(new.task_id) == 1
     others = [answer for answer in answers if answer != new.task_id]
@@ -234,17 +185,9 @@ def test_many_keys_at_once_make_one_task_and_name_it(tenant: Tenant) -> None:
 # -- many
 
 
-def replay_many(
-    tenant: Tenant, *, key: str = "all", principal: Principal | None = None, stop_after: int | None = None, **order: Any
-) -> list[ReplayedItem]:
-    asked: list[None] = []
-
-    def is_over() -> bool:
-        asked.append(None)
-        return stop_after is not None and len(asked) > stop_after
-
-    wanted = SelectionOrder(**{"queue_id": tenant.queue_id, "limit": 500, **order})
-    return replays.replay_many(principal or tenant.principal, wanted, key=key, is_over=is_over)
+def replay_many(tenant: Tenant, *, key: str = "all", stop_after: int = 500, **order: Any) -> list[ReplayedItem]:
+    asked, wanted = itertools.count(), SelectionOrder(tenant.queue_id, **order)
+    return replays.replay_many(tenant.principal, wanted, key=key, is_over=lambda: next(asked) >= stop_after)
 
 
 def verdicts(items: list[ReplayedItem]) -> list[str]:
@@ -256,7 +199,9 @@ def test_replays_the_dead_letters_of_a_queue_oldest_first(tenant: Tenant) -> Non
     submit(tenant)
     canceled(tenant)
     finish(run_one(tenant))
-    failed(tenant, queue_id=tenant.queue())
+    other = tenant.queue()
+    submit(tenant, queue_id=other)
+    finish(run_one(tenant, queue_ids=[other]), Report.FAILED)
 
     items = replay_many(tenant)
 
@@ -300,7 +245,7 @@ def test_one_replayed_by_another_hand_is_refused_and_does_not_stop_the_others(te
 
 def test_a_credential_revoked_midway_ends_it(tenant: Tenant, points: Any) -> None:
     [failed(tenant) for _ in range(3)]
-    points.once("accept.committed", lambda: revoke(tenant))
+    points.once("accept.committed", lambda: f.revoke(tenant))
     items = replay_many(tenant)
     assert verdicts(items) == ["ACCEPTED", "REJECTED", "NOT_ATTEMPTED"]
     assert isinstance(items[1].result.error, Unauthenticated)
@@ -327,20 +272,17 @@ def test_one_key_twice_at_once_freezes_one_selection(tenant: Tenant) -> None:
 def test_a_pruned_source_keeps_its_receipt(tenant: Tenant) -> None:
     source_id = failed(tenant)
     (first,) = replay_many(tenant)
-    delete_task(source_id)
+    prune(source_id)
     (again,) = replay_many(tenant)
-    assert again.result.verdict is Verdict.ACCEPTED
-    assert again.result.receipt and first.result.receipt
-    assert again.result.receipt.task_id == first.result.receipt.task_id
-    delete_records(source_id)
+    assert (again.result.verdict, again.result.receipt.task_id) == (Verdict.ACCEPTED, first.result.receipt.task_id)
 
 
 # -- dismiss
 
 
-def dismiss(tenant: Tenant, task_id: str, *, revision: int | None = None, principal: Principal | None = None) -> Any:
+def dismiss(tenant: Tenant, task_id: str, *, revision: int | None = None) -> None:
     seen = row(task_id).revision if revision is None else revision
-    return replays.dismiss(principal or tenant.principal, task_id, revision=seen, reason="not needed", actor=SYSTEM)
+    replays.dismiss(tenant.principal, task_id, revision=seen, reason="not needed", actor=SYSTEM)
 
 
 def test_a_dismissed_task_can_still_be_replayed(tenant: Tenant) -> None:
@@ -373,7 +315,6 @@ def test_a_replay_is_taken_back_until_the_new_task_starts(tenant: Tenant):
         replays.undo(tenant.principal, source, actor=SYSTEM)
     second = replays.replay(tenant.principal, source, key="two", actor=SYSTEM).task_id
     run_one(tenant)
-    before = snapshot()
-    with pytest.raises(FailedPrecondition, match="has started"):
+    with f.refused(FailedPrecondition, match="has started"):
         replays.undo(tenant.principal, source, actor=SYSTEM)
-    assert snapshot() == before and row(source).replayed_as == second
+    assert row(source).replayed_as == second

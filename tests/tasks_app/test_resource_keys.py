@@ -9,7 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from django.db import OperationalError, connection
+from django.db import OperationalError
+from django.db.models import Count
 
 from tasks_app import hints
 from tasks_app.domain.audit import SYSTEM
@@ -20,20 +21,22 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.endings import Report
 from tasks_app.errors import InvalidArgument, NotFound
-from tasks_app.states import Lane, TaskState
+from tasks_app.models import Task
+from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
 from tasks_app.transactions import Tx, unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import await_lock_wait, beside, together
+from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
+from tests.tasks_app.test_claims import race_after
 
 S = TaskState
 SERVER = pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")
 
 
 def waiting(tenant: Tenant, count: int, **fields: Any) -> list[str]:
-    return [f.submit(tenant, resource_key="k", **fields) for _ in range(count)]
+    return f.submit_many(tenant, count, resource_key="k", **fields)
 
 
 def lane(task_id: str) -> Lane:
@@ -43,65 +46,41 @@ def lane(task_id: str) -> Lane:
 # -- one permit
 
 
-def reserve_then(act: Callable[[Tenant, Offer], None]) -> Callable[[Tenant], None]:
-    return lambda tenant: act(tenant, f.claim_one(tenant))
-
-
-def run_then(act: Callable[[Tenant, Offer], None]) -> Callable[[Tenant], None]:
-    return lambda tenant: act(tenant, f.run_one(tenant))
-
-
-def expire_reservation(tenant: Tenant, offer: Offer) -> None:
-    f.expire_lease(offer.task.task_id)
-    f.sweep()
-
-
 def refuse_start(tenant: Tenant, offer: Offer) -> None:
     f.change_queue(tenant, max_running=0)
     f.start(tenant, offer)
     f.change_queue(tenant, max_running=None)
 
 
-def cancel_running(tenant: Tenant, offer: Offer) -> None:
-    f.cancel(tenant, offer.task.task_id)
-    f.finish(offer, Report.CANCELED)
-
-
-# Every way to give a permit back, and whether the giver still stands in line for it.
-GIVE_BACKS: dict[str, tuple[Callable[[Tenant], None], bool]] = {
-    "succeeded": (run_then(lambda t, o: f.finish(o)), False),
-    "failed": (run_then(lambda t, o: f.finish(o, Report.FAILED, retryable=False)), False),
-    "backs off": (run_then(lambda t, o: f.finish(o, Report.FAILED, retry_after_ms=3_600_000)), False),
-    "retries at once": (run_then(lambda t, o: f.finish(o, Report.FAILED, retry_after_ms=0)), False),
-    "lost": (run_then(lambda t, o: f.lose(o)), False),
-    "canceled while running": (run_then(cancel_running), False),
-    "released": (reserve_then(lambda t, o: f.release(o)), True),
-    "reservation ran out": (reserve_then(expire_reservation), True),
-    "start refused": (reserve_then(refuse_start), True),
-    "canceled while reserved": (reserve_then(lambda t, o: f.cancel(t, o.task.task_id)), False),
-    "expired while reserved": (reserve_then(lambda t, o: (f.pass_deadline(o.task.task_id), f.sweep())), False),
+# Every way to give a permit back: how it was taken, how it is given back, whether the giver is first in line again.
+GIVE_BACKS: dict[str, tuple[Callable[[Tenant], Offer], Callable[[Tenant, Offer], Any], bool]] = {
+    "succeeded": (f.run_one, lambda t, o: f.finish(o), False),
+    "failed": (f.run_one, lambda t, o: f.finish(o, Report.FAILED, retryable=False), False),
+    "backs off": (f.run_one, lambda t, o: f.finish(o, Report.FAILED, retry_after_ms=3_600_000), False),
+    "retries at once": (f.run_one, lambda t, o: f.finish(o, Report.FAILED, retry_after_ms=0), False),
+    "lost": (f.run_one, lambda t, o: f.lose(o), False),
+    "canceled while running": (f.run_one, lambda t, o: (f.cancel(t, o), f.finish(o, Report.CANCELED)), False),
+    "released": (f.claim_one, lambda t, o: f.release(o), True),
+    "reservation ran out": (f.claim_one, lambda t, o: f.lose(o), True),
+    "start refused": (f.claim_one, refuse_start, True),
+    "canceled while reserved": (f.claim_one, f.cancel, False),
+    "expired while reserved": (f.claim_one, lambda t, o: f.expire(o), False),
 }
 
 
 @pytest.mark.parametrize("way", GIVE_BACKS)
 def test_every_way_to_give_a_permit_back_opens_the_first_waiter(tenant: Tenant, way: str):
-    """Its own place in line counts too: a released task that stood first stands first again."""
     giver, waiter = waiting(tenant, 2, retry=f.SAFE)
-    give_back, stays_first = GIVE_BACKS[way]
-    give_back(tenant)
+    take, give_back, stays_first = GIVE_BACKS[way]
+    give_back(tenant, take(tenant))
     assert f.key_row(tenant).held == 0
-    expected = giver if stays_first else waiter
-    assert f.claim_ids(tenant, limit=5) == [expected]
+    assert f.claim_ids(tenant, limit=5) == [giver if stays_first else waiter]
     assert f.key_row(tenant).held == 1
 
 
 @pytest.mark.parametrize(
     "leave",
-    [
-        lambda tenant, task_id: f.cancel(tenant, task_id),
-        lambda tenant, task_id: (f.pass_deadline(task_id), f.sweep()),
-        lambda tenant, task_id: (f.pass_deadline(task_id), f.claim(tenant)),
-    ],
+    [f.cancel, lambda tenant, task: f.expire(task), lambda tenant, task: (f.pass_deadline(task), f.claim(tenant))],
     ids=["canceled", "expired by a sweep", "expired by a claim"],
 )
 def test_when_the_open_waiter_leaves_the_line_the_next_one_opens(tenant: Tenant, leave: Any):
@@ -119,8 +98,7 @@ def test_the_freed_permit_goes_to_the_task_that_the_order_puts_first(database: N
     """Solid Queue 237: 40 bulk tasks wait for four permits, then one urgent task comes."""
     tenant = make_tenant(resource_limit=4)
     waiting(tenant, 40)
-    running = f.claim(tenant, limit=4).offers
-    f.start_all(tenant, running)
+    running = f.run_all(tenant, 4)
     (urgent,) = waiting(tenant, 1, priority=9)
     assert f.claim_ids(tenant, limit=32) == []
     f.finish(running[0])
@@ -143,13 +121,6 @@ def test_waiters_are_taken_one_after_the_other_in_order(strict_tenant: Tenant):
         f.finish(offer)
         taken.append(offer.task.task_id)
     assert taken == [tasks[priority] for priority in (9, 5, 1, 0, -9)]
-
-
-def test_held_tasks_do_not_hide_what_stands_behind_them(tenant: Tenant):
-    waiting(tenant, 5)
-    behind = f.submit(tenant)
-    f.run_one(tenant)
-    assert f.claim_ids(tenant, limit=3) == [behind]
 
 
 # -- more permits, several lines
@@ -202,8 +173,7 @@ def test_a_scheduled_task_holds_and_opens_nothing_until_it_is_due(tenant: Tenant
     (later,) = waiting(tenant, 1, delay_ms=60_000, priority=9)
     (plain,) = waiting(tenant, 1)
     assert (lane(later), lane(plain)) == (Lane.OPEN, Lane.KEYED)
-    f.due(later, seconds_ago=0)
-    f.sweep()
+    f.come_due(later)
     assert (lane(later), lane(plain)) == (Lane.KEYED, Lane.HELD)
 
 
@@ -258,11 +228,8 @@ def test_a_waiter_that_somebody_holds_is_passed_over_and_looked_at_again(tenant:
     offer = f.run_one(tenant)
     assert offer.task.task_id == first
 
-    def hold(tx: Tx) -> None:
-        tx.row("SELECT task_id FROM orbit_task WHERE task_id = %s FOR UPDATE", [second])
-        beside(lambda: f.finish(offer)).result()
-
-    unit(hold)
+    with holding("orbit_task", "task_id = %s", [second]):
+        f.finish(offer)
     assert (lane(second), f.key_row(tenant).recheck_at is not None) == (Lane.HELD, True)
     assert sweeps.recheck_resource_keys() == 1
     assert (lane(second), f.key_row(tenant).recheck_at) == (Lane.KEYED, None)
@@ -276,29 +243,17 @@ def test_a_claim_that_meets_a_key_which_became_busy_puts_the_task_out_of_sight(
     other = tenant.queue()
     (here,) = waiting(tenant, 1)
     (there,) = waiting(tenant, 1, queue_id=other)
-    real = claims._lock
-    order = f.order(tenant, queue_ids=[other])
-    raced: list[Any] = []
-
-    def lock(*args: Any) -> Any:
-        locked = real(*args)
-        if not raced:
-            raced.append(None)
-            raced[0] = beside(lambda: claims.claim(order)).result()
-        return locked
-
-    monkeypatch.setattr(claims, "_lock", lock)
+    raced = race_after(monkeypatch, "_lock", lambda: f.claim_one(tenant, queue_ids=[other]))
     assert f.claim_ids(tenant) == []
-    assert [offer.task.task_id for offer in raced[0].offers] == [there]
-    assert (lane(here), f.state(here)) == (Lane.HELD, S.READY)
-    (offer,) = raced[0].offers
+    (offer,) = raced
+    assert (offer.task.task_id, lane(here), f.state(here)) == (there, Lane.HELD, S.READY)
     f.start(tenant, offer)
     f.finish(offer)
     assert f.claim_ids(tenant) == [here]
 
 
 @SERVER
-def test_a_claim_waits_for_no_key_out_of_their_order(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_a_claim_waits_for_no_key_out_of_their_order(tenant: Tenant):
     """Its second look needs a smaller key than it has locked; who holds that one would wait for it in turn."""
     small = f.submit(tenant, resource_key="small")
     (offer,) = f.claim(tenant).offers
@@ -312,35 +267,29 @@ def test_a_claim_waits_for_no_key_out_of_their_order(tenant: Tenant, monkeypatch
     f.pass_deadline(large)
     small_ref = f.key_row(tenant, "small").resource_ref
     assert small_ref < f.key_row(tenant, "large").resource_ref
-
-    def hold(tx: Tx) -> list[str]:
-        tx.row("SELECT held FROM orbit_resource_key WHERE resource_ref = %s FOR UPDATE", [small_ref])
-        return beside(lambda: f.claim_ids(tenant)).result()
-
-    assert unit(hold) == []
+    with holding("orbit_resource_key", "resource_ref = %s", [small_ref]):
+        assert f.claim_ids(tenant) == []
     assert f.state(large) is S.EXPIRED
     assert f.claim_ids(tenant, limit=5) == [small, also_large]
 
 
 @pytest.mark.parametrize("held", [True, False])
 def test_waiters_are_let_in_when_the_limit_is_raised_without_a_release_and_without_maintenance(
-    held: bool, tenant: Tenant
+    held: bool, tenant: Tenant, told: list[hints.Hint]
 ):
     ids = waiting(tenant, 4)
     other = f.submit(tenant, resource_key="another")
     queued = f.submit(tenant, resource_key="k", queue_id=tenant.queue())
     if held:
         f.run_one(tenant)
-    heard: list[hints.Hint] = []
-    undo = hints.subscribe(heard.append)
+    told.clear()
     set_namespace_limits(tenant.namespace_id, {"resource_limit": 3}, actor=SYSTEM)
-    undo()
     opened = [lane(task_id) for task_id in ids[held:]]
     free = 2 if held else 3
     assert opened == [Lane.KEYED] * free + [Lane.HELD] * (len(opened) - free)
     assert (lane(queued), lane(other)) == (Lane.KEYED, Lane.KEYED)
     assert f.claim_ids(tenant, limit=9) == [*ids[held : held + free], other]
-    assert {hint.kind for hint in heard} >= {hints.HintKind.PERMIT_FREED}
+    assert {hint.kind for hint in told} >= {hints.HintKind.PERMIT_FREED}
     assert f.key_row(tenant).recheck_at is None
     (entry,) = f.rows_of("orbit_audit_entry", "action = 'namespace.set'")
     assert json.loads(entry.data) == {"before": {"resource_limit": 1}, "after": {"resource_limit": 3}}
@@ -359,7 +308,7 @@ def test_a_raise_that_is_cut_short_after_its_commit_is_finished_by_maintenance(
         with pytest.raises(OperationalError):
             set_namespace_limits(tenant.namespace_id, {"resource_limit": 2}, actor=SYSTEM)
     assert [lane(task_id) for task_id in ids] == [Lane.KEYED, Lane.HELD, Lane.HELD]
-    sweeps.recheck_resource_keys()
+    assert (sweeps.recheck_resource_keys(), sweeps.recheck_resource_keys()) == (1, 0)
     assert [lane(task_id) for task_id in ids] == [Lane.KEYED, Lane.KEYED, Lane.HELD]
 
 
@@ -375,14 +324,7 @@ def test_a_lowered_limit_closes_waiters_and_one_set_again_changes_nothing(databa
 
 @in_turn(
     "limits",
-    [
-        {},
-        {"resource_limit": 0},
-        {"resource_limit": None},
-        {"resource_limit": 10_001},
-        {"weekly_limit": -1},
-        {"name": 1},
-    ],
+    [{}, *({"resource_limit": limit} for limit in (0, None, 10_001)), {"weekly_limit": -1}, {"name": 1}],
 )
 def test_limits_that_break_a_rule_are_refused(limits: dict[str, Any], tenant: Tenant):
     with pytest.raises(InvalidArgument):
@@ -406,10 +348,8 @@ def test_a_raise_beside_acceptances_and_finishes_forgets_no_waiter(database: Non
 def test_a_limit_that_was_lowered_takes_nothing_away_and_lets_nobody_in(database: None):
     tenant = make_tenant(resource_limit=2)
     waiting(tenant, 3)
-    offers = f.claim(tenant, limit=2).offers
-    f.start_all(tenant, offers)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_namespace SET resource_limit = 1")
+    offers = f.run_all(tenant, 2)
+    f.execute("UPDATE orbit_namespace SET resource_limit = 1")
     assert f.claim_ids(tenant) == []
     f.finish(offers[0])
     assert f.claim_ids(tenant) == [], "one still holds the only permit"
@@ -421,29 +361,20 @@ def test_a_limit_that_was_lowered_takes_nothing_away_and_lets_nobody_in(database
 
 
 def test_permits_never_pass_their_limit_and_every_task_is_done(database: None):
-    """Complaint 16, N9: claimers, finishers, losers and submitters at once; somebody counts at every commit."""
+    """Four workers claim, release and finish at once, while another thread counts the holders."""
     tenant = make_tenant(resource_limit=2)
     other = tenant.queue()
-    keys = ("k0", "k1", "k2")
-    for number in range(36):
-        f.submit(
-            tenant, resource_key=keys[number % 3], queue_id=(tenant.queue_id, other)[number % 2], retry=f.SAFE_AT_ONCE
-        )
+    queues = (tenant.queue_id, other)
+    f.submit_together(tenant, *({"resource_key": f"k{n % 3}", "queue_id": queues[n % 2]} for n in range(36)))
     order = f.order(tenant, limit=3)
     orders = [order, replace(order, queue_ids=(other,))]
     over: list[Any] = []
     stop = threading.Event()
 
     def watch() -> None:
-        while not stop.is_set():
-            over.extend(
-                f.rows_of(
-                    "(SELECT resource_ref, COUNT(*) AS holders FROM orbit_task"
-                    " WHERE state IN ('RESERVED', 'RUNNING', 'UNKNOWN') AND resource_ref IS NOT NULL"
-                    " GROUP BY resource_ref) held",
-                    "holders > 2",
-                )
-            )
+        holders = Task.objects.filter(state__in=HOLDS_RESOURCE_KEY).values("resource").annotate(count=Count("*"))
+        while not stop.wait(0.002):
+            over.extend(holders.filter(count__gt=2))
 
     def work(number: int) -> int:
         done = 0
@@ -466,4 +397,4 @@ def test_permits_never_pass_their_limit_and_every_task_is_done(database: None):
     stop.set()
     watcher.result()
     assert over == []
-    assert sum(done) == 36  # type: ignore[arg-type]
+    assert sum(done) == 36

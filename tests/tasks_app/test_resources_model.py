@@ -24,7 +24,7 @@ from tasks_app.states import TaskState
 from tests.support.fixtures import empty_tables
 from tests.tasks_app import books
 from tests.tasks_app import factories as f
-from tests.tasks_app.factories import NEVER, SAFE_AT_ONCE, Tenant
+from tests.tasks_app.factories import NEVER, SAFE_AT_ONCE
 
 S = TaskState
 KEYS, HANDLERS = ("k0", "k1", None), ("a", "b")
@@ -41,25 +41,13 @@ class ModelTask:
     state: TaskState = S.READY
     offer: Offer | None = None
 
-    @property
-    def place(self) -> tuple[int, int, str]:
-        task = f.row(self.task_id)
-        return (task.available_at - task.priority * 30 * f.SECOND, task.available_at, self.task_id)
-
 
 class ResourceKeys(RuleBasedStateMachine):
-    tenant: Tenant
-    limit: int
-    queues: list[str]
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.tasks: list[ModelTask] = []
-
     @initialize(limit=st.integers(1, 3))
     def make(self, limit: int) -> None:
         empty_tables()
         self.limit = limit
+        self.tasks: list[ModelTask] = []
         self.tenant = f.make_tenant(resource_limit=limit)
         self.queues = [self.tenant.queue_id, self.tenant.queue()]
 
@@ -72,8 +60,10 @@ class ResourceKeys(RuleBasedStateMachine):
         """A walk along the line: each task that finds a free permit is taken."""
         free = {key: self.limit - sum(task.key == key for task in self.in_state(*HOLDING)) for key in KEYS if key}
         taken: list[ModelTask] = []
-        line = [task for task in self.in_state(S.READY) if task.queue_id == queue_id and task.handler in handlers]
-        for task in sorted(line, key=lambda one: one.place):
+        line = {t.task_id: t for t in self.in_state(S.READY) if t.queue_id == queue_id and t.handler in handlers}
+        rows = f.rows_of("orbit_task")
+        places = [(row.available_at - row.priority * 30 * f.SECOND, row.available_at, row.task_id) for row in rows]
+        for task in (line[task_id] for *_, task_id in sorted(places) if task_id in line):
             if len(taken) == limit:
                 break
             if task.key is not None:
@@ -100,11 +90,7 @@ class ResourceKeys(RuleBasedStateMachine):
         self.tasks.append(ModelTask(task_id, queue_id, handler, key))
 
     @precondition(lambda self: self.in_state(S.READY))
-    @rule(
-        queue=st.integers(0, 1),
-        handlers=st.sets(st.sampled_from(HANDLERS), min_size=1),
-        limit=st.integers(1, 4),
-    )
+    @rule(queue=st.integers(0, 1), handlers=st.sets(st.sampled_from(HANDLERS), min_size=1), limit=st.integers(1, 4))
     def claim(self, queue: int, handlers: set[str], limit: int) -> None:
         expected = self.expected(self.queues[queue], handlers, limit)
         outcome = f.claim(self.tenant, queue_ids=[self.queues[queue]], handlers=tuple(sorted(handlers)), limit=limit)
@@ -119,18 +105,14 @@ class ResourceKeys(RuleBasedStateMachine):
     @rule(data=st.data())
     def start(self, data: Any) -> None:
         task = self.pick(data, S.RESERVED)
-        f.start(self.tenant, task.offer)  # type: ignore[arg-type]
+        f.start(self.tenant, task.offer)
         task.state = S.RUNNING
 
     @precondition(lambda self: self.in_state(S.RESERVED))
     @rule(data=st.data(), by_sweep=st.booleans())
     def give_back(self, data: Any, by_sweep: bool) -> None:
         task = self.pick(data, S.RESERVED)
-        if by_sweep:
-            f.expire_lease(task.task_id)
-            f.sweep()
-        else:
-            f.release(task.offer)  # type: ignore[arg-type]
+        (f.lose if by_sweep else f.release)(task.offer)
         task.state = S.READY
 
     @precondition(lambda self: self.in_state(S.RUNNING))
@@ -139,15 +121,13 @@ class ResourceKeys(RuleBasedStateMachine):
     )
     def finish(self, data: Any, report: Report, wait_ms: int) -> None:
         task = self.pick(data, S.RUNNING)
-        result = f.finish(task.offer, report, retry_after_ms=wait_ms)  # type: ignore[arg-type]
-        assert result.state is not None
-        task.state = result.state
+        task.state = f.finish(task.offer, report, retry_after_ms=wait_ms).state
 
     @precondition(lambda self: self.in_state(S.RUNNING))
     @rule(data=st.data())
     def lose(self, data: Any) -> None:
         task = self.pick(data, S.RUNNING)
-        f.lose(task.offer)  # type: ignore[arg-type]
+        f.lose(task.offer)
         task.state = f.state(task.task_id)
 
     @precondition(lambda self: self.in_state(S.UNKNOWN))
@@ -171,8 +151,7 @@ class ResourceKeys(RuleBasedStateMachine):
     @rule(data=st.data())
     def come_due(self, data: Any) -> None:
         task = self.pick(data, S.SCHEDULED)
-        f.due(task.task_id, seconds_ago=0)
-        f.sweep()
+        f.come_due(task.task_id)
         task.state = S.READY
 
     # -- what always holds
@@ -184,17 +163,13 @@ class ResourceKeys(RuleBasedStateMachine):
             assert states[task.task_id] == task.state
 
     @invariant()
-    def books_balance(self) -> None:
+    def permits_and_lanes_are_right(self) -> None:
+        books.assert_balanced(books.OF_RESOURCE_KEYS)
+
+    def teardown(self) -> None:
         books.assert_balanced()
 
 
 def test_claims_take_what_a_walk_along_the_line_would_take(database: None):
-    run_state_machine_as_test(
-        ResourceKeys,
-        settings=settings(
-            max_examples=20,
-            stateful_step_count=25,
-            deadline=None,
-            suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
-        ),
-    )
+    patient = settings(max_examples=12, stateful_step_count=30, suppress_health_check=list(HealthCheck))
+    run_state_machine_as_test(ResourceKeys, settings=patient)

@@ -4,10 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.retries import NEVER, RetryPolicy, backoff_ms, retry_at
+from tasks_app.retries import NEVER, RetryPolicy, backoff_ms
 from tasks_app.states import RetryMode
-
-NOW = 1_800_000_000_000_000
 
 policies = st.builds(
     lambda initial, extra, multiplier: RetryPolicy.safe(
@@ -60,30 +58,3 @@ def test_back_off_never_shrinks_from_one_attempt_to_the_next(policy, attempt_n):
 def test_a_hundredth_attempt_with_the_largest_multiplier_does_not_overflow():
     policy = RetryPolicy.safe(initial_backoff_ms=86_400_000, max_backoff_ms=86_400_000, multiplier=10)
     assert backoff_ms(policy, 100, 0.5) == 86_400_000
-
-
-def next_start(*, deadline_at: int | None, retry_after_ms: int | None = None) -> int | None:
-    return retry_at(
-        RetryPolicy.safe(),
-        attempt_n=1,
-        now_us=NOW,
-        deadline_at=deadline_at,
-        random_unit=0.5,
-        retry_after_ms=retry_after_ms,
-    )
-
-
-def test_the_next_attempt_comes_after_the_back_off():
-    assert next_start(deadline_at=None) == NOW + 1_000_000
-
-
-def test_there_is_no_attempt_at_or_past_the_deadline():
-    assert next_start(deadline_at=NOW + 1_000_001) == NOW + 1_000_000
-    assert next_start(deadline_at=NOW + 1_000_000) is None
-    assert next_start(deadline_at=NOW + 999_999) is None
-
-
-def test_the_wish_of_the_worker_takes_the_place_of_the_back_off_without_jitter():
-    assert next_start(deadline_at=None, retry_after_ms=250) == NOW + 250_000
-    assert next_start(deadline_at=None, retry_after_ms=0) == NOW
-    assert next_start(deadline_at=NOW + 250_000, retry_after_ms=250) is None

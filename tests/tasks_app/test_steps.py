@@ -23,15 +23,10 @@ BEGUN, DONE, UNDONE = StepEvent
 RECORDED, ALREADY, LOST = Answer.RECORDED, Answer.ALREADY, Answer.LOST
 
 
-def running(tenant: Tenant, retry: RetryPolicy = SAFE_AT_ONCE) -> Offer:
-    f.submit(tenant, retry=retry)
-    return f.run_one(tenant)
-
-
 def next_attempt(tenant: Tenant) -> tuple[Offer, Result]:
     """Claimed and started by a worker that knows steps."""
     offer = f.claim_one(tenant, knows_steps=True)
-    return offer, f.start_knowing_steps(tenant, offer)
+    return offer, f.start_knowing_steps(tenant, offer)[0]
 
 
 def code(result: Result) -> str:
@@ -40,7 +35,7 @@ def code(result: Result) -> str:
 
 
 def test_the_next_attempt_is_told_what_is_recorded_digit_for_digit_and_in_order(tenant: Tenant):
-    first = running(tenant)
+    first = f.running(tenant, retry=SAFE_AT_ONCE)
     assert f.step(first, "price", DONE, "1.10").answer is RECORDED
     assert f.step(first, "charge", BEGUN).answer is RECORDED
     assert f.step(first, "charge", DONE, '{"id": 7}').answer is RECORDED
@@ -54,27 +49,20 @@ def test_the_next_attempt_is_told_what_is_recorded_digit_for_digit_and_in_order(
     )
 
 
-def test_only_workers_that_know_steps_are_offered_a_task_that_has_some(tenant: Tenant):
-    task_id = f.submit(tenant, retry=SAFE_AT_ONCE)
-    offer = f.run_one(tenant)
+@pytest.mark.parametrize("event", [DONE, UNDONE])
+def test_only_workers_that_know_steps_are_offered_a_task_that_has_some(tenant: Tenant, event: StepEvent):
+    """A task whose only step was undone has none."""
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     f.step(offer, "charge", BEGUN)
-    f.step(offer, "charge", DONE)
+    assert f.step(offer, "charge", event).answer is RECORDED
     f.finish(offer, Report.FAILED, retry_after_ms=0)
-    assert f.claim_ids(tenant) == []
-    assert f.claim_ids(tenant, knows_steps=True) == [task_id]
-
-
-def test_a_task_whose_only_step_was_undone_has_no_steps_any_more(tenant: Tenant):
-    task_id = f.submit(tenant, retry=SAFE_AT_ONCE)
-    offer = f.run_one(tenant)
-    f.step(offer, "charge", BEGUN)
-    assert f.step(offer, "charge", UNDONE).answer is RECORDED
-    f.finish(offer, Report.FAILED, retry_after_ms=0)
-    assert f.claim_ids(tenant) == [task_id]
+    if event is DONE:
+        assert f.claim_ids(tenant) == []
+    assert f.claim_ids(tenant, knows_steps=event is DONE) == [offer.task.task_id]
 
 
 def test_a_repeat_is_recognised_and_whatever_contradicts_the_record_is_a_conflict(tenant: Tenant):
-    offer = running(tenant)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     said: list[tuple[str, StepEvent, str | None, Any]] = [
         ("a", BEGUN, None, RECORDED),
         ("a", BEGUN, None, ALREADY),
@@ -97,7 +85,7 @@ def test_a_repeat_is_recognised_and_whatever_contradicts_the_record_is_a_conflic
 
 
 def test_reports_of_one_message_follow_each_other(tenant: Tenant):
-    offer = running(tenant)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     held = f.held(offer)
     stale = f.held(offer, fencing_token=offer.task.fencing_token - 1)
     items = [
@@ -109,7 +97,7 @@ def test_reports_of_one_message_follow_each_other(tenant: Tenant):
 
 
 def test_the_next_attempt_cannot_repeat_what_an_earlier_one_did(tenant: Tenant):
-    first = running(tenant)
+    first = f.running(tenant, retry=SAFE_AT_ONCE)
     f.step(first, "charge", BEGUN)
     f.step(first, "charge", DONE, "1")
     f.finish(first, Report.FAILED, retry_after_ms=0)
@@ -120,12 +108,12 @@ def test_the_next_attempt_cannot_repeat_what_an_earlier_one_did(tenant: Tenant):
 
 
 def test_a_task_has_at_most_a_thousand_steps_and_half_a_mebibyte_of_results(tenant: Tenant):
-    offer = running(tenant)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     held = f.held(offer)
     many = steps.record([StepItem(held, f"step {number}", DONE) for number in range(1001)])
     assert {result.answer for result in many[:1000]} == {RECORDED}
     assert code(many[1000]) == "STEP_LIMIT"
-    other = running(tenant)
+    other = f.running(tenant, retry=SAFE_AT_ONCE)
     text = json.dumps("x" * (256 * KIB - 2))
     assert [f.step(other, name, DONE, text).answer for name in ("a", "b")] == [RECORDED, RECORDED]
     assert code(f.step(other, "c", DONE, "1")) == "STEP_LIMIT"
@@ -134,11 +122,11 @@ def test_a_task_has_at_most_a_thousand_steps_and_half_a_mebibyte_of_results(tena
 def test_steps_that_do_not_fit_beside_others_into_one_answer_wait_for_another(tenant: Tenant):
     text = json.dumps("x" * (512 * KIB - 2))
     for _ in range(2):
-        offer = running(tenant)
+        offer = f.running(tenant, retry=SAFE_AT_ONCE)
         f.step(offer, "a", DONE, text)
         f.finish(offer, Report.FAILED, retry_after_ms=0)
     offers = f.claim(tenant, limit=2, knows_steps=True).offers
-    answers = f.start_all_knowing_steps(tenant, offers)
+    answers = f.start_knowing_steps(tenant, *offers)
     assert sorted(answer.answer.value for answer in answers) == ["LIMITED", "STARTED"]
     _, started = next_attempt(tenant)
     assert started.answer is Answer.STARTED and started.steps[0].result == text
@@ -151,27 +139,26 @@ def test_steps_that_do_not_fit_beside_others_into_one_answer_wait_for_another(te
 def test_an_attempt_that_ends_with_an_open_step_leaves_a_question(
     tenant: Tenant, retry: RetryPolicy, report: Report | None, attempt: str
 ):
-    offer = running(tenant, retry)
-    task_id = offer.task.task_id
+    offer = f.running(tenant, retry=retry)
     f.step(offer, "charge", BEGUN)
     if report is None:
         f.lose(offer)
     else:
         if report is Report.CANCELED:
             assert f.finish(offer, report).answer is Answer.INVALID, "nobody asked it to stop"
-            f.cancel(tenant, task_id)
+            f.cancel(tenant, offer)
         assert f.finish(offer, report).state is TaskState.UNKNOWN
-    task = f.row(task_id)
+    task = f.row(offer)
     error = json.loads(task.error)
     assert (task.state, task.error_code, error["details"]["step"]) == (TaskState.UNKNOWN, "STEP_UNKNOWN", "charge")
     assert error["details"]["begun_at"].endswith("Z")
-    (told,) = f.attempts_of(task_id)
+    (told,) = f.attempts_of(offer)
     assert told.state == attempt
     assert (told.error is not None) == (report is Report.FAILED), "what the worker said is kept as evidence"
 
 
 def test_a_success_is_refused_while_a_step_is_open(tenant: Tenant):
-    offer = running(tenant)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     f.step(offer, "charge", BEGUN)
     refused = f.finish(offer)
     assert refused.answer is Answer.INVALID and "step" in (refused.message or "")
@@ -181,19 +168,19 @@ def test_a_success_is_refused_while_a_step_is_open(tenant: Tenant):
 
 @pytest.mark.parametrize("retry", [SAFE, NEVER], ids=["SAFE", "NEVER"])
 def test_a_worker_that_cannot_know_says_so_whatever_the_retry_mode(tenant: Tenant, retry: RetryPolicy):
-    offer = running(tenant, retry)
+    offer = f.running(tenant, retry=retry)
     said = f.finish(offer, Report.UNKNOWN, error_code="TIMEOUT", error_message="the provider did not answer")
     assert said.state is TaskState.UNKNOWN
-    assert f.row(offer.task.task_id).error_code == "TIMEOUT"
+    assert f.row(offer).error_code == "TIMEOUT"
 
 
 def left_open(tenant: Tenant, *, canceled: bool = False) -> str:
     """An UNKNOWN task: `price` is done, `charge` is open."""
-    offer = running(tenant, NEVER)
+    offer = f.running(tenant, retry=NEVER)
     f.step(offer, "price", DONE, "5")
     f.step(offer, "charge", BEGUN)
     if canceled:
-        f.cancel(tenant, offer.task.task_id)
+        f.cancel(tenant, offer)
     f.lose(offer)
     return offer.task.task_id
 
@@ -227,10 +214,8 @@ def test_a_cancel_that_was_requested_before_holds_after_the_decision(tenant: Ten
 
 def test_continue_needs_the_name_of_the_open_step(tenant: Tenant):
     task_id = left_open(tenant)
-    seen = f.snapshot()
-    with pytest.raises(FailedPrecondition):
+    with f.refused(FailedPrecondition):
         f.reconcile(tenant, task_id, Decision.CONTINUE, step="price")
-    assert f.snapshot() == seen
 
 
 @pytest.mark.parametrize("taken", [True, False])
@@ -244,11 +229,8 @@ def test_a_replay_takes_over_what_is_done_unless_told_otherwise(tenant: Tenant, 
         assert started.steps == (RecordedStep("price", False, "5"),)
 
 
-def test_steps_leave_the_revision_alone_and_have_an_event_each(tenant: Tenant):
-    offer = running(tenant)
-    task_id = offer.task.task_id
-    revision = f.row(task_id).revision
+def test_steps_leave_the_revision_alone_and_have_an_event_each(running: Offer):
     for event in (BEGUN, UNDONE, BEGUN, DONE):
-        f.step(offer, "charge", event)
-    assert f.events_of(task_id)[-4:] == ["STEP_BEGUN", "STEP_UNDONE", "STEP_BEGUN", "STEP_DONE"]
-    assert f.row(task_id).revision == revision
+        f.step(running, "charge", event)
+    assert f.events_of(running) == ["ACCEPTED", "STARTED", "STEP_BEGUN", "STEP_UNDONE", "STEP_BEGUN", "STEP_DONE"]
+    assert f.row(running).revision == 2

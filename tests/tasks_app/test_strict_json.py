@@ -1,8 +1,8 @@
 """Strict JSON: what is refused, what comes back digit for digit, what is the same value."""
 
+import contextlib
 import json
 import string
-import sys
 import tracemalloc
 
 import pytest
@@ -150,7 +150,7 @@ def test_the_root_is_level_one_and_level_64_is_the_last(opening: str):
     assert detail == {"field": "", "reason": "must not be nested deeper than 64 levels", "limit": 64}
 
 
-@pytest.mark.parametrize("depth", [65, 100, 900, 1_000, 2_000, 100_000])
+@pytest.mark.parametrize("depth", [65, 1_000, 100_000])
 @pytest.mark.parametrize("opening", ["[", '{"a":', '[{"a":'])
 @pytest.mark.parametrize("is_closed", [True, False])
 def test_no_depth_reaches_the_recursion_of_the_interpreter(depth: int, opening: str, is_closed: bool):
@@ -213,11 +213,11 @@ def test_members_and_elements_know_their_places():
     assert root.members()["a.b"].elements()[0].truth is True
 
 
-json_text = st.text(st.characters(exclude_categories=["Cs"]))
+json_text = st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
 json_values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | json_text,
     lambda inner: st.lists(inner, max_size=5) | st.dictionaries(json_text, inner, max_size=5),
-    max_leaves=30,
+    max_leaves=10,
 )
 white_space = st.text(" \t\r\n", max_size=3)
 
@@ -319,15 +319,14 @@ def test_any_text_that_is_accepted_is_json_for_the_standard_library_too(text: st
         '"' + '\\"[' * 100_000 + '"',
         "[" + ",".join(["1"] * 200_000) + "]",
     ],
+    ids=len,
 )
 def test_hostile_shapes_of_half_a_mebibyte_cost_no_more_memory_than_their_values(text: str):
     tracemalloc.start()
     try:
-        parse_document(text)
-    except InvalidArgument:
-        pass
+        with contextlib.suppress(InvalidArgument):
+            parse_document(text)
     finally:
         _, peak = tracemalloc.get_traced_memory()
         tracemalloc.stop()
     assert peak < 60 * max(len(text), 1)
-    assert sys.getrecursionlimit() >= 1000

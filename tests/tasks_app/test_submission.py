@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from tasks_app.domain.tasks import submission
-from tasks_app.endings import Report
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import (
     ApplicationFull,
     FailedPrecondition,
@@ -23,8 +24,8 @@ from tasks_app.errors import (
 )
 from tasks_app.hints import Hint, HintKind
 from tasks_app.models import Operation
-from tasks_app.states import Action, Lane, TaskState
-from tasks_app.submission_request import digest
+from tasks_app.states import ENDS, Action, TaskState
+from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import SAFE, Tenant, make_tenant
@@ -76,20 +77,11 @@ def test_work_that_is_due_is_announced_after_the_commit(tenant: Tenant, told: li
     assert [(hint.kind, hint.task_id) for hint in told] == [(HintKind.WORK_ADDED, due)]
 
 
-@pytest.mark.parametrize(
-    ("fields", "state", "wait_ms"),
-    [
-        ({}, TaskState.READY, 0),
-        ({"delay_ms": 0}, TaskState.READY, 0),
-        ({"delay_ms": 1}, TaskState.SCHEDULED, 1),
-        ({"delay_ms": 31 * DAY_MS}, TaskState.SCHEDULED, 31 * DAY_MS),
-    ],
-)
-def test_a_task_that_is_due_is_ready_at_once_and_scheduled_otherwise(
-    tenant: Tenant, fields: dict[str, Any], state: TaskState, wait_ms: int
-):
-    task = f.row(f.submit(tenant, **fields))
-    assert (task.state, task.available_at - task.created_at) == (state, wait_ms * 1000)
+@in_turn("delay_ms", [None, 0, 1, 31 * DAY_MS])
+def test_a_task_that_is_due_is_ready_at_once_and_scheduled_otherwise(tenant: Tenant, delay_ms: int | None):
+    task = f.row(f.submit(tenant, delay_ms=delay_ms))
+    assert task.state is (TaskState.SCHEDULED if delay_ms else TaskState.READY)
+    assert task.available_at - task.created_at == (delay_ms or 0) * 1000
 
 
 # -- idempotency
@@ -97,76 +89,51 @@ def test_a_task_that_is_due_is_ready_at_once_and_scheduled_otherwise(
 
 def test_the_second_submission_with_the_same_key_gets_the_first_receipt_and_writes_nothing(tenant: Tenant):
     first = f.accept(tenant, key="k")
-    seen = f.snapshot()
-    second = f.accept(tenant, key="k")
-    assert second.receipt == replace(first.receipt, deduplicated=True)
-    assert second.task is None
-    assert f.snapshot() == seen
+    with f.nothing_changes():
+        second = f.accept(tenant, key="k")
+        assert second.receipt == replace(first.receipt, deduplicated=True)
+        assert second.task is None
 
 
-PATHS: dict[str, Any] = {
-    "succeeded": lambda tenant, task_id: f.finish(f.run_one(tenant)),
-    "dead letter": lambda tenant, task_id: f.finish(f.run_one(tenant), Report.FAILED),
-    "canceled": lambda tenant, task_id: f.cancel(tenant, task_id),
-    "expired": lambda tenant, task_id: (f.pass_deadline(task_id), f.sweep()),
-    "unknown": lambda tenant, task_id: f.lose(f.run_one(tenant)),
-    "running": lambda tenant, task_id: f.run_one(tenant),
-}
-
-
-@pytest.mark.parametrize("path", PATHS)
-def test_whatever_became_of_the_task_its_key_gives_the_original_receipt(tenant: Tenant, path: str):
+@pytest.mark.parametrize("state", sorted(ENDS | {TaskState.RUNNING, TaskState.UNKNOWN}))
+def test_whatever_became_of_the_task_its_key_gives_the_original_receipt(tenant: Tenant, state: TaskState):
     """Sidekiq 6890: a key always leads to a receipt that can be read."""
-    first = f.accept(tenant, key="k")
-    PATHS[path](tenant, first.receipt.task_id)
-    again = f.accept(tenant, key="k").receipt
-    assert again == replace(first.receipt, deduplicated=True)
-    assert again.revision == "1"
+    task = f.row(f.in_state(tenant, state, key="k"))
+    receipt = submission.Receipt(task.task_id, tenant.queue_id, task.created_at, deduplicated=True, revision="1")
+    assert f.accept(tenant, key="k").receipt == receipt
 
 
 def test_other_content_under_the_key_is_a_conflict_that_names_the_task_and_writes_nothing(tenant: Tenant):
     first = f.submit(tenant, key="k", payload='{"n": 1}')
-    seen = f.snapshot()
-    with pytest.raises(IdempotencyConflict) as refused:
+    with f.refused(IdempotencyConflict) as refused:
         f.submit(tenant, key="k", payload='{"n": 1.0}')
     assert refused.value.details[0]["task_id"] == first
-    assert f.snapshot() == seen
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("other", "refusal"),
     [
         ({"priority": 10, "expires_in_ms": 5, "delay_ms": 10}, InvalidArgument),
         ({"queue_id": "0" * 32}, NotFound),
         ({"expires_in_ms": 5, "delay_ms": 10}, IdempotencyConflict),
     ],
-    ids=["a fault of the request", "its queue", "a fault of time"],
 )
-def test_other_content_under_the_key_is_refused_in_the_order_of_all_refusals(
-    tenant: Tenant, other: dict[str, Any], refusal: type[OrbitError]
-):
+def test_other_content_under_the_key_is_refused_in_the_order_of_all_refusals(tenant: Tenant, other, refusal):
+    """A fault of the request comes first, then its queue; a fault of time comes after the conflict."""
     f.submit(tenant, key="k")
     with pytest.raises(refusal):
         f.submit(tenant, key="k", **other)
 
 
 def test_keys_of_namespaces_and_operations_are_spaces_of_their_own(tenant: Tenant):
-    other = make_tenant()
-    wanted = f.request(tenant)
-    replayed = submission.Submission("k", wanted, digest(wanted, tenant.policy), operation=Operation.TASK_REPLAY)
-    ids = {
-        f.submit(tenant, key="k"),
-        f.submit(other, key="k"),
-        submission.accept(tenant.principal, replayed).receipt.task_id,
-    }
-    assert len(ids) == 3
+    replayed = replace(f.submission_of(tenant, "k"), operation=Operation.TASK_REPLAY)
+    ids = {f.submit(tenant, key="k"), f.submit(make_tenant(), key="k")}
+    assert len(ids | {submission.accept(tenant.principal, replayed).receipt.task_id}) == 3
 
 
-@pytest.mark.parametrize("key", ["a", "A", "!", "~" * 128])
-def test_keys_compare_byte_for_byte(tenant: Tenant, key: str):
-    f.submit(tenant, key="a")
-    repeated = f.accept(tenant, key=key).receipt.deduplicated
-    assert repeated is (key == "a")
+def test_keys_compare_byte_for_byte(tenant: Tenant):
+    repeated = [f.accept(tenant, key=key).receipt.deduplicated for key in ("a", "A", "!", "~" * 128, "a")]
+    assert repeated == [False, False, False, False, True]
 
 
 # -- refusals write nothing
@@ -184,14 +151,12 @@ REFUSALS: dict[str, tuple[type[OrbitError], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize("reason", REFUSALS)
+@in_turn("reason", REFUSALS)
 def test_what_is_refused_writes_nothing_and_its_key_stays_free(tenant: Tenant, reason: str):
-    error, fields = REFUSALS[reason]
-    seen = f.snapshot()
-    with pytest.raises(error):
-        f.submit(tenant, key="k", **fields)
-    assert f.snapshot() == seen
-    assert f.accept(tenant, key="k").receipt.deduplicated is False
+    (error, fields), key = REFUSALS[reason], reason.replace(" ", "-")
+    with f.refused(error):
+        f.submit(tenant, key=key, **fields)
+    assert f.accept(tenant, key=key).receipt.deduplicated is False
 
 
 def test_a_queue_outside_the_scope_is_refused_even_for_a_receipt(tenant: Tenant):
@@ -223,8 +188,7 @@ def test_the_credential_is_judged_again_in_the_transaction(tenant: Tenant):
 
 
 def test_a_lowered_limit_takes_nothing_away_and_holds_for_new_ones(tenant: Tenant):
-    for _ in range(3):
-        f.submit(tenant)
+    f.submit_many(tenant, 3)
     f.change_queue(tenant, max_unfinished=1)
     assert f.queue_row(tenant.queue_id).unfinished == 3
     for offer in f.claim(tenant, limit=2).offers:
@@ -234,18 +198,11 @@ def test_a_lowered_limit_takes_nothing_away_and_holds_for_new_ones(tenant: Tenan
         f.submit(tenant)
 
 
-@pytest.mark.parametrize("path", [path for path in PATHS if path not in ("running", "unknown")])
-def test_every_end_makes_room(tenant: Tenant, path: str):
+@pytest.mark.parametrize("state", sorted(ENDS | {TaskState.RUNNING, TaskState.UNKNOWN}))
+def test_every_end_makes_room_and_what_runs_or_is_unknown_does_not(tenant: Tenant, state: TaskState):
     f.change_queue(tenant, max_unfinished=1)
-    PATHS[path](tenant, f.submit(tenant))
-    f.submit(tenant)
-
-
-@pytest.mark.parametrize("path", ["running", "unknown"])
-def test_what_runs_or_is_unknown_counts_as_unfinished(tenant: Tenant, path: str):
-    f.change_queue(tenant, max_unfinished=1)
-    PATHS[path](tenant, f.submit(tenant))
-    with pytest.raises(QueueFull):
+    f.in_state(tenant, state)
+    with nullcontext() if state in ENDS else pytest.raises(QueueFull):
         f.submit(tenant)
 
 
@@ -273,7 +230,7 @@ def test_a_full_queue_is_told_before_a_full_application(tenant: Tenant):
 
 
 @pytest.mark.parametrize(
-    ("given", "parent", "queue_default", "namespace_default", "resolved"),
+    ("given", "parent", "of_queue", "of_namespace", "resolved"),
     [
         (None, None, None, 0, 0),
         (None, None, None, -4, -4),
@@ -287,22 +244,9 @@ def test_a_full_queue_is_told_before_a_full_application(tenant: Tenant):
         (9, None, None, 0, 9),
     ],
 )
-def test_a_strict_priority_is_resolved_once_at_acceptance(
-    database: None,
-    given: int | None,
-    parent: int | None,
-    queue_default: int | None,
-    namespace_default: int,
-    resolved: int,
-):
-    tenant = make_tenant(policy="STRICT", default_priority=namespace_default, queue={"default_priority": queue_default})
-    child_of: dict[str, Any] = {}
-    if parent is not None:
-        f.submit(tenant, priority=parent)
-        running = f.run_one(tenant)
-        child_of = {
-            "parent_task_id": running.task.task_id, "parent_fencing_token": str(running.task.fencing_token)
-        }  # fmt: skip
+def test_a_strict_priority_is_resolved_once_at_acceptance(database, given, parent, of_queue, of_namespace, resolved):
+    tenant = make_tenant(policy="STRICT", default_priority=of_namespace, queue={"default_priority": of_queue})
+    child_of = {} if parent is None else f.child_of(f.running(tenant, priority=parent))
     task_id = f.submit(tenant, priority=given, **child_of)
     assert (f.row(task_id).priority, f.row(task_id).tier) == (resolved, -resolved)
     f.change_queue(tenant, default_priority=8)
@@ -313,77 +257,57 @@ def test_a_strict_priority_is_resolved_once_at_acceptance(
 def test_a_child_in_an_aged_namespace_takes_its_parents_priority_unless_given(
     tenant: Tenant, given: int | None, resolved: int
 ):
-    f.submit(tenant, priority=6)
-    running = f.run_one(tenant)
-    task = f.row(f.submit(tenant, priority=given, **as_child_of(running)))
+    running = f.running(tenant, priority=6)
+    task = f.row(f.submit(tenant, priority=given, **f.child_of(running)))
     assert (task.priority, task.tier, task.parent_task_id) == (resolved, 0, running.task.task_id)
 
 
 # -- parents
 
 
-def as_child_of(offer: Any) -> dict[str, Any]:
-    return {"parent_task_id": offer.task.task_id, "parent_fencing_token": str(offer.task.fencing_token)}
-
-
 def test_only_a_running_parent_under_its_current_token_has_children(tenant: Tenant):
-    f.submit(tenant, retry=SAFE)
-    reserved = f.claim_one(tenant)
+    reserved = f.reserved(tenant, retry=SAFE)
     with pytest.raises(FailedPrecondition):
-        f.submit(tenant, **as_child_of(reserved))
+        f.submit_child(tenant, reserved)
     f.start(tenant, reserved)
-    f.submit(tenant, **as_child_of(reserved))
+    f.submit_child(tenant, reserved)
     f.finish(reserved)
     with pytest.raises(FailedPrecondition):
-        f.submit(tenant, **as_child_of(reserved))
+        f.submit_child(tenant, reserved)
 
 
 def test_a_parent_that_was_superseded_is_refused(tenant: Tenant):
-    f.submit(tenant, retry=f.SAFE_AT_ONCE)
-    old = f.run_one(tenant)
+    old = f.running(tenant, retry=f.SAFE_AT_ONCE)
     f.lose(old)
     new = f.run_one(tenant)
     with pytest.raises(FailedPrecondition):
-        f.submit(tenant, **as_child_of(old))
-    f.submit(tenant, **as_child_of(new))
+        f.submit_child(tenant, old)
+    f.submit_child(tenant, new)
 
 
-def test_a_parent_whose_lease_ran_out_is_refused_even_before_a_sweep_noticed(tenant: Tenant):
-    f.submit(tenant)
-    running = f.run_one(tenant)
-    f.expire_lease(running.task.task_id)
+def test_a_parent_whose_lease_ran_out_is_refused_even_before_a_sweep_noticed(tenant: Tenant, running: Offer):
+    f.expire_lease(running)
     with pytest.raises(FailedPrecondition):
-        f.submit(tenant, **as_child_of(running))
+        f.submit_child(tenant, running)
 
 
 def test_a_parent_of_another_namespace_is_refused(tenant: Tenant):
-    other = make_tenant()
-    f.submit(other)
     with pytest.raises(FailedPrecondition):
-        f.submit(tenant, **as_child_of(f.run_one(other)))
+        f.submit_child(tenant, f.running(make_tenant()))
 
 
-def test_the_parents_token_is_judged_after_the_receipt_and_is_no_part_of_the_content(tenant: Tenant):
-    f.submit(tenant)
-    running = f.run_one(tenant)
-    first = f.submit(tenant, key="child", **as_child_of(running))
+def test_the_parents_token_is_judged_after_the_receipt_and_is_no_part_of_the_content(tenant: Tenant, running: Offer):
+    first = f.submit(tenant, key="child", **f.child_of(running))
     f.finish(running)
-    stale = as_child_of(running) | {"parent_fencing_token": "99"}
+    stale = f.child_of(running) | {"parent_fencing_token": "99"}
     assert f.submit(tenant, key="child", **stale) == first
 
 
 # -- resource keys at acceptance
 
 
-def test_the_first_waiter_of_a_free_key_is_open_and_those_behind_it_are_held(tenant: Tenant):
-    first, second, third = (f.submit(tenant, resource_key="k") for _ in range(3))
-    assert [f.row(task_id).lane for task_id in (first, second, third)] == [Lane.KEYED, Lane.HELD, Lane.HELD]
-    assert f.key_row(tenant).held == 0
-
-
 def test_handlers_and_keys_are_made_once(tenant: Tenant):
-    for _ in range(3):
-        f.submit(tenant, resource_key="k")
+    f.submit_many(tenant, 3, resource_key="k")
     submission.forget_references()
     f.submit(tenant, resource_key="k")
     assert len(f.rows_of("orbit_handler")) == len(f.rows_of("orbit_resource_key")) == 1

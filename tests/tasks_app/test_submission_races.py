@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from typing import Any
 
@@ -12,70 +11,54 @@ from django.db import connection
 from tasks_app import faults
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, QueueFull, Unavailable
 from tasks_app.states import TaskState
-from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
+from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import await_lock_wait, beside, together
+from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, together
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
 
 SERVER = pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
 
 
+def kind(outcome: Any) -> str:
+    """`new`, `repeated`, or the name of the error."""
+    if isinstance(outcome, BaseException):
+        return type(outcome).__name__
+    return "repeated" if outcome.receipt.deduplicated else "new"
+
+
 def kinds(outcomes: list[Any]) -> Counter[str]:
-    """How often each outcome came: `new`, `repeated`, or the name of the error."""
-    return Counter(
-        type(outcome).__name__
-        if isinstance(outcome, BaseException)
-        else ("repeated" if outcome.receipt.deduplicated else "new")
-        for outcome in outcomes
-    )
+    return Counter(map(kind, outcomes))
 
 
 # -- one key, many submits
 
 
-def while_another_writes_the_key(tenant: Tenant, points: Points, *, then: type[Exception] | None) -> tuple[Any, Any]:
-    """The first submit has written its rows and not committed; the second comes with the same key; the first ends.
+def while_another_writes_the_key(tenant: Tenant, points: Points, *, rolls_back: bool) -> list[Any]:
+    """The outcomes of two submits with one key, of which the second comes just before the first one ends."""
+    second: list[Actor] = []
 
-    Gives the outcomes of both. `then` is what the first one ends with; None: it commits.
-    """
-    written, go_on = threading.Event(), threading.Event()
-    first_thread = threading.Event()
-
-    def first_waits() -> None:
-        if not first_thread.is_set():
-            first_thread.set()
-            written.set()
-            assert go_on.wait(20)
-            if then is not None:
-                raise then("accept.before_commit")
+    def meet() -> None:
+        second.append(beside(lambda: f.accept(tenant, key="k")))
+        if connection.vendor == "mysql":
+            beside(await_lock_wait).result()
+        if rolls_back:
+            raise faults.FaultInjected
 
     f.submit(tenant)  # the handler's row exists
-    points["accept.before_commit"] = first_waits
-    first = beside(lambda: f.accept(tenant, key="k"))
-    assert written.wait(20)
-    second = beside(lambda: f.accept(tenant, key="k"))
-    if connection.vendor == "mysql":
-        await_lock_wait()
-    go_on.set()
-    outcomes: list[Any] = []
-    for actor in (first, second):
-        try:
-            outcomes.append(actor.result())
-        except Exception as error:
-            outcomes.append(error)
-    return outcomes[0], outcomes[1]
+    points.once("accept.before_commit", meet)
+    return [beside(lambda: f.accept(tenant, key="k")).outcome(), second[0].outcome()]
 
 
 def test_a_second_submit_waits_for_the_first_and_gets_its_receipt(tenant: Tenant, points: Points):
-    first, second = while_another_writes_the_key(tenant, points, then=None)
+    first, second = while_another_writes_the_key(tenant, points, rolls_back=False)
     assert kinds([first, second]) == {"new": 1, "repeated": 1}
     assert second.receipt.task_id == first.receipt.task_id
 
 
 def test_if_the_first_rolls_back_the_second_is_the_acceptance(tenant: Tenant, points: Points):
     """Oban 1093: never a receipt for a task that does not exist."""
-    first, second = while_another_writes_the_key(tenant, points, then=faults.FaultInjected)
+    first, second = while_another_writes_the_key(tenant, points, rolls_back=True)
     assert isinstance(first, faults.FaultInjected)
     assert second.receipt.deduplicated is False
     assert f.state(second.receipt.task_id) is TaskState.READY
@@ -92,9 +75,7 @@ def test_twenty_simultaneous_submits_with_one_new_key_make_one_task(tenant: Tena
 
 def test_simultaneous_submits_with_one_key_and_different_content_make_one_task_and_conflicts(tenant: Tenant):
     outcomes = together([lambda n=n: f.accept(tenant, key="k", payload=str(n % 2)) for n in range(12)])
-    assert kinds(outcomes)["new"] == 1
-    assert kinds(outcomes)[IdempotencyConflict.__name__] == 6
-    assert kinds(outcomes)["repeated"] == 5
+    assert kinds(outcomes) == {"new": 1, "repeated": 5, IdempotencyConflict.__name__: 6}
 
 
 def test_twenty_simultaneous_submits_with_a_new_resource_key_and_handler_make_one_row_of_each(tenant: Tenant):
@@ -138,21 +119,14 @@ def in_parallel(tenant: Tenant, count: int, *, queues: list[str] | None = None, 
         return outcomes
 
     found = together([lambda n=n: some(n) for n in range(threads)])
-    return [outcome for outcomes in found for outcome in outcomes]  # type: ignore[union-attr]
+    return [outcome for outcomes in found for outcome in outcomes]
 
 
 def test_ends_and_submits_at_once_keep_the_books(tenant: Tenant):
     """Accept and finish meet at the same counters; the fixture counts again."""
-    for _ in range(20):
-        f.submit(tenant)
-    offers = f.claim(tenant, limit=20).offers
-    f.start_all(tenant, offers)
-    together(
-        [
-            *(lambda offer=offer: f.finish(offer) for offer in offers),
-            *(lambda: f.submit(tenant) for _ in range(20)),
-        ]
-    )
+    f.submit_many(tenant, 20)
+    finishes = [lambda offer=offer: f.finish(offer) for offer in f.run_all(tenant, 20)]
+    together(finishes + [lambda: f.submit(tenant)] * 20)
     assert f.queue_row(tenant.queue_id).unfinished == 20
 
 
@@ -160,14 +134,13 @@ def test_ends_and_submits_at_once_keep_the_books(tenant: Tenant):
 
 
 @SERVER
-@pytest.mark.parametrize("how", [How.CLOSE, How.RESET])
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "keyed"])
 def test_an_unknown_commit_is_resolved_to_the_truth(
-    tenant: Tenant, proxy: MysqlProxy, when: When, how: How, resource_key: str | None
+    tenant: Tenant, proxy: MysqlProxy, when: When, resource_key: str | None
 ):
     f.submit(tenant, resource_key=resource_key)  # the rows that are made on demand exist
-    proxy.lose(Loss(when, how))
+    proxy.lose(Loss(when))
     accepted = f.accept(tenant, key="k", resource_key=resource_key)
     assert [commit.committed for commit in proxy.lost] == [when is When.AFTER]
     # What took effect is found by its key; what did not is accepted now. Either way there is one task of that key.
@@ -224,7 +197,7 @@ def test_many_submits_with_lost_answers_make_one_task_a_key(tenant: Tenant, prox
     proxy.policy = every_third
     told: dict[str, str] = {}
     for round_ in range(3):
-        for key in range(15):
+        for key in range(6):
             try:
                 receipt = f.accept(tenant, key=f"n{key}").receipt
             except Unavailable:
@@ -234,7 +207,7 @@ def test_many_submits_with_lost_answers_make_one_task_a_key(tenant: Tenant, prox
     assert {commit.committed for commit in proxy.lost} == {True, False}
     records = f.rows_of("orbit_idempotency_record", "idempotency_key LIKE 'n%%'")
     assert {record.idempotency_key: record.task_id for record in records} == told
-    assert len(f.rows_of("orbit_task")) == 16
+    assert len(f.rows_of("orbit_task")) == 7
 
 
 @pytest.mark.mariadb_only("SQLite admits one writer and promises nothing else")

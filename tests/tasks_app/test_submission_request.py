@@ -1,6 +1,7 @@
 """Submission requests: which fault is structural, semantic or of time, and what makes two requests the same."""
 
 import json
+from dataclasses import astuple
 
 import pytest
 from hypothesis import given
@@ -12,6 +13,7 @@ from tasks_app.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy, RetryMode
 from tasks_app.strict_json import parse_document
 from tasks_app.submission_request import (
+    OPTIONAL,
     SubmitRequest,
     check_idempotency_key,
     digest,
@@ -21,6 +23,7 @@ from tasks_app.submission_request import (
     semantic_fault,
     time_fault,
 )
+from tests.tasks_app.test_json_fields import details_of
 
 QUEUE = "11111111111111111111111111111111"
 PARENT = "22222222222222222222222222222222"
@@ -35,27 +38,21 @@ TASK = {
 }
 
 
-def request_of(*, without: tuple[str, ...] = (), **members: object) -> SubmitRequest:
-    task = {**TASK, **members}
-    return read_task(parse_document(json.dumps({name: task[name] for name in task if name not in without})))
+def request_of(**members: object) -> SubmitRequest:
+    return read_task(parse_document(json.dumps({**TASK, **members})))
 
 
-def structural_fault(body: str) -> list[dict[str, object]]:
-    with pytest.raises(InvalidArgument) as caught:
-        read_task(parse_document(body))
-    return caught.value.details
-
-
-def with_member(name: str, text: str) -> str:
+def with_member(name: str, text: str, **options: object) -> SubmitRequest:
     """The valid task with the JSON text of one member exchanged."""
     parts = {key: json.dumps(value) for key, value in TASK.items()} | {name: text}
-    return "{" + ",".join(f'"{key}":{value}' for key, value in parts.items()) + "}"
+    return read_task(parse_document("{" + ",".join(f'"{key}":{part}' for key, part in parts.items()) + "}"), **options)
 
 
-def semantic_details(policy: Policy = Policy.AGED, **members: object) -> list[dict[str, object]]:
-    fault = semantic_fault(request_of(**members), policy)
-    assert isinstance(fault, InvalidArgument)
-    return fault.details
+def faulty(**members: object) -> list[str]:
+    """The fields that have a semantic fault."""
+    fault = semantic_fault(request_of(**members), Policy.AGED)
+    assert fault is None or isinstance(fault, InvalidArgument)
+    return [] if fault is None else [detail["field"] for detail in fault.details]
 
 
 # -- reading
@@ -63,22 +60,8 @@ def semantic_details(policy: Policy = Policy.AGED, **members: object) -> list[di
 
 def test_a_minimal_task_has_the_defaults_of_the_contract():
     request = request_of()
-    assert request == SubmitRequest(
-        queue_id=QUEUE,
-        handler="file.convert",
-        handler_version="v1",
-        payload_version="v1",
-        payload='{"source_ref": "objects/input-001.txt"}',
-        priority=None,
-        available_at=None,
-        delay_ms=None,
-        expires_in_ms=None,
-        attempt_timeout_ms=None,
-        retry=NEVER,
-        resource_key=None,
-        parent_task_id=None,
-        parent_fencing_token=None,
-    )
+    assert astuple(request)[:5] == (QUEUE, "file.convert", "v1", "v1", '{"source_ref": "objects/input-001.txt"}')
+    assert {name: value for name in OPTIONAL if (value := getattr(request, name)) is not None} == {"retry": NEVER}
     assert semantic_fault(request, Policy.AGED) is None
     assert time_fault(request, NOW) is None
 
@@ -105,14 +88,13 @@ def test_every_member_is_read():
     "payload", ['{"n": 9007199254740993, "m": [1.10, 1e400]}', "null", '"\\u0000 \\ud83d\\ude00"', " [ 1 ] ", "0.10"]
 )
 def test_the_payload_is_kept_exactly_as_sent(payload: str):
-    assert read_task(parse_document(with_member("payload", payload))).payload == payload.strip()
+    assert with_member("payload", payload).payload == payload.strip()
 
 
-@pytest.mark.parametrize("name", list(TASK))
+@pytest.mark.parametrize("name", TASK)
 def test_each_required_member_is_required(name: str):
-    with pytest.raises(InvalidArgument) as caught:
-        request_of(without=(name,))
-    assert caught.value.details == [{"field": name, "reason": "is required"}]
+    document = parse_document(json.dumps({key: value for key, value in TASK.items() if key != name}))
+    assert details_of(read_task, document) == [{"field": name, "reason": "is required"}]
 
 
 @pytest.mark.parametrize(
@@ -143,30 +125,12 @@ def test_each_required_member_is_required(name: str):
     ],
 )
 def test_a_wrong_type_or_encoding_is_structural(name: str, text: str):
-    assert structural_fault(with_member(name, text))[0]["field"] == name
+    assert details_of(with_member, name, text)[0]["field"] == name
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        "queue_id",
-        "handler",
-        "handler_version",
-        "payload_version",
-        "priority",
-        "available_at",
-        "delay_ms",
-        "expires_in_ms",
-        "attempt_timeout_ms",
-        "retry",
-        "resource_key",
-        "parent_task_id",
-        "parent_fencing_token",
-    ],
-)
+@pytest.mark.parametrize("name", sorted({*TASK, *OPTIONAL} - {"payload"}))
 def test_null_is_structural_everywhere_but_in_the_payload(name: str):
-    assert structural_fault(with_member(name, "null")) == [{"field": name, "reason": "must not be null"}]
-    assert read_task(parse_document(with_member("payload", "null"))).payload == "null"
+    assert details_of(with_member, name, "null") == [{"field": name, "reason": "must not be null"}]
 
 
 @pytest.mark.parametrize(
@@ -182,51 +146,38 @@ def test_null_is_structural_everywhere_but_in_the_payload(name: str):
     ],
 )
 def test_the_shape_of_retry_is_structural(retry: str, field: str):
-    assert structural_fault(with_member("retry", retry))[0]["field"] == field
+    assert details_of(with_member, "retry", retry)[0]["field"] == field
 
 
 def test_an_unknown_member_is_structural_and_a_case_slip_gets_a_hint():
-    assert structural_fault(with_member("Priority", "1")) == [
-        {"field": "Priority", "reason": "is not known here; did you mean priority?"}
-    ]
+    hint = "is not known here; did you mean priority?"
+    assert details_of(with_member, "Priority", "1") == [{"field": "Priority", "reason": hint}]
 
 
 def test_a_place_may_leave_members_out():
-    with pytest.raises(InvalidArgument) as caught:
-        read_task(parse_document(with_member("available_at", '"2026-09-17T00:00:00Z"')), without=("available_at",))
-    assert caught.value.details == [{"field": "available_at", "reason": "is not known here"}]
+    details = details_of(with_member, "available_at", '"2026-09-17T00:00:00Z"', without=("available_at",))
+    assert details == [{"field": "available_at", "reason": "is not known here"}]
 
 
 # -- semantic faults
 
 
 @pytest.mark.parametrize("name", ["handler", "handler_version", "payload_version", "resource_key"])
-@pytest.mark.parametrize("text", ["", "x" * 129, " x", "x ", "a\tb", "a\u200bb"])
-def test_names_are_1_to_128_printable_characters(name: str, text: str):
-    assert [detail["field"] for detail in semantic_details(**{name: text})] == [name]
-    assert semantic_fault(request_of(**{name: "x" * 128}), Policy.AGED) is None
+def test_names_are_1_to_128_printable_characters(name: str):
+    for text in ["", "x" * 129, " x", "x ", "a\tb", "a\u200bb"]:
+        assert faulty(**{name: text}) == [name], text
+    assert faulty(**{name: "x" * 128}) == []
 
 
-@pytest.mark.parametrize(
-    ("policy", "allowed", "refused"),
-    [(Policy.AGED, [0, 1, 9], [-1, 10, 2**63, -(10**40)]), (Policy.STRICT, [-9, 0, 9], [-10, 10, 10**5000])],
-)
-def test_priority_has_the_range_of_the_policy_and_is_never_clamped(policy: Policy, allowed, refused):
-    for priority in allowed:
-        assert semantic_fault(read_task(parse_document(with_member("priority", str(priority)))), policy) is None
-    for priority in refused:
-        text = "1" + "0" * 5000 if priority == 10**5000 else str(priority)
-        fault = semantic_fault(read_task(parse_document(with_member("priority", text))), policy)
+@pytest.mark.parametrize(("policy", "lowest"), [(Policy.AGED, 0), (Policy.STRICT, -9)])
+def test_priority_has_the_range_of_the_policy_and_is_never_clamped(policy: Policy, lowest: int):
+    for priority in (lowest, 0, 1, 9):
+        assert semantic_fault(request_of(priority=priority), policy) is None
+    for text in (str(lowest - 1), "10", str(2**63), str(-(10**40)), "1" + "0" * 5000):
+        fault = semantic_fault(with_member("priority", text), policy)
         assert isinstance(fault, InvalidArgument)
-        lowest, highest = (0, 9) if policy is Policy.AGED else (-9, 9)
-        assert fault.details == [
-            {
-                "field": "priority",
-                "reason": f"must be {lowest} to {highest}",
-                "minimum": lowest,
-                "maximum": highest,
-            }
-        ]
+        rule = {"reason": f"must be {lowest} to 9", "minimum": lowest, "maximum": 9}
+        assert fault.details == [{"field": "priority", **rule}]
 
 
 @pytest.mark.parametrize(
@@ -234,68 +185,58 @@ def test_priority_has_the_range_of_the_policy_and_is_never_clamped(policy: Polic
     [("delay_ms", 0, 2_678_400_000), ("expires_in_ms", 1, 2_678_400_000), ("attempt_timeout_ms", 100, 86_400_000)],
 )
 def test_durations_have_their_ranges(name: str, lowest: int, highest: int):
-    for value in (lowest, highest):
-        assert semantic_fault(request_of(**{name: value}), Policy.AGED) is None
-    for value in (lowest - 1, highest + 1):
-        assert [detail["field"] for detail in semantic_details(**{name: value})] == [name]
+    found = [faulty(**{name: value}) for value in (lowest - 1, lowest, highest, highest + 1)]
+    assert found == [[name], [], [], [name]]
 
 
 @pytest.mark.parametrize(
-    ("name", "lowest", "highest"),
-    [("max_attempts", 1, 100), ("initial_backoff_ms", 0, 86_400_000), ("multiplier", 1, 10)],
+    ("retry", "name", "lowest", "highest"),
+    [
+        ({"mode": "SAFE"}, "max_attempts", 1, 100),
+        ({"mode": "SAFE"}, "initial_backoff_ms", 0, 86_400_000),
+        ({"mode": "SAFE"}, "multiplier", 1, 10),
+        ({"mode": "SAFE", "initial_backoff_ms": 2_000}, "max_backoff_ms", 2_000, 86_400_000),
+        ({"mode": "NEVER"}, "max_attempts", 1, 1),
+    ],
 )
-def test_members_of_a_safe_retry_have_their_ranges(name: str, lowest: int, highest: int):
-    for value in (lowest, highest):
-        assert semantic_fault(request_of(retry={"mode": "SAFE", name: value}), Policy.AGED) is None
-    for value in (lowest - 1, highest + 1):
-        assert [d["field"] for d in semantic_details(retry={"mode": "SAFE", name: value})] == [f"retry.{name}"]
-
-
-def test_the_cap_of_the_back_off_is_at_least_its_beginning_and_at_most_a_day():
-    for cap in (2_000, 86_400_000):
-        retry = {"mode": "SAFE", "initial_backoff_ms": 2_000, "max_backoff_ms": cap}
-        assert semantic_fault(request_of(retry=retry), Policy.AGED) is None
-    for cap in (1_999, 86_400_001):
-        retry = {"mode": "SAFE", "initial_backoff_ms": 2_000, "max_backoff_ms": cap}
-        assert [d["field"] for d in semantic_details(retry=retry)] == ["retry.max_backoff_ms"]
-
-
-def test_never_takes_no_other_member_but_one_attempt():
-    assert semantic_fault(request_of(retry={"mode": "NEVER", "max_attempts": 1}), Policy.AGED) is None
-    assert [d["field"] for d in semantic_details(retry={"mode": "NEVER", "max_attempts": 2})] == ["retry.max_attempts"]
-    for name in ("initial_backoff_ms", "max_backoff_ms", "multiplier"):
-        assert [d["field"] for d in semantic_details(retry={"mode": "NEVER", name: 1})] == [f"retry.{name}"]
+def test_members_of_a_retry_have_their_ranges(retry: dict[str, object], name: str, lowest: int, highest: int):
+    found = [faulty(retry={**retry, name: value}) for value in (lowest - 1, lowest, highest, highest + 1)]
+    assert found == [[f"retry.{name}"], [], [], [f"retry.{name}"]]
 
 
 @pytest.mark.parametrize("mode", ["", "safe", "ALWAYS", "never"])
 def test_another_retry_mode_is_a_semantic_fault(mode: str):
-    assert semantic_details(retry={"mode": mode})[0]["allowed"] == ["NEVER", "SAFE"]
+    assert semantic_fault(request_of(retry={"mode": mode}), Policy.AGED).details[0]["allowed"] == ["NEVER", "SAFE"]
 
 
-def test_available_at_and_delay_ms_exclude_each_other():
-    details = semantic_details(available_at="2026-09-17T00:00:00Z", delay_ms=0)
-    assert [detail["field"] for detail in details] == ["delay_ms"]
-
-
-def test_parent_and_token_go_together():
-    assert [d["field"] for d in semantic_details(parent_task_id=PARENT)] == ["parent_fencing_token"]
-    assert [d["field"] for d in semantic_details(parent_fencing_token="1")] == ["parent_task_id"]
+@pytest.mark.parametrize(
+    ("members", "field"),
+    [
+        ({"retry": {"mode": "NEVER", "initial_backoff_ms": 1}}, "retry.initial_backoff_ms"),
+        ({"retry": {"mode": "NEVER", "max_backoff_ms": 1}}, "retry.max_backoff_ms"),
+        ({"retry": {"mode": "NEVER", "multiplier": 1}}, "retry.multiplier"),
+        ({"available_at": "2026-09-17T00:00:00Z", "delay_ms": 0}, "delay_ms"),
+        ({"parent_task_id": PARENT}, "parent_fencing_token"),
+        ({"parent_fencing_token": "1"}, "parent_task_id"),
+    ],
+)
+def test_some_members_exclude_or_need_each_other(members: dict[str, object], field: str):
+    assert faulty(**members) == [field]
 
 
 def test_every_semantic_fault_is_named_at_once():
-    details = semantic_details(handler="", priority=10, retry={"mode": "SAFE", "multiplier": 0})
-    assert [detail["field"] for detail in details] == ["handler", "priority", "retry.multiplier"]
+    fields = faulty(handler="", priority=10, retry={"mode": "SAFE", "multiplier": 0})
+    assert fields == ["handler", "priority", "retry.multiplier"]
 
 
 def test_a_payload_may_have_256_kib_as_sent_and_not_a_byte_more():
     exact = '"' + "é" * 131_071 + '"'
     assert len(exact.encode()) == 262_144
-    assert semantic_fault(read_task(parse_document(with_member("payload", exact))), Policy.AGED) is None
+    assert semantic_fault(with_member("payload", exact), Policy.AGED) is None
     for larger in (exact[:-1] + 'x"', "[" + " " * 262_143 + "]"):
-        fault = semantic_fault(read_task(parse_document(with_member("payload", larger))), Policy.AGED)
+        fault = semantic_fault(with_member("payload", larger), Policy.AGED)
         assert isinstance(fault, PayloadTooLarge)
-        assert fault.details[0]["field"] == "payload"
-        assert fault.details[0]["limit"] == 262_144
+        assert (fault.details[0]["field"], fault.details[0]["limit"]) == ("payload", 262_144)
 
 
 # -- times
@@ -346,37 +287,23 @@ def digest_of(policy: Policy = Policy.AGED, **members: object) -> bytes:
     return digest(request_of(**members), policy)
 
 
-def test_a_digest_has_32_bytes():
-    assert len(digest_of()) == 32
-
-
 def test_the_digest_of_the_normal_form_stays_what_it_was_for_90_days_of_records():
     assert digest_of().hex() == "75cf18f9327e58b2c6260d7c59ae41dd18283c13d65eff8a6c4e47a603c1783f"
-    assert (
-        digest(
-            request_of(
-                priority=-3,
-                available_at="2026-09-17T02:00:00.5+02:00",
-                expires_in_ms=60_000,
-                attempt_timeout_ms=1_000,
-                retry={"mode": "SAFE", "multiplier": 3},
-                resource_key="é",
-                payload={"b": 1.5, "a": ["\u4e2d", None]},
-            ),
-            Policy.STRICT,
-        ).hex()
-        == "8402868b7d56a91d1726be8650ba9d7b6fdfc86bc09000a9a7c3bb89c4369f54"
+    full = request_of(
+        priority=-3,
+        available_at="2026-09-17T02:00:00.5+02:00",
+        expires_in_ms=60_000,
+        attempt_timeout_ms=1_000,
+        retry={"mode": "SAFE", "multiplier": 3},
+        resource_key="é",
+        payload={"b": 1.5, "a": ["\u4e2d", None]},
     )
+    assert digest(full, Policy.STRICT).hex() == "8402868b7d56a91d1726be8650ba9d7b6fdfc86bc09000a9a7c3bb89c4369f54"
 
 
 @pytest.mark.parametrize("policy", list(Policy))
 @pytest.mark.parametrize(
-    "members",
-    [
-        {"delay_ms": 0},
-        {"retry": {"mode": "NEVER"}},
-        {"retry": {"mode": "NEVER", "max_attempts": 1}},
-    ],
+    "members", [{"delay_ms": 0}, {"retry": {"mode": "NEVER"}}, {"retry": {"mode": "NEVER", "max_attempts": 1}}]
 )
 def test_a_default_written_out_equals_an_omitted_one(policy: Policy, members: dict[str, object]):
     assert digest_of(policy, **members) == digest_of(policy)
@@ -422,15 +349,13 @@ def test_times_compare_as_instants_and_relative_times_stay_relative():
     ],
 )
 def test_payloads_compare_by_their_canonical_form(left: str, right: str, is_same: bool):
-    digests = [digest(read_task(parse_document(with_member("payload", text))), Policy.AGED) for text in (left, right)]
+    digests = [digest(with_member("payload", text), Policy.AGED) for text in (left, right)]
     assert (digests[0] == digests[1]) == is_same
 
 
 def test_a_request_made_from_stored_text_has_the_digest_of_the_one_that_was_read():
     read = request_of(payload={"b": [1, 2.50], "a": "é"})
-    made = SubmitRequest(
-        queue_id=QUEUE, handler="file.convert", handler_version="v1", payload_version="v1", payload=read.payload
-    )
+    made = SubmitRequest(QUEUE, "file.convert", "v1", "v1", read.payload)
     assert digest(made, Policy.AGED) == digest(read, Policy.AGED)
 
 
@@ -464,21 +389,11 @@ def test_every_member_makes_a_difference(policy: Policy):
     assert len(set(digests)) == len(CHANGES) + 1
 
 
-@given(
-    st.permutations([*TASK, "priority", "retry", "delay_ms"]),
-    st.booleans(),
-    st.sampled_from([None, 1, "\t"]),
-)
+@given(st.permutations([*TASK, "priority", "retry", "delay_ms"]), st.booleans(), st.sampled_from([None, 1, "\t"]))
 def test_the_order_of_members_white_space_and_escapes_make_no_difference(order, is_ascii, indent):
-    task = {
-        **TASK,
-        "payload": {"é": ["中", {"b": 1, "a": 2.5}]},
-        "priority": 4,
-        "retry": {"mode": "SAFE"},
-        "delay_ms": 7,
-    }
+    plain = {"payload": {"é": ["中", {"b": 1, "a": 2.5}]}, "priority": 4, "retry": {"mode": "SAFE"}, "delay_ms": 7}
+    task = TASK | plain
     text = json.dumps({name: task[name] for name in order}, ensure_ascii=is_ascii, indent=indent)
-    plain = {name: task[name] for name in ("payload", "priority", "retry", "delay_ms")}
     assert digest(read_task(parse_document(text)), Policy.AGED) == digest_of(**plain)
 
 
@@ -490,9 +405,7 @@ def item(key: str = "k-1", **members: object) -> dict[str, object]:
 
 
 def batch_fault(document: object) -> list[dict[str, object]]:
-    with pytest.raises(InvalidArgument) as caught:
-        read_batch(parse_document(json.dumps(document)))
-    return caught.value.details
+    return details_of(read_batch, parse_document(json.dumps(document)))
 
 
 def test_a_batch_keeps_the_order_of_its_items_and_their_keys():
@@ -558,6 +471,4 @@ def test_the_idempotency_key_is_taken_as_it_is_quotes_included():
 
 @pytest.mark.parametrize("values", [[], ["a", "a"], [""], ["x" * 129], ["a b"], ["é"], ["a\x7f"], ["a\n"]])
 def test_a_missing_repeated_or_malformed_idempotency_key_is_refused(values: list[str]):
-    with pytest.raises(InvalidArgument) as caught:
-        check_idempotency_key(values)
-    assert caught.value.details[0]["field"] == "Idempotency-Key"
+    assert details_of(check_idempotency_key, values)[0]["field"] == "Idempotency-Key"

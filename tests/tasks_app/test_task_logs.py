@@ -5,17 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tasks_app.domain.tasks import logs
+from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.logs import Lines
 from tasks_app.errors import NotFound
 from tasks_app.limits import LOG_BYTES_MAX
-from tests.tasks_app.factories import Tenant, claim_one, make_tenant, start, submit
+from tests.tasks_app.factories import Tenant, make_tenant
 
 
-def test_lines_are_added_and_the_oldest_make_room(tenant: Tenant):
-    task_id = submit(tenant)
-    offer = claim_one(tenant)
-    start(tenant, offer)
-    attempt_id = offer.task.attempt_id or ""
+def test_lines_are_added_and_the_oldest_make_room(tenant: Tenant, running: Offer):
+    task_id, attempt_id = running.task.task_id, running.task.attempt_id
     logs.append([Lines(attempt_id, "one\n"), Lines(attempt_id, "两\n")])
     logs.append([Lines(attempt_id, "three\n")])
     (log,) = logs.of_task(tenant.principal, task_id)

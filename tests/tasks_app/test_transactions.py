@@ -25,6 +25,8 @@ from tests.tasks_app.factories import Tenant, rows_of
 
 SERVER = pytest.mark.mariadb_only("row locks, deadlocks and lost connections are a server's")
 
+INSERT = "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, %s, %s)"
+
 
 @pytest.fixture
 def outside(database: None) -> Iterator[Any]:
@@ -57,6 +59,23 @@ def keys() -> list[str]:
 
 def retries(code: int) -> float:
     return DATABASE_RETRIES.labels(code=str(code))._value.get()
+
+
+class Body:
+    """The function of a unit: each run adds the key `run N`, and the first runs fail with these error codes."""
+
+    def __init__(self, tenant: Tenant, *codes: int) -> None:
+        self._tenant, self._codes = tenant, codes
+        self.runs = 0
+        self.after_commit: list[int] = []
+
+    def __call__(self, tx: Tx) -> int:
+        run = self.runs = self.runs + 1
+        tx.after_commit(lambda: self.after_commit.append(run))
+        add_key(tx, self._tenant, f"run {run}")
+        if run <= len(self._codes):
+            raise OperationalError(self._codes[run - 1], "the server's words")
+        return run
 
 
 # -- all or nothing
@@ -99,29 +118,18 @@ def test_a_unit_inside_a_unit_is_refused(tenant: Tenant):
 
 
 def test_a_script_runs_every_statement_and_counts_the_rows_of_each(tenant: Tenant):
-    def run(tx: Tx) -> list[int]:
-        for name in "abc":
-            add_key(tx, tenant, name)
-        return tx.script(
-            [
-                ("UPDATE orbit_resource_key SET recheck_at = 1 WHERE resource_key <> %s", ["a"]),
-                ("UPDATE orbit_resource_key SET recheck_at = 1 WHERE resource_key = %s", ["none"]),
-                # A row that is matched and already says so is counted too.
-                ("UPDATE orbit_resource_key SET recheck_at = 1 WHERE resource_key = %s", ["c"]),
-            ]
-        )
-
-    assert unit(run) == [2, 0, 1]
+    """A row that is matched and already has the value is counted too."""
+    unit(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in "abc"]))
+    update = "UPDATE orbit_resource_key SET recheck_at = 1 WHERE resource_key"
+    script = [(f"{update} <> %s", ["a"]), (f"{update} = %s", ["none"]), (f"{update} = %s", ["c"])]
+    assert unit(lambda tx: tx.script(script)) == [2, 0, 1]
 
 
 def test_a_script_that_fails_in_the_middle_leaves_nothing(tenant: Tenant):
-    insert = "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, %s, %s)"
 
-    def run(tx: Tx) -> list[int]:
-        return tx.script([(insert, [tenant.namespace_id, key, held]) for key, held in (("a", 0), ("b", -1), ("c", 0))])
-
+    script = [(INSERT, [tenant.namespace_id, key, held]) for key, held in (("a", 0), ("b", -1), ("c", 0))]
     with pytest.raises(Exception, match="resource_key_held_not_negative"):
-        unit(run)
+        unit(lambda tx: tx.script(script))
     assert keys() == []
     assert unit(lambda tx: add_key(tx, tenant, "d")) is None, "the connection is usable afterwards"
 
@@ -129,10 +137,9 @@ def test_a_script_that_fails_in_the_middle_leaves_nothing(tenant: Tenant):
 @SERVER
 def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant: Tenant):
     """Galera takes a transaction back between two statements of a packet, runs the rest, and tells the error last."""
-    insert = "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, %s, 0)"
 
     def run(tx: Tx) -> None:
-        tx.script([(insert, [tenant.namespace_id, "a"]), ("ROLLBACK", []), (insert, [tenant.namespace_id, "b"])])
+        tx.script([(INSERT, [tenant.namespace_id, "a", 0]), ("ROLLBACK", []), (INSERT, [tenant.namespace_id, "b", 0])])
         raise transactions.Refused
 
     with pytest.raises(transactions.Refused):
@@ -147,15 +154,12 @@ def test_what_is_read_after_a_unit_opens_no_transaction(tenant: Tenant):
     with reading() as tx:
         assert tx.row("SELECT @@autocommit") == (1,)
     unit(lambda tx: add_key(tx, tenant, "a"))
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT @@autocommit")
-        assert cursor.fetchone() == (1,)
+    assert rows_of("(SELECT @@autocommit AS is_on) settings")[0].is_on == 1
 
 
 def test_text_that_looks_like_sql_or_a_placeholder_is_only_text(tenant: Tenant):
     names = ["'; DROP TABLE orbit_task; --", "100%s", "%", "a;b", "\\", "\0", '"', "\u2028"]
-    insert = "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, %s, %s)"
-    unit(lambda tx: tx.script([(insert, [tenant.namespace_id, name, 0]) for name in names]))
+    unit(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in names]))
     assert keys() == sorted(names)
 
 
@@ -182,21 +186,6 @@ def test_what_is_to_happen_after_commit_happens_after_it_and_in_order(tenant: Te
     assert seen == [["a"], "second"]
 
 
-def test_a_unit_that_was_run_again_tells_once(tenant: Tenant):
-    seen: list[int] = []
-
-    def run(tx: Tx) -> None:
-        number = len(runs)
-        tx.after_commit(lambda: seen.append(number))
-        runs.append(1)
-        if len(runs) < 3:
-            raise OperationalError(1213, "Deadlock found")
-
-    runs: list[int] = []
-    unit(run)
-    assert seen == [2]
-
-
 def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
     """What follows the commit may fail in any way; the commit has happened."""
 
@@ -217,46 +206,20 @@ def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
 
 
 @pytest.mark.parametrize("code", [1213, 1205, 1020])
-def test_what_the_server_rolled_back_is_run_again_as_a_whole(tenant: Tenant, code: int):
-    runs: list[int] = []
-
-    def run(tx: Tx) -> str:
-        runs.append(1)
-        add_key(tx, tenant, f"run {len(runs)}")
-        if len(runs) < 3:
-            raise OperationalError(code, "the server's words")
-        return "done"
-
-    before = retries(code)
-    assert unit(run) == "done"
-    assert keys() == ["run 3"]
-    assert retries(code) - before == 2
+def test_what_the_server_rolled_back_is_run_again_as_a_whole_and_tells_once(tenant: Tenant, code: int):
+    body, before = Body(tenant, code, code), retries(code)
+    assert unit(body) == 3
+    assert (keys(), body.after_commit, retries(code) - before) == (["run 3"], [3], 2)
 
 
-def test_the_tries_are_bounded_and_the_cause_is_told(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+@pytest.mark.parametrize(("seconds", "runs"), [(30, transactions.TRIES_MAX), (0, 1)])
+def test_the_tries_are_bounded_in_number_and_time_and_the_cause_is_told(tenant: Tenant, monkeypatch, seconds, runs):
     monkeypatch.setattr(transactions, "_backoff_seconds", lambda attempt: 0.0)
-    runs: list[int] = []
-
-    def run(tx: Tx) -> None:
-        runs.append(1)
-        raise OperationalError(1213, "Deadlock found")
-
+    monkeypatch.setattr(transactions, "UNIT_SECONDS_MAX", seconds)
+    body = Body(tenant, *[1213] * 100)
     with pytest.raises(OperationalError, match="1213"):
-        unit(run)
-    assert len(runs) == transactions.TRIES_MAX
-
-
-def test_no_try_begins_after_the_time_for_a_unit(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(transactions, "UNIT_SECONDS_MAX", 0.0)
-    runs: list[int] = []
-
-    def run(tx: Tx) -> None:
-        runs.append(1)
-        raise OperationalError(1205, "Lock wait timeout exceeded")
-
-    with pytest.raises(OperationalError, match="1205"):
-        unit(run)
-    assert len(runs) == 1
+        unit(body)
+    assert body.runs == runs
 
 
 def lock_wait_seconds() -> int:
@@ -341,7 +304,7 @@ def test_a_connection_killed_inside_the_unit_leaves_nothing_half_done(tenant: Te
         runs.append(1)
         add_key(tx, tenant, f"first {len(runs)}")
         if len(runs) == 1:
-            (number,) = tx.row("SELECT CONNECTION_ID()")  # type: ignore[misc]
+            (number,) = tx.row("SELECT CONNECTION_ID()")
             if pending:
                 with connect_outside() as holder:
                     hold(holder, "locked")
@@ -467,24 +430,17 @@ def test_a_server_that_takes_no_changes_is_left_at_once_by_units_reads_and_the_o
 def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
     tenant: Tenant, proxy: MysqlProxy, when: When, how: How
 ):
-    runs: list[int] = []
-
-    def run(tx: Tx) -> None:
-        runs.append(1)
-        tx.after_commit(lambda: runs.append(100))
-        add_key(tx, tenant, "a")
-
+    body = Body(tenant)
     proxy.lose(Loss(when, how))
     with pytest.raises(CommitOutcomeUnknown):
-        unit(run)
-    assert runs == [1]
-    assert keys() == (["a"] if when is When.AFTER else [])
+        unit(body)
+    assert (body.runs, body.after_commit, keys()) == (1, [], ["run 1"] if when is When.AFTER else [])
     assert [commit.committed for commit in proxy.lost] == [when is When.AFTER]
 
 
 @SERVER
-@pytest.mark.slow
-def test_a_command_that_would_wait_for_a_day_hears_of_a_network_that_fell_silent(tenant: Tenant, proxy: MysqlProxy):
+def test_a_command_that_would_wait_for_a_day_hears_of_a_network_that_fell_silent(tenant, proxy, monkeypatch):
+    monkeypatch.setattr("tasks_app.databases.time_limits.PEER_SILENCE_SECONDS", 2)
     with long_statements(connection):
         proxy.lose(Loss(When.AFTER, How.SILENCE))
         with pytest.raises(CommitOutcomeUnknown):
@@ -515,8 +471,7 @@ def test_a_commit_that_the_server_refused_is_a_definite_rollback(tenant: Tenant,
         real()
 
     monkeypatch.setattr(connection, "_commit", commit)
-    runs: list[int] = []
-    unit(lambda tx: (runs.append(1), add_key(tx, tenant, f"run {len(runs)}")))
+    unit(Body(tenant))
     assert keys() == ["run 2"]
 
 
@@ -546,9 +501,8 @@ def test_a_connection_that_idled_too_long_serves_the_next_unit(tenant: Tenant, o
     monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
     (number,) = unit(lambda tx: tx.row("SELECT CONNECTION_ID()"))
     outside.cursor().execute(f"KILL CONNECTION {number}")
-    runs: list[int] = []
-    unit(lambda tx: (runs.append(1), add_key(tx, tenant, "a")))
-    assert (runs, keys()) == ([1], ["a"])
+    unit(Body(tenant))
+    assert keys() == ["run 1"]
 
 
 @SERVER
@@ -577,21 +531,10 @@ def test_many_writers_are_served_one_after_the_other_without_an_error(tenant: Te
     assert len(keys()) == 16
 
 
-@pytest.mark.parametrize(
-    ("error", "lost"),
-    [
-        (OperationalError(2006, "gone away"), True),
-        (OperationalError(2013, "lost"), True),
-        (OperationalError(1927, "killed"), True),
-        (OperationalError(4031, "idle"), True),
-        (InterfaceError(0, ""), True),
-        (OperationalError(1213, "deadlock"), False),
-        (OperationalError(1153, "too large"), False),
-        (OperationalError("database is locked"), False),
-    ],
-)
-def test_which_errors_mean_a_lost_connection(error: Exception, lost: bool):
-    assert transactions.is_lost(error) is lost
+def test_which_errors_mean_a_lost_connection():
+    lost = [InterfaceError(0, ""), *(OperationalError(code, "") for code in (2006, 2013, 1927, 4031))]
+    others = [OperationalError(1213, "deadlock"), OperationalError(1153, "too large"), OperationalError("is locked")]
+    assert [error for error in lost + others if transactions.is_lost(error)] == lost
 
 
 def test_a_connection_that_took_the_last_file_descriptor_is_watched_for_silence():

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import pytest
 
-from tasks_app.attempt_items import Answer
 from tasks_app.domain.tasks import releases
-from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
@@ -35,218 +34,89 @@ LEGAL = {
 }
 
 
-def test_the_table_of_moves_is_that_of_the_design():
+def test_the_table_of_moves_is_the_documented_one():
     assert {before: set(after) for before, after in MOVES.items()} == {
         S(before): {S(word) for word in after.split()} for before, after in LEGAL.items()
     }
 
 
-@dataclass
-class Subject:
-    """A task in some state, and who holds it."""
-
-    tenant: Tenant
-    task_id: str
-    offer: Offer | None = None
-
-    @property
-    def held(self) -> Offer:
-        assert self.offer is not None
-        return self.offer
-
-
-def in_state(tenant: Tenant, state: TaskState, *, resource_key: str | None = None, retry: object = SAFE) -> Subject:
-    """A task that came into `state` by the verbs."""
-    if state is S.UNKNOWN:
-        retry = NEVER
-    delay_ms = 60_000 if state is S.SCHEDULED else None
-    subject = Subject(tenant, f.submit(tenant, resource_key=resource_key, retry=retry, delay_ms=delay_ms))
-    if state is S.CANCELED:
-        f.cancel(tenant, subject.task_id)
-    elif state is S.EXPIRED:
-        f.pass_deadline(subject.task_id)
-        f.sweep()
-    elif state is S.RESERVED:
-        subject.offer = f.claim_one(tenant)
-    elif state not in (S.SCHEDULED, S.READY):
-        subject.offer = f.run_one(tenant)
-    if state is S.UNKNOWN:
-        f.lose(subject.held)
-    elif state is S.SUCCEEDED:
-        f.finish(subject.held)
-    elif state is S.FAILED:
-        f.finish(subject.held, Report.FAILED, retryable=False)
-    assert f.state(subject.task_id) is state
-    return subject
-
-
-def comes_due(subject: Subject) -> None:
-    f.due(subject.task_id, seconds_ago=1)
-    f.sweep()
-
-
-def is_canceled(subject: Subject) -> None:
-    f.cancel(subject.tenant, subject.task_id)
-
-
-def passes_its_deadline(subject: Subject) -> None:
-    f.pass_deadline(subject.task_id)
-    f.sweep()
-
-
-def is_claimed_past_its_deadline(subject: Subject) -> None:
-    f.pass_deadline(subject.task_id)
-    assert f.claim_ids(subject.tenant) == []
-
-
-def is_claimed(subject: Subject) -> None:
-    subject.offer = f.claim_one(subject.tenant)
-
-
-def is_started_by_its_claim(subject: Subject) -> None:
-    subject.offer = f.claim_one(subject.tenant, starter=f.starter(subject.tenant))
-
-
-def is_started_and_never_sent(subject: Subject) -> None:
-    unsent = f.held(subject.held, unsent=True)
-    assert [result.answer for result in releases.release([unsent])] == [Answer.RELEASED]
-
-
-def is_released(subject: Subject) -> None:
-    assert [result.answer for result in f.release(subject.held)] == [Answer.RELEASED]
-
-
-def is_not_started_in_time(subject: Subject) -> None:
-    f.expire_lease(subject.task_id)
-    f.sweep()
-
-
-def is_refused_at_start(subject: Subject) -> None:
-    f.pause(subject.tenant)
-    assert f.start(subject.tenant, subject.held).answer is Answer.QUEUE_PAUSED
-
-
-def is_started(subject: Subject) -> None:
-    assert f.start(subject.tenant, subject.held).answer is Answer.STARTED
-
-
-def is_started_past_its_deadline(subject: Subject) -> None:
-    f.pass_deadline(subject.task_id)
-    assert f.start(subject.tenant, subject.held).answer is Answer.EXPIRED
-
-
-def fails_and_backs_off(subject: Subject) -> None:
-    assert f.finish(subject.held, Report.FAILED).answer is Answer.COMMITTED
-
-
-def fails_and_may_go_on_at_once(subject: Subject) -> None:
-    assert f.finish(subject.held, Report.FAILED, retry_after_ms=0).answer is Answer.COMMITTED
-
-
-def fails_for_good(subject: Subject) -> None:
-    assert f.finish(subject.held, Report.FAILED, retryable=False).answer is Answer.COMMITTED
-
-
-def succeeds(subject: Subject) -> None:
-    assert f.finish(subject.held).answer is Answer.COMMITTED
-
-
-def loses_its_worker(subject: Subject) -> None:
-    f.lose(subject.held)
-
-
-def stops_when_asked(subject: Subject) -> None:
-    f.cancel(subject.tenant, subject.task_id)
-    assert f.finish(subject.held, Report.CANCELED).answer is Answer.COMMITTED
-
-
-def stops_at_its_deadline(subject: Subject) -> None:
-    f.pass_deadline(subject.task_id)
-    assert f.finish(subject.held, Report.CANCELED).answer is Answer.COMMITTED
-
-
-def is_reconciled(decision: Decision) -> Callable[[Subject], None]:
-    def verb(subject: Subject) -> None:
-        f.reconcile(subject.tenant, subject.task_id, decision)
-
-    verb.__name__ = f"is_reconciled_as_{decision.value}"
-    return verb
-
-
-# (before, after, verb, the event that it leaves). `retry` of the task is SAFE but where the verb needs NEVER.
-VERBS: list[tuple[TaskState, TaskState, Callable[[Subject], None], str | None]] = [
-    (S.SCHEDULED, S.READY, comes_due, None),
-    (S.SCHEDULED, S.CANCELED, is_canceled, "CANCELED"),
-    (S.SCHEDULED, S.EXPIRED, passes_its_deadline, "EXPIRED"),
-    (S.READY, S.RESERVED, is_claimed, None),
-    (S.READY, S.RUNNING, is_started_by_its_claim, "STARTED"),
-    (S.READY, S.CANCELED, is_canceled, "CANCELED"),
-    (S.READY, S.EXPIRED, passes_its_deadline, "EXPIRED"),
-    (S.READY, S.EXPIRED, is_claimed_past_its_deadline, "EXPIRED"),
-    (S.RESERVED, S.READY, is_released, None),
-    (S.RESERVED, S.READY, is_not_started_in_time, None),
-    (S.RESERVED, S.READY, is_refused_at_start, None),
-    (S.RESERVED, S.RUNNING, is_started, "STARTED"),
-    (S.RESERVED, S.CANCELED, is_canceled, "CANCELED"),
-    (S.RESERVED, S.EXPIRED, passes_its_deadline, "EXPIRED"),
-    (S.RESERVED, S.EXPIRED, is_started_past_its_deadline, "EXPIRED"),
-    (S.RUNNING, S.SCHEDULED, fails_and_backs_off, "RETRY_SCHEDULED"),
-    (S.RUNNING, S.READY, fails_and_may_go_on_at_once, "RETRY_SCHEDULED"),
-    (S.RUNNING, S.READY, is_started_and_never_sent, "RETRY_SCHEDULED"),
-    (S.RUNNING, S.UNKNOWN, loses_its_worker, "UNKNOWN"),
-    (S.RUNNING, S.SUCCEEDED, succeeds, "SUCCEEDED"),
-    (S.RUNNING, S.FAILED, fails_for_good, "FAILED"),
-    (S.RUNNING, S.CANCELED, stops_when_asked, "CANCELED"),
-    (S.RUNNING, S.EXPIRED, stops_at_its_deadline, "EXPIRED"),
-    (S.UNKNOWN, S.SUCCEEDED, is_reconciled(Decision.SUCCEEDED), "RECONCILED"),
-    (S.UNKNOWN, S.FAILED, is_reconciled(Decision.FAILED), "RECONCILED"),
-    (S.UNKNOWN, S.READY, is_reconciled(Decision.RETRY), "RECONCILED"),
+# What can happen to a task, given its tenant and the task (its offer, once it was claimed).
+VERBS: dict[str, Callable[[Tenant, Any], object]] = {
+    "comes due": lambda tenant, task: f.come_due(task),
+    "is canceled": f.cancel,
+    "passes its deadline": lambda tenant, task: f.expire(task),
+    "is claimed": lambda tenant, task: f.claim_one(tenant),
+    "is claimed too late": lambda tenant, task: (f.pass_deadline(task), f.claim(tenant)),
+    "is started by its claim": lambda tenant, task: f.claim_one(tenant, starter=f.starter(tenant)),
+    "was never sent": lambda tenant, task: releases.release([f.held(task, unsent=True)]),
+    "is released": lambda tenant, task: f.release(task),
+    "loses its lease": lambda tenant, task: f.lose(task),
+    "is started": f.start,
+    "is refused at start": lambda tenant, task: (f.pause(tenant), f.start(tenant, task)),
+    "is started too late": lambda tenant, task: (f.pass_deadline(task), f.start(tenant, task)),
+    "backs off": lambda tenant, task: f.finish(task, Report.FAILED),
+    "is retried at once": lambda tenant, task: f.finish(task, Report.FAILED, retry_after_ms=0),
+    "fails for good": lambda tenant, task: f.finish(task, Report.FAILED, retryable=False),
+    "succeeds": lambda tenant, task: f.finish(task),
+    "stops when asked": lambda tenant, task: (f.cancel(tenant, task), f.finish(task, Report.CANCELED)),
+    "stops at its deadline": lambda tenant, task: (f.pass_deadline(task), f.finish(task, Report.CANCELED)),
+    **{f"is decided {decision.value}": partial(f.reconcile, decision=decision) for decision in Decision},
+}
+# (before, verb, after, the event that it leaves)
+CASES = [
+    (S.SCHEDULED, "comes due", S.READY, None),
+    (S.SCHEDULED, "is canceled", S.CANCELED, "CANCELED"),
+    (S.SCHEDULED, "passes its deadline", S.EXPIRED, "EXPIRED"),
+    (S.READY, "is claimed", S.RESERVED, None),
+    (S.READY, "is started by its claim", S.RUNNING, "STARTED"),
+    (S.READY, "is canceled", S.CANCELED, "CANCELED"),
+    (S.READY, "passes its deadline", S.EXPIRED, "EXPIRED"),
+    (S.READY, "is claimed too late", S.EXPIRED, "EXPIRED"),
+    (S.RESERVED, "is released", S.READY, None),
+    (S.RESERVED, "loses its lease", S.READY, None),
+    (S.RESERVED, "is refused at start", S.READY, None),
+    (S.RESERVED, "is started", S.RUNNING, "STARTED"),
+    (S.RESERVED, "is canceled", S.CANCELED, "CANCELED"),
+    (S.RESERVED, "passes its deadline", S.EXPIRED, "EXPIRED"),
+    (S.RESERVED, "is started too late", S.EXPIRED, "EXPIRED"),
+    (S.RUNNING, "backs off", S.SCHEDULED, "RETRY_SCHEDULED"),
+    (S.RUNNING, "is retried at once", S.READY, "RETRY_SCHEDULED"),
+    (S.RUNNING, "was never sent", S.READY, "RETRY_SCHEDULED"),
+    (S.RUNNING, "loses its lease", S.UNKNOWN, "UNKNOWN"),
+    (S.RUNNING, "succeeds", S.SUCCEEDED, "SUCCEEDED"),
+    (S.RUNNING, "fails for good", S.FAILED, "FAILED"),
+    (S.RUNNING, "stops when asked", S.CANCELED, "CANCELED"),
+    (S.RUNNING, "stops at its deadline", S.EXPIRED, "EXPIRED"),
+    (S.UNKNOWN, "is decided SUCCEEDED", S.SUCCEEDED, "RECONCILED"),
+    (S.UNKNOWN, "is decided FAILED", S.FAILED, "RECONCILED"),
+    (S.UNKNOWN, "is decided RETRY", S.READY, "RECONCILED"),
 ]
-NEEDS_NEVER = {(S.RUNNING, S.UNKNOWN)}
 
 
 def test_every_legal_move_has_a_verb():
     with_steps = {(S.UNKNOWN, S.CANCELED)}  # in test_steps.py
-    assert {(before, after) for before, after, _, _ in VERBS} | with_steps == {
-        (before, after) for before, moves in MOVES.items() for after in moves
-    }
+    legal = {(before, after) for before, moves in MOVES.items() for after in moves}
+    assert {(before, after) for before, _, after, _ in CASES} | with_steps == legal
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "verb", "event"), VERBS, ids=lambda value: getattr(value, "__name__", None)
-)
-def test_a_verb_moves_the_task_and_leaves_its_event(
-    tenant: Tenant,
-    before: TaskState,
-    after: TaskState,
-    verb: Callable[[Subject], None],
-    event: str | None,
-):
+@pytest.mark.parametrize(("before", "verb", "after", "event"), CASES)
+def test_a_verb_moves_the_task_and_leaves_its_event(tenant: Tenant, before: S, verb: str, after: S, event: str | None):
     """Counters, permits, revisions and attempts are counted again by the fixture."""
-    retry = NEVER if (before, after) in NEEDS_NEVER else SAFE
-    subject = in_state(tenant, before, resource_key="k", retry=retry)
-    events = f.events_of(subject.task_id)
-    verb(subject)
-    assert f.state(subject.task_id) is after
-    new = [name for name in f.events_of(subject.task_id)[len(events) :] if name != "CANCEL_REQUESTED"]
+    task = f.in_state(tenant, before, resource_key="k", retry=NEVER if S.UNKNOWN in (before, after) else SAFE)
+    events = f.events_of(task)
+    VERBS[verb](tenant, task)
+    assert f.state(task) is after
+    new = [name for name in f.events_of(task)[len(events) :] if name != "CANCEL_REQUESTED"]
     assert new == ([] if event is None else [event])
 
 
 @pytest.mark.parametrize("before", S)
 def test_an_illegal_move_raises_and_changes_nothing(tenant: Tenant, before: TaskState):
-    subject = in_state(tenant, before)
-    seen = f.snapshot()
-
-    def move(tx: Tx, after: TaskState) -> None:
-        task = lock_own(tx, tenant.principal, subject.task_id)
-        ledger = Ledger(tx)
-        ledger.move(task, after)
-        ledger.flush()
-
-    for after in set(S) - set(MOVES[before]):
-        with pytest.raises(IllegalMove, match=f"{before} -> {after}"):
-            unit(partial(move, after=after))
-        assert f.snapshot() == seen
+    task_id = f.id_of(f.in_state(tenant, before))
+    with f.nothing_changes():
+        for after in set(S) - MOVES[before]:
+            with pytest.raises(IllegalMove, match=f"{before} -> {after}"):
+                unit(lambda tx, to=after: Ledger(tx).move(lock_own(tx, tenant.principal, task_id), to))
 
 
 @pytest.mark.parametrize("lane", [Lane.OPEN, Lane.KEYED, Lane.HELD])
@@ -263,27 +133,19 @@ def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: L
 # -- the guard: id, expected state, fencing token
 
 
-@pytest.mark.parametrize("stale", ["state", "fencing_token"])
-def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant, stale: str):
+@pytest.mark.parametrize("stale", [{"state": S.SCHEDULED}, {"fencing_token": 1}])
+def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant, stale: dict[str, Any]):
     """It cannot happen while rows are locked; if it does, nothing of the unit may be kept."""
-    first, second = f.submit(tenant), f.submit(tenant)
-    seen = f.snapshot()
+    first, second = f.submit_many(tenant, 2)
 
     def move(tx: Tx) -> None:
         ledger = Ledger(tx)
-        for task_id in (first, second):
-            task = lock_own(tx, tenant.principal, task_id)
-            if task_id == second:
-                if stale == "state":
-                    task.state = S.SCHEDULED
-                else:
-                    task.fencing_token += 1
-            ledger.move(task, S.CANCELED)
+        ledger.move(lock_own(tx, tenant.principal, first), S.CANCELED)
+        ledger.move(replace(lock_own(tx, tenant.principal, second), **stale), S.CANCELED)
         ledger.flush()
 
-    with pytest.raises(StaleGuard):
+    with f.refused(StaleGuard):
         unit(move)
-    assert f.snapshot() == seen
 
 
 # -- revisions and events
@@ -291,9 +153,9 @@ def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant
 
 def test_revision_grows_with_each_event_that_has_one_and_with_nothing_else(tenant: Tenant):
     task_id = f.submit(tenant, retry=f.SAFE_AT_ONCE, delay_ms=60_000)
-    comes_due(Subject(tenant, task_id))  # no revision
+    f.come_due(task_id)  # no revision
     f.release(f.claim_one(tenant))  # neither
-    is_not_started_in_time(Subject(tenant, task_id, f.claim_one(tenant)))  # neither
+    f.lose(f.claim_one(tenant))  # neither
     offer = f.run_one(tenant)  # 2
     f.renew(offer)  # neither
     f.renew(offer, percent=50, message="half")  # an event without a revision
@@ -324,17 +186,14 @@ def test_nobody_loses_a_cancel_against_an_offer_that_goes_back_and_forth(tenant:
 
 def test_fencing_tokens_rise_with_every_reservation(tenant: Tenant):
     f.submit(tenant)
-    tokens = []
-    for _ in range(4):
+    for token in range(1, 5):
         offer = f.claim_one(tenant)
-        tokens.append(offer.task.fencing_token)
+        assert offer.task.fencing_token == token
         f.release(offer)
-    assert tokens == [1, 2, 3, 4]
 
 
 def test_events_of_one_unit_stand_in_the_order_in_which_they_happened(tenant: Tenant):
-    ids = [f.submit(tenant) for _ in range(3)]
-    offers = f.claim(tenant, limit=3).offers
-    f.start_all(tenant, offers)
+    ids = f.submit_many(tenant, 3)
+    f.run_all(tenant, 3)
     events = f.rows_of("orbit_event", "type = 'STARTED' ORDER BY event_id")
     assert [event.task_id for event in events] == ids

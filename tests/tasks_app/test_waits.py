@@ -17,13 +17,8 @@ from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, SECOND, Tenant
 
 
-def running(tenant: Tenant, **fields: object) -> Offer:
-    f.submit(tenant, retry=SAFE_AT_ONCE, **fields)
-    return f.run_one(tenant, knows_steps=True)
-
-
 def test_a_waiting_task_holds_nothing_and_comes_back_when_its_time_has_come(tenant: Tenant):
-    offer = running(tenant, resource_key="printer")
+    offer = f.running(tenant, retry=SAFE_AT_ONCE, resource_key="printer")
     task_id, until = offer.task.task_id, f.now() + 3600 * SECOND
     before = f.row(task_id)
     answer = f.wait(offer, until=until)
@@ -33,43 +28,39 @@ def test_a_waiting_task_holds_nothing_and_comes_back_when_its_time_has_come(tena
     assert (task.priority, f.queue_row(task.queue_id).running) == (before.priority, 0)
     assert f.events_of(task_id)[-1] == "WAITING" and task.revision == before.revision + 1
     assert [attempt.state for attempt in f.attempts_of(task_id)] == ["WAITING"]
-    other = running(tenant, resource_key="printer")
+    other = f.running(tenant, retry=SAFE_AT_ONCE, resource_key="printer")
     f.finish(other)
     why = waiting.why(task_id)
     assert why is not None and why.reason is waiting.Reason.WAITS and set(why.detail) == {"until"}
-    f.due(task_id, seconds_ago=1)
-    f.sweep()
+    f.come_due(task_id)
     assert f.claim_ids(tenant) == [task_id]
 
 
 def test_a_wait_forgets_the_workers_that_were_lost_before(tenant: Tenant):
-    offer = running(tenant)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE)
     f.lose(offer)
-    assert f.row(offer.task.task_id).losses == 1
+    assert f.row(offer).losses == 1
     f.wait(f.run_one(tenant), "approved")
-    assert f.row(offer.task.task_id).losses == 0
+    assert f.row(offer).losses == 0
 
 
-def test_a_report_of_a_wait_that_comes_again_is_known(tenant: Tenant):
-    offer = running(tenant)
-    first = f.wait(offer, "approved")
-    again = f.wait(offer, "approved")
+def test_a_report_of_a_wait_that_comes_again_is_known(running: Offer):
+    first = f.wait(running, "approved")
+    again = f.wait(running, "approved")
     assert (again.answer, again.revision) == (Answer.ALREADY, first.revision)
-    assert f.wait(offer, "other").answer is Answer.LOST
+    assert f.wait(running, "other").answer is Answer.LOST
 
 
-def test_a_signal_ends_the_wait_for_it_and_is_told_to_the_next_attempt(tenant: Tenant):
-    offer = running(tenant)
-    task_id = offer.task.task_id
+def test_a_signal_ends_the_wait_for_it_and_is_told_to_the_next_attempt(tenant: Tenant, running: Offer):
+    task_id = running.task.task_id
     f.signal(tenant, task_id, "noted", "1.10")  # before anybody waits
-    f.wait(offer, "approved", "rejected")
+    f.wait(running, "approved", "rejected")
     f.signal(tenant, task_id, "other")
     assert f.state(task_id) is TaskState.SCHEDULED
     revision = f.row(task_id).revision
     f.signal(tenant, task_id, "approved", '{"by": "ann"}')
     assert (f.state(task_id), f.row(task_id).revision) == (TaskState.READY, revision)
-    again = f.claim_one(tenant)  # signals alone make no gate
-    started = f.start_knowing_steps(tenant, again)
+    (started,) = f.start_knowing_steps(tenant, f.claim_one(tenant))  # signals alone make no gate
     assert started.steps == (
         RecordedStep("signal:noted", False, "1.10"),
         RecordedStep("signal:other", False, "null"),
@@ -77,91 +68,70 @@ def test_a_signal_ends_the_wait_for_it_and_is_told_to_the_next_attempt(tenant: T
     )
 
 
-def test_a_signal_that_came_before_the_wait_counts(tenant: Tenant):
-    offer = running(tenant)
-    f.signal(tenant, offer.task.task_id, "approved")
-    assert f.wait(offer, "approved").state is TaskState.READY
+def test_a_signal_that_came_before_the_wait_counts(tenant: Tenant, running: Offer):
+    f.signal(tenant, running, "approved")
+    assert f.wait(running, "approved").state is TaskState.READY
 
 
 @pytest.mark.parametrize(("asked", "state"), [("cancel", TaskState.CANCELED), ("deadline", TaskState.EXPIRED)])
 def test_a_wait_ends_what_was_to_end(tenant: Tenant, asked: str, state: TaskState):
-    offer = running(tenant, expires_in_ms=3_600_000)
+    offer = f.running(tenant, retry=SAFE_AT_ONCE, expires_in_ms=3_600_000)
     if asked == "cancel":
-        f.cancel(tenant, offer.task.task_id)
+        f.cancel(tenant, offer)
     else:
-        f.pass_deadline(offer.task.task_id)
+        f.pass_deadline(offer)
     assert f.wait(offer, "approved").state is state
 
 
 def test_a_wait_without_a_time_lasts_until_the_deadline(tenant: Tenant):
-    offer = running(tenant, expires_in_ms=3_600_000)
-    task_id = offer.task.task_id
+    offer = f.running(tenant, expires_in_ms=3_600_000)
     f.wait(offer, "approved")
     assert f.sweep() == 0
-    f.pass_deadline(task_id)
-    f.sweep()
-    assert f.state(task_id) is TaskState.EXPIRED
+    f.expire(offer)
+    assert f.state(offer) is TaskState.EXPIRED
 
 
-def test_a_wait_with_an_open_step_or_too_far_ahead_is_refused(tenant: Tenant):
-    offer = running(tenant)
-    assert f.wait(offer, until=f.now() + (HORIZON_MS_MAX + 1000) * 1000).answer is Answer.INVALID
-    f.step(offer, "charge", StepEvent.BEGUN)
-    assert f.wait(offer, "approved").answer is Answer.INVALID
-    f.step(offer, "charge", StepEvent.UNDONE)
-    assert f.wait(offer, "approved").answer is Answer.COMMITTED
+def test_a_wait_with_an_open_step_or_too_far_ahead_is_refused(running: Offer):
+    assert f.wait(running, until=f.now() + (HORIZON_MS_MAX + 1000) * 1000).answer is Answer.INVALID
+    f.step(running, "charge", StepEvent.BEGUN)
+    assert f.wait(running, "approved").answer is Answer.INVALID
+    f.step(running, "charge", StepEvent.UNDONE)
+    assert f.wait(running, "approved").answer is Answer.COMMITTED
 
 
-def test_a_name_is_signaled_once_and_a_key_stands_for_one_signal(tenant: Tenant):
-    task_id = running(tenant).task.task_id
-    f.signal(tenant, task_id, "approved", "1", key="a")
-    seen = f.snapshot()
-    f.signal(tenant, task_id, "approved", " 1 ", key="a")
-    assert f.snapshot() == seen
-    with pytest.raises(IdempotencyConflict):
-        f.signal(tenant, task_id, "approved", "2", key="a")
-    with pytest.raises(AlreadyExists):
-        f.signal(tenant, task_id, "approved", "1", key="b")
-    assert f.snapshot() == seen
+def test_a_name_is_signaled_once_and_a_key_stands_for_one_signal(tenant: Tenant, running: Offer):
+    f.signal(tenant, running, "approved", "1", key="a")
+    with f.nothing_changes():
+        f.signal(tenant, running, "approved", " 1 ", key="a")
+    with f.refused(IdempotencyConflict):
+        f.signal(tenant, running, "approved", "2", key="a")
+    with f.refused(AlreadyExists):
+        f.signal(tenant, running, "approved", "1", key="b")
 
 
-def test_a_signal_is_taken_in_every_unfinished_state(tenant: Tenant):
-    made = {}
-    for state in (TaskState.RESERVED, TaskState.RUNNING, TaskState.UNKNOWN):
-        f.submit(tenant)
-        offer = f.claim_one(tenant) if state is TaskState.RESERVED else f.run_one(tenant)
-        if state is TaskState.UNKNOWN:
-            f.lose(offer)
-        made[state] = offer.task.task_id
-    made |= {TaskState.SCHEDULED: f.submit(tenant, delay_ms=60_000), TaskState.READY: f.submit(tenant)}
-    assert made.keys() == UNFINISHED
-    for state, task_id in made.items():
-        f.signal(tenant, task_id, "approved")
-        assert f.state(task_id) is state
-        assert f.events_of(task_id)[-1] == "SIGNALED"
+@pytest.mark.parametrize("state", sorted(UNFINISHED))
+def test_a_signal_is_taken_in_every_unfinished_state(tenant: Tenant, state: TaskState):
+    task = f.in_state(tenant, state)
+    f.signal(tenant, task, "approved")
+    assert (f.state(task), f.events_of(task)[-1]) == (state, "SIGNALED")
 
 
-def test_a_task_whose_steps_are_at_their_limit_takes_no_signal(tenant: Tenant):
-    offer = running(tenant)
-    steps.record([StepItem(f.held(offer), f"step {number}", StepEvent.DONE) for number in range(STEPS_MAX)])
-    seen = f.snapshot()
+def test_a_task_whose_steps_are_at_their_limit_takes_no_signal(tenant: Tenant, running: Offer):
+    steps.record([StepItem(f.held(running), f"step {number}", StepEvent.DONE) for number in range(STEPS_MAX)])
+    with f.refused(FailedPrecondition):
+        f.signal(tenant, running, "approved")
+
+
+def test_a_task_that_has_ended_takes_no_signal(tenant: Tenant, running: Offer):
+    f.finish(running)
     with pytest.raises(FailedPrecondition):
-        f.signal(tenant, offer.task.task_id, "approved")
-    assert f.snapshot() == seen
-
-
-def test_a_task_that_has_ended_takes_no_signal(tenant: Tenant):
-    offer = running(tenant)
-    f.finish(offer)
-    with pytest.raises(FailedPrecondition):
-        f.signal(tenant, offer.task.task_id, "approved")
+        f.signal(tenant, running, "approved")
 
 
 @pytest.mark.mariadb_only("on SQLite one writer is let in at a time")
 def test_a_signal_that_comes_in_the_moment_of_the_wait_is_never_missed(tenant: Tenant):
     """Both take the row of the task: whoever is second sees what the first one wrote."""
-    for _ in range(30):
-        offer = running(tenant)
-        together([partial(f.wait, offer, "go"), partial(f.signal, tenant, offer.task.task_id, "go")])
-        assert f.state(offer.task.task_id) is TaskState.READY
-        f.finish(f.run_one(tenant, knows_steps=True))
+    f.submit_many(tenant, 30)
+    for offer in f.run_all(tenant, 30):
+        together([partial(f.wait, offer, "go"), partial(f.signal, tenant, offer, "go")])
+        assert f.state(offer) is TaskState.READY

@@ -6,11 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.yielding import (
-    Reservation,
-    free_urgent_slots,
-    reservations_that_give_way,
-)
+from tasks_app.yielding import Reservation, free_urgent_slots, reservations_that_give_way
 
 
 def reserved(*priorities: int, yieldable: bool = True, yields: int = 0, first: int = 1) -> list[Reservation]:
@@ -21,27 +17,11 @@ def reserved(*priorities: int, yieldable: bool = True, yields: int = 0, first: i
     ]
 
 
-def give_way(
-    reservations: list[Reservation],
-    urgent: list[int],
-    *,
-    delta: int = 1,
-    max_yields: int = 100,
-    urgent_slots: int | None = None,
-) -> list[str]:
+def give_way(held: list[Reservation], urgent: list[int], *, delta: int = 1, urgent_slots: int | None = None):
     yields = reservations_that_give_way(
-        reservations,
-        urgent_priorities=urgent,
-        yield_min_delta=delta,
-        max_yields=max_yields,
-        free_urgent_slots=urgent_slots,
+        held, urgent_priorities=urgent, yield_min_delta=delta, max_yields=100, free_urgent_slots=urgent_slots
     )
     return [one.attempt_id for one in yields]
-
-
-def test_of_8_unstarted_reservations_exactly_one_gives_way_to_one_urgent_task() -> None:
-    """An unstarted reservation gives way."""
-    assert give_way(reserved(*[0] * 8), [9]) == ["r8"]
 
 
 @pytest.mark.parametrize(
@@ -49,6 +29,7 @@ def test_of_8_unstarted_reservations_exactly_one_gives_way_to_one_urgent_task() 
     [
         pytest.param([0, 0, 0], [], [], id="nothing urgent, nothing goes"),
         pytest.param([], [9], [], id="nothing held, nothing goes"),
+        pytest.param([0] * 8, [9], ["r8"], id="exactly one for one urgent task"),
         pytest.param([0, 0, 0], [9, 9], ["r3", "r2"], id="as few as there are urgent tasks"),
         pytest.param([0, 0], [9, 9, 9, 9], ["r2", "r1"], id="at most what is held"),
         pytest.param([5, -3, 2], [9], ["r2"], id="the lowest priority first"),
@@ -89,13 +70,9 @@ def test_an_unyieldable_reservation_is_protected() -> None:
 )
 def test_at_the_last_yield_allowed_the_task_becomes_unyieldable(
     yields: int, max_yields: int, yieldable_afterwards: bool
-) -> None:
-    (gone,) = reservations_that_give_way(
-        reserved(0, yields=yields),
-        urgent_priorities=[1],
-        yield_min_delta=1,
-        max_yields=max_yields,
-    )
+):
+    held = reserved(0, yields=yields)
+    (gone,) = reservations_that_give_way(held, urgent_priorities=[1], yield_min_delta=1, max_yields=max_yields)
     assert (gone.yields, gone.yieldable) == (yields + 1, yieldable_afterwards)
 
 
@@ -127,12 +104,7 @@ held_ones = st.lists(st.tuples(priorities, st.booleans(), st.integers(0, 4)), ma
 )
 
 
-@given(
-    held=held_ones,
-    urgent=st.lists(priorities, max_size=8),
-    delta=st.integers(1, 5),
-    slots=st.none() | st.integers(0, 4),
-)
+@given(held_ones, st.lists(priorities, max_size=8), st.integers(1, 5), st.none() | st.integers(0, 4))
 def test_every_yield_seats_one_task_that_is_more_urgent_by_the_delta(
     held: list[Reservation], urgent: list[int], delta: int, slots: int | None
 ) -> None:

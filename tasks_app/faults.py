@@ -36,7 +36,7 @@ class _Armed:
         if self._mode == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif self._mode == "stop":
-            # To this thread: told to the process, another thread may hear it first, and this one gets on to its COMMIT.
+            # Sent to the process, another thread might receive it first, while this one goes on to its COMMIT.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
         elif self._mode == "sleep":
             time.sleep(_SLEEP_SECONDS)

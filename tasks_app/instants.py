@@ -63,7 +63,7 @@ def format_rfc3339(at: int | datetime) -> str:
     return f"{_format_second(whole)}.{fraction:06d}Z" if fraction else f"{_format_second(whole)}Z"
 
 
-@lru_cache(maxsize=256)  # what is told to workers lies within a few seconds
+@lru_cache(maxsize=256)  # the times sent to workers lie within a few seconds of each other
 def _format_second(second: int) -> str:
     moment = _EPOCH + timedelta(seconds=second)
     return moment.strftime("%Y-%m-%dT%H:%M:%S").rjust(len("2026-09-17T00:00:00"), "0")

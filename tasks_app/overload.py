@@ -1,4 +1,4 @@
-"""What a node's throttle and the code below it tell each other about overload.
+"""Holds the state of overload that a node's throttle shares with the code below it.
 
 Thread pools report processor time here; `orbit_project/serving/throttle.py` reads it and sets the rest. In a process
 without a throttle nothing is ever overloaded. docs/isolation.md says what tenants notice.

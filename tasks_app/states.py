@@ -47,7 +47,7 @@ assert all(not MOVES[end] for end in ENDS)
 
 
 class Lane(models.IntegerChoices):
-    """Where a READY task stands in the claim index. Claims read OPEN and KEYED only (docs/decisions/claim-index.md).
+    """The part of the claim index that holds a READY task. Claims read OPEN and KEYED (docs/decisions/claim-index.md).
 
     A SCHEDULED task is OPEN if it was delayed on purpose, and in BACK_OFF if it was tried before.
     """
@@ -111,7 +111,7 @@ class EventType(models.TextChoices):
     WAITING = "WAITING"
 
 
-# All others raise the revision. What happens often must not take the revision from under somebody who wants to cancel.
+# All others raise the revision. These happen often, and must not make a cancel fail with a revision conflict.
 EVENTS_WITHOUT_REVISION = frozenset(
     {EventType.YIELDED, EventType.PROGRESS, EventType.SIGNALED}
     | {EventType.STEP_BEGUN, EventType.STEP_DONE, EventType.STEP_UNDONE}

@@ -163,7 +163,7 @@ def canonical(node: Node) -> bytes:
 
 
 def plain_integer(number: int) -> str:
-    """That number as it stands in `Node.plain`."""
+    """That number as it appears in `Node.plain`."""
     return f"{_NUMBER_MARK}{number}"
 
 
@@ -219,19 +219,21 @@ def _check_depth(encoded: bytes, depth_max: int) -> None:
 
 
 def _read(text: str, start: int) -> Node:
-    """The root. An object is opened at once, so that most requests find their members in the same pass; one with more
-    members than any message of Orbit is somebody's data and is scanned as one value."""
+    """Reads the root. An object is opened at once, so that most requests find their members in the same pass; one with
+    more members than any message of Orbit is a user's data and is scanned as one value."""
     try:
         members = _open_root(text, start) if text[start] == "{" else None
         if members is None:
             value, end = _value_at(text, start)
             return Node(text, start, end, value, "")
-    except (json.JSONDecodeError, _Fault) as fault:
-        raise InvalidArgument.field(*_place_and_reason(text, start, fault)) from None
+    except json.JSONDecodeError as fault:
+        reason = f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}"
+        raise InvalidArgument.field("", reason) from None
+    except _Fault as fault:
+        raise InvalidArgument.field(_faulty_path(text, start), str(fault)) from None
     last_end = next(reversed(members.values()))._end if members else start + 1
-    node = Node(
-        text, start, _after_white_space(text, last_end) + 1, {key: child._value for key, child in members.items()}, ""
-    )
+    value = {key: child._value for key, child in members.items()}
+    node = Node(text, start, _after_white_space(text, last_end) + 1, value, "")
     node._members = members
     return node
 
@@ -296,19 +298,12 @@ def _after_white_space(text: str, at: int) -> int:
 
 
 def _shown(key: str) -> str:
-    """A key as it may stand in a message: escaped and short, whatever was sent."""
+    """A key as it may appear in a message: escaped and short, whatever was sent."""
     return json.dumps(key if len(key) <= _KEY_SHOWN_MAX else key[:_KEY_SHOWN_MAX] + "…")
 
 
-def _place_and_reason(text: str, start: int, fault: Exception) -> tuple[str, str]:
-    """Where the first fault is and what it is. Only a refused request pays for the search."""
-    if isinstance(fault, json.JSONDecodeError):
-        return "", f"is not valid JSON (line {fault.lineno}, column {fault.colno}): {fault.msg}"
-    return _faulty_path(text, start), str(fault)
-
-
 def _faulty_path(text: str, start: int) -> str:
-    """The innermost object or value, up to a few levels down, that the scanner refuses by itself."""
+    """The path of the innermost value, up to a few levels down, that the scanner refuses."""
     path = ""
     for _ in range(_PATH_LEVELS_MAX):
         inner = _first_faulty_child(text, start, path)

@@ -59,13 +59,8 @@ def claimed(offers: Iterable[Any], *, began_ns: int, ended_ns: int, session_id: 
         if offer.traceparent is None:
             continue
         span = _tracer.start_span("orbit claim", context=_parent(offer.traceparent), start_time=began_ns)
-        span.set_attributes(
-            {
-                "orbit.task_id": offer.task.task_id,
-                "orbit.attempt_id": offer.task.attempt_id or "",
-                "orbit.session_id": session_id,
-            }
-        )
+        span.set_attributes({"orbit.task_id": offer.task.task_id, "orbit.attempt_id": offer.task.attempt_id or ""})
+        span.set_attribute("orbit.session_id", session_id)
         span.end(ended_ns)
 
 

@@ -179,10 +179,10 @@ def test_a_scheduled_task_holds_and_opens_nothing_until_it_is_due(tenant: Tenant
 
 def test_too_few_permits_refuse_the_unit(tenant: Tenant):
     waiting(tenant, 1)
-    ref = f.key_row(tenant).resource_ref
-    with pytest.raises(NoPermit):
-        unit(lambda tx: resource_keys.settle_one(tx, ref, held=2, groups=[]))
-    assert f.key_row(tenant).held == 0
+    changes = resource_keys.Changes()
+    changes.note(f.key_row(tenant).resource_ref, held=2, group=None)
+    with f.refused(NoPermit):
+        unit(lambda tx: resource_keys.settle(tx, changes))
 
 
 # -- nobody is forgotten

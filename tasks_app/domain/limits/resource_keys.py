@@ -48,25 +48,21 @@ class Changes:
 
 def settle(tx: Tx, changes: Changes) -> None:
     """Applies the changes key by key, in the order of their ids. Raises NoPermit when one has too few permits left."""
-    for resource_ref in sorted(changes.held):
-        settle_one(tx, resource_ref, held=changes.held[resource_ref], groups=changes.groups[resource_ref])
-
-
-def settle_one(tx: Tx, resource_ref: int, *, held: int, groups: Iterable[Group]) -> None:
-    now_held, limit = _lock_key(tx, resource_ref)
-    if held > 0 and now_held + held > limit:
-        raise NoPermit(resource_ref)
-    will_be_held = max(0, now_held + held)  # a counter that is too low must not stop the end of a task
-    if held:
-        tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [will_be_held, resource_ref])
-    free = max(0, limit - will_be_held)
-    if held < 0:
-        groups = {*_waiting_groups(tx, resource_ref), *groups}  # a freed permit concerns all waiters
-    elif held > 0:
-        _close_beyond(tx, resource_ref, free)
-    if (free or held < 0) and not _open_best(tx, resource_ref, groups, free):
-        sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
-        tx.execute(sql, [tx.now_us, resource_ref])
+    for resource_ref, change in sorted(changes.held.items()):
+        held, limit = _lock_key(tx, resource_ref)
+        if change > 0 and held + change > limit:
+            raise NoPermit(resource_ref)
+        held = max(0, held + change)  # a counter that is too low must not stop the end of a task
+        if change:
+            tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
+        free, groups = max(0, limit - held), changes.groups[resource_ref]
+        if change < 0:
+            groups = {*_waiting_groups(tx, resource_ref), *groups}  # a freed permit concerns all waiters
+        elif change > 0:
+            _close_beyond(tx, resource_ref, free)
+        if (free or change < 0) and not _open_best(tx, resource_ref, groups, free):
+            sql = "UPDATE orbit_resource_key SET recheck_at = %s WHERE resource_ref = %s AND recheck_at IS NULL"
+            tx.execute(sql, [tx.now_us, resource_ref])
 
 
 def recheck(tx: Tx, resource_ref: int) -> None:

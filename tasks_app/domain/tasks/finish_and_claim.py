@@ -25,10 +25,10 @@ def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[li
     except Exception as error:
         if isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
-        if not isinstance(error, RunningLimit):
-            telemetry.database_failed("a claim beside the end of attempts", error)
-            return attempts.finish(items, wait=False), None
-        return attempts.finish(items, wait=False), _claim_alone(order)  # others took the last permits meanwhile
+        if isinstance(error, RunningLimit):  # another node took the last permits meanwhile
+            return attempts.finish(items, wait=False), _claim_alone(order)
+        telemetry.database_failed("a claim beside the end of attempts", error)
+        return attempts.finish(items, wait=False), None
     claims.count(outcome)
     return results, outcome
 

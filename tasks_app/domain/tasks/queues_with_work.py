@@ -1,7 +1,6 @@
 """Finds which of many queues have tasks ready to be claimed.
 
-It authorises nothing. A queue that is named here may still have nothing for whoever asks; one that is not named has
-nothing to give at this moment.
+The answer authorises nothing: a queue that is named may still have nothing for a given worker.
 """
 
 from __future__ import annotations

@@ -152,20 +152,22 @@ def test_every_task_of_a_batch_is_announced_in_order_after_the_commit(tenant: Te
 # -- one fault does not spoil the others
 
 
-def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-):
+def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+    """Every transaction with that key fails after it has written its rows."""
     real = submission._accept_in
 
-    def poisoned(tx: Any, principal: Any, wanted: Any) -> Any:
-        outcomes = real(tx, principal, wanted)
-        if any(one.key == KEYS[5] for one, _ in wanted):
+    def poisoned(tx: Any, principal: Any, checked: Any) -> Any:
+        outcomes = real(tx, principal, checked)
+        if any(one.key == key for one, _ in checked):
             raise ZeroDivisionError("a fault of ours")
         return outcomes
 
     monkeypatch.setattr(submission, "_accept_in", poisoned)
-    told = verdicts(accept_all(tenant, submissions(tenant, *KEYS)))
-    assert told == ["NEW"] * 5 + ["UNKNOWN"] + ["NOT_ATTEMPTED"] * 2
+
+
+def test_what_breaks_the_transaction_is_found_and_the_others_are_accepted(tenant: Tenant, monkeypatch):
+    poison(monkeypatch, KEYS[5])
+    assert verdicts(accept_all(tenant, submissions(tenant, *KEYS))) == ["NEW"] * 5 + ["UNKNOWN"] + ["NOT_ATTEMPTED"] * 2
     assert len(f.rows_of("orbit_task")) == 5
 
 

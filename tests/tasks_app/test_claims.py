@@ -97,9 +97,8 @@ def test_a_claim_reserves_for_ten_seconds_under_a_new_token(tenant: Tenant):
     assert before + 10 * SECOND <= task.lease_until <= f.now() + 10 * SECOND
     assert settings.ORBIT.reservation_ms == 10_000
     assert (offer.task.attempt_id, offer.task.lease_until) == (task.attempt_id, task.lease_until)
-    assert (offer.payload, offer.payload_version, offer.resource_key, offer.task.priority) == (
-        '{"n": 1.10}', "1", "k", 2
-    )  # fmt: skip
+    assert (offer.payload, offer.payload_version) == ('{"n": 1.10}', "1")
+    assert (offer.resource_key, offer.task.priority) == ("k", 2)
     assert f.events_of(task_id) == ["ACCEPTED"], "being claimed has no event"
 
 
@@ -404,19 +403,14 @@ def test_a_claim_starts_nothing_for_a_credential_that_was_revoked(tenant: Tenant
 
 
 def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant):
-    task_id = f.submit(tenant, retry=f.SAFE)
+    f.submit(tenant, retry=f.SAFE)
     offer = f.claim_one(tenant, starter=f.starter(tenant))
-    (released,) = releases.release([f.held(offer, unsent=True)])
-    assert released.answer is Answer.RELEASED
-    assert f.row(task_id).attempts == 0
-    assert f.finish(offer).answer is Answer.LOST
-    again = f.claim_one(tenant)
-    assert again.task.fencing_token == offer.task.fencing_token + 1
+    assert releases.release([f.held(offer, unsent=True)])[0].answer is Answer.RELEASED
+    assert (f.row(offer).attempts, f.finish(offer).answer) == (0, Answer.LOST)
+    assert f.claim_one(tenant).task.fencing_token == offer.task.fencing_token + 1
 
 
-def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant):
-    task_id = f.submit(tenant, retry=f.SAFE)
-    offer = f.claim_one(tenant, starter=f.starter(tenant))
-    f.cancel(tenant, task_id)
-    releases.release([f.held(offer, unsent=True)])
-    assert f.row(task_id).state is TaskState.CANCELED
+def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant, running: Offer):
+    f.cancel(tenant, running)
+    releases.release([f.held(running, unsent=True)])
+    assert f.state(running) is TaskState.CANCELED

@@ -25,12 +25,8 @@ for number in range(4):
 
 
 def run(order: str | None) -> subprocess.CompletedProcess[str]:
-    environ = {name: value for name, value in os.environ.items() if name != "ORBIT_TEST_FAULT_POINT"}
-    if order is not None:
-        environ["ORBIT_TEST_FAULT_POINT"] = order
-    return subprocess.run(
-        [sys.executable, "-c", PROGRAM], env=environ, capture_output=True, text=True, timeout=30, check=False
-    )
+    environ = {**os.environ, "ORBIT_TEST_FAULT_POINT": order or ""}
+    return subprocess.run([sys.executable, "-c", PROGRAM], env=environ, capture_output=True, text=True, timeout=30)
 
 
 def test_without_an_order_a_point_is_an_empty_function():

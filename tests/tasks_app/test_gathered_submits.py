@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import gathered_submits, submission
+from tasks_app.domain.tasks import gathered_submits
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
 from tasks_app.domain.tasks.submission import Accepted
 from tests.support.waiting import eventually
@@ -16,6 +16,7 @@ from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding
 from tests.tasks_app.conftest import Points
 from tests.tasks_app.factories import Tenant, make_tenant
+from tests.tasks_app.test_accepting_together import poison
 from tests.tasks_app.test_submission_races import kind
 
 
@@ -65,32 +66,18 @@ def test_submits_that_come_while_one_is_under_way_share_the_next_transaction(
 def test_each_gets_its_own_answer(tenant: Tenant, points: Points, patient: None):
     f.submit(tenant, key="repeat")
     f.submit(tenant, key="conflict")
-    others = [
-        lambda: accept(tenant, "new"),
-        lambda: accept(tenant, "repeat"),
-        lambda: accept(tenant, "conflict", payload="2"),
-        lambda: accept(tenant, "invalid", handler=""),
-        lambda: accept(tenant, "twice"),
-        lambda: accept(tenant, "twice"),
-        lambda: accept(tenant, "last"),
-    ]
+    content = {"conflict": {"payload": "2"}, "invalid": {"handler": ""}}
+    keys = ["new", "repeat", "conflict", "invalid", "twice", "twice", "last"]
+    others = [lambda key=key: accept(tenant, key, **content.get(key, {})) for key in keys]
     answers = told(while_one_is_under_way(tenant, points, others))
     assert answers[:5] == ["new", "new", "repeated", "IdempotencyConflict", "InvalidArgument"]
-    assert sorted(answers[5:7]) == ["new", "repeated"]
-    assert answers[7] == "new"
+    assert (sorted(answers[5:7]), answers[7]) == (["new", "repeated"], "new")
 
 
 def test_a_transaction_that_fails_is_taken_apart(
     tenant: Tenant, points: Points, patient: None, monkeypatch: pytest.MonkeyPatch
 ):
-    real = submission._accept_in
-
-    def poisoned(tx: Any, principal: Any, wanted: Any) -> Any:
-        if any(one.key == "k-2" for one, _ in wanted):
-            raise ZeroDivisionError("a fault of ours")
-        return real(tx, principal, wanted)
-
-    monkeypatch.setattr(submission, "_accept_in", poisoned)
+    poison(monkeypatch, "k-2")
     actors = while_one_is_under_way(tenant, points, [lambda n=n: accept(tenant, f"k-{n}") for n in range(4)])
     assert told(actors) == ["new", "new", "new", "ZeroDivisionError", "new"]
 

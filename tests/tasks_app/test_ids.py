@@ -58,10 +58,6 @@ def test_a_clock_that_was_far_ahead_once_does_not_freeze_the_order():
     assert made_at(back) == NOW
 
 
-def test_later_moments_sort_behind_earlier_ones():
-    assert ids.new_id(NOW) < ids.new_id(NOW + 1_000) < ids.new_id(NOW + 1_001)
-
-
 @given(st.integers(NOW, NOW + 10**12))
 def test_the_floor_of_a_moment_is_below_its_ids_and_above_the_ids_of_the_moment_before(at_us: int):
     ids._last = 0

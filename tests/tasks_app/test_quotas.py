@@ -133,35 +133,18 @@ def count(tenant: Tenant, *, queue: tuple[int, int] = (0, 0), application: tuple
     unit(lambda tx: judge(tx.script(statements)))
 
 
-@pytest.mark.parametrize(
-    ("columns", "delta", "error"),
-    [
-        ({"max_unfinished": 5}, (6, 0), QueueFull),
-        ({"max_running": 5}, (0, 6), RunningLimit),
-        ({"max_running": 0}, (0, 1), RunningLimit),
-    ],
-)
-def test_a_counter_that_would_pass_its_limit_refuses_the_unit(
-    tenant: Tenant, columns: dict[str, Any], delta: tuple[int, int], error: type[Exception]
-):
-    f.change_queue(tenant, **columns)
-    with pytest.raises(error):
-        count(tenant, queue=delta)
-    assert (f.queue_row(tenant.queue_id).unfinished, f.queue_row(tenant.queue_id).running) == (0, 0)
-
-
-def test_a_counter_may_reach_its_limit_exactly(tenant: Tenant):
-    f.change_queue(tenant, max_unfinished=5, max_running=5)
-    count(tenant, queue=(5, 5))
-    count(tenant, queue=(-5, -5))
-
-
-def test_the_limits_of_an_application_are_judged_too(tenant: Tenant):
-    f.set_quotas(tenant, max_unfinished=1, max_running=1)
-    with pytest.raises(ApplicationFull):
-        count(tenant, application=(2, 0))
-    with pytest.raises(RunningLimit):
-        count(tenant, application=(0, 2))
+@pytest.mark.parametrize(("whose", "full"), [("queue", QueueFull), ("application", ApplicationFull)])
+def test_a_counter_may_reach_its_limit_exactly_and_refuses_the_unit_beyond_it(tenant: Tenant, whose: str, full: Any):
+    set_limits = f.change_queue if whose == "queue" else f.set_quotas
+    set_limits(tenant, max_unfinished=5, max_running=5)
+    for delta, error in (((6, 0), full), ((0, 6), RunningLimit)):
+        with f.refused(error):
+            count(tenant, **{whose: delta})
+    count(tenant, **{whose: (5, 5)})
+    count(tenant, **{whose: (-5, -5)})
+    set_limits(tenant, max_running=0)
+    with f.refused(RunningLimit):
+        count(tenant, **{whose: (0, 1)})
 
 
 def test_what_shrinks_is_held_against_no_limit(tenant: Tenant):

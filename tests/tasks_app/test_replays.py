@@ -11,7 +11,6 @@ import pytest
 
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.tasks import replays
-from tasks_app.domain.tasks.batches import Verdict
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replays import ReplayedItem, SelectionOrder
 from tasks_app.domain.tenants.credentials import operator_of
@@ -229,7 +228,9 @@ def test_time_up_leaves_the_rest_not_attempted_and_the_same_key_goes_on(tenant: 
     first = replay_many(tenant, stop_after=1)
     assert verdicts(first) == ["ACCEPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
     assert [item.source_task_id for item in first] == dead
-    assert verdicts(replay_many(tenant)) == ["ACCEPTED"] * 3
+    prune(dead[0])  # its receipt outlives it
+    again = replay_many(tenant)
+    assert (verdicts(again), again[0].result.receipt.task_id) == (["ACCEPTED"] * 3, first[0].result.receipt.task_id)
     assert len(rows_of("orbit_task", "replayed_from IS NOT NULL")) == 3
 
 
@@ -267,14 +268,6 @@ def test_one_key_twice_at_once_freezes_one_selection(tenant: Tenant) -> None:
         assert [item.source_task_id for item in items] == dead
         assert verdicts(items) == ["ACCEPTED"] * 4
     assert len(rows_of("orbit_task", "replayed_from IS NOT NULL")) == 4
-
-
-def test_a_pruned_source_keeps_its_receipt(tenant: Tenant) -> None:
-    source_id = failed(tenant)
-    (first,) = replay_many(tenant)
-    prune(source_id)
-    (again,) = replay_many(tenant)
-    assert (again.result.verdict, again.result.receipt.task_id) == (Verdict.ACCEPTED, first.result.receipt.task_id)
 
 
 # -- dismiss

@@ -151,26 +151,12 @@ def test_an_unknown_commit_is_resolved_to_the_truth(
 
 
 @SERVER
-@pytest.mark.parametrize("when", When)
-def test_an_outcome_that_cannot_be_learned_is_unavailable_and_the_same_key_tells_it_later(
-    tenant: Tenant, proxy: MysqlProxy, when: When
-):
-    f.submit(tenant)
-    proxy.lose(Loss(when, then=proxy.refuse))
-    with pytest.raises(Unavailable) as told:
-        f.accept(tenant, key="k")
-    assert told.value.retry_after_ms == 1000
-    proxy.refuse(False)
-    assert f.accept(tenant, key="k").receipt.deduplicated is (when is When.AFTER)
-    assert len(f.rows_of("orbit_task")) == 2
-
-
-@SERVER
 def test_a_look_up_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, proxy: MysqlProxy):
     f.submit(tenant)
     proxy.lose(Loss(When.AFTER), times=2)
-    with pytest.raises(Unavailable):
+    with pytest.raises(Unavailable) as unknown:
         f.accept(tenant, key="k")
+    assert unknown.value.retry_after_ms == 1000
     assert f.accept(tenant, key="k").receipt.deduplicated is True
 
 

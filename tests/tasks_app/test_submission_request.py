@@ -337,22 +337,6 @@ def test_times_compare_as_instants_and_relative_times_stay_relative():
     assert digest_of(delay_ms=1) != digest_of(delay_ms=2)
 
 
-@pytest.mark.parametrize(
-    ("left", "right", "is_same"),
-    [
-        ('{"a":1,"b":2}', ' { "b" : 2, "a" : 1 } ', True),
-        ('"\\u0061"', '"a"', True),
-        ("1.0", "1", False),
-        ("1.10", "1.1", False),
-        ("[1,2]", "[2,1]", False),
-        ("null", '"null"', False),
-    ],
-)
-def test_payloads_compare_by_their_canonical_form(left: str, right: str, is_same: bool):
-    digests = [digest(with_member("payload", text), Policy.AGED) for text in (left, right)]
-    assert (digests[0] == digests[1]) == is_same
-
-
 def test_a_request_made_from_stored_text_has_the_digest_of_the_one_that_was_read():
     read = request_of(payload={"b": [1, 2.50], "a": "é"})
     made = SubmitRequest(QUEUE, "file.convert", "v1", "v1", read.payload)

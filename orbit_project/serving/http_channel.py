@@ -65,13 +65,12 @@ class OrbitRequest(http.Request):
     def handleContentChunk(self, data: bytes) -> None:
         if self.channel.is_refused:
             return
-        self._body_bytes += len(data)
-        if self._body_bytes > self._body_bytes_max:
+        if self._body_bytes + len(data) > self._body_bytes_max:
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))
         elif not self.server.hold_upload(len(data)):
-            self._body_bytes -= len(data)
             self.channel.refuse(refusals.unavailable("the node receives too many bodies at once", close=True))
         else:
+            self._body_bytes += len(data)
             self.content.write(data)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:

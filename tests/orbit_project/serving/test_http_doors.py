@@ -135,6 +135,17 @@ def test_bodies_together_stay_within_the_budget(start_node) -> None:
     assert node.request("POST", "/v1/echo", b"x" * 100_000).status == 200
 
 
+def test_a_body_that_grew_too_large_gives_back_no_more_of_the_budget_than_it_took(start_node) -> None:
+    node = start_node(UPLOADS_BYTES_MAX=limits.BODY_BYTES_MAX)
+    full = b"x" * limits.BODY_BYTES_MAX
+    connection = node.connect()
+    connection.send(post_head("/v1/echo", "Transfer-Encoding: chunked") + chunked(full) + chunked(b"x"))
+    assert connection.read_reply().status == 413
+    connection.close()
+    eventually(lambda: node.request("POST", "/v1/echo", full).status == 200)
+    assert node.request("POST", "/v1/tasks:batch", full + b"x").status == 503
+
+
 # -- Malformed requests
 
 

@@ -1,7 +1,6 @@
 """Turns on tracing when the standard `OTEL_…` variables of OpenTelemetry ask for it.
 
-The variables are OpenTelemetry's and read by its own library; here is only asked whether there is one that says where
-spans go. Nothing is imported otherwise.
+OpenTelemetry's library reads them. It is imported only if one of them says where spans go.
 """
 
 from __future__ import annotations
@@ -9,15 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from django.conf import settings
+from django.core.management import CommandError
 
 from tasks_app import tracing
 from tasks_app.release import VERSION
 
 _WHERE = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
-
-
-class ExtraMissing(RuntimeError):
-    """The variables ask for traces, but the extra is not installed."""
 
 
 def are_wanted(environ: Mapping[str, str]) -> bool:
@@ -27,7 +23,7 @@ def are_wanted(environ: Mapping[str, str]) -> bool:
 
 
 def start_if_wanted() -> None:
-    """Raises ExtraMissing where traces are wanted and cannot be had."""
+    """Raises CommandError if traces are wanted and the extra is not installed."""
     if not settings.TRACES_WANTED:
         return
     try:
@@ -36,7 +32,7 @@ def start_if_wanted() -> None:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as missing:
-        raise ExtraMissing(
+        raise CommandError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but {missing.name} is not installed: install requirements/otel.txt"
         ) from missing
     # OTEL_SERVICE_NAME beats this; the span processor flushes at the end of the process.

@@ -1,4 +1,4 @@
-"""Whose share of the threads a request takes: that of its application, else that of its address.
+"""Decides whose share of the threads a request takes: that of its application, else that of its address.
 
 An application is known by the bearer token, before Django runs. A token that is new to the node is looked up once, on
 its address's share and however many requests came with it; so an invented token takes nothing from anybody who has a
@@ -22,7 +22,7 @@ from tasks_app.threads import BoundedPool, PoolSaturated
 
 
 class Callers:
-    """What this node knows about tokens. Belongs to the event loop.
+    """A cache of the application of each token. Belongs to the event loop.
 
     `application_of(token)` runs in a thread of `pool` and gives an application's id, or None for a token that is none.
     """
@@ -34,7 +34,7 @@ class Callers:
         self._known: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._asked: dict[bytes, list[Callable[[str], None]]] = {}
 
-    def tell(self, head: Head, then: Callable[[str], None]) -> None:
+    def identify(self, head: Head, then: Callable[[str], None]) -> None:
         """Calls `then` with the key for the pool, now or once a thread has looked the token up.
 
         Raises PoolSaturated if the address has no room for a look-up.

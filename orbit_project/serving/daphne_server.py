@@ -1,8 +1,7 @@
 """The embedded HTTP and WebSocket server: Daphne's `Server` with limits on its connections.
 
-What is ours and why: HTTP does not go through ASGI at all but to `http_front.py`; time is monotonic; the number of
-connections has a bound; stopping does not trip over a client that is still uploading; a port that cannot be had is an
-error and not a silent end; nothing that a client sends is taken for Daphne's own headers.
+Unlike in Daphne, HTTP goes to `http_front.py` and not through ASGI, time is monotonic, connections are bounded,
+stopping does not wait for a client that is still uploading, and clients cannot set Daphne's own headers.
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from orbit_project.serving.event_loop import LOOP  # installs the reactor, and so comes first
+from orbit_project.serving.event_loop import LOOP, PromptConnection  # installs the reactor, and so comes first
 
 # isort: split
 
@@ -25,12 +24,11 @@ from twisted.logger import globalLogBeginner
 from twisted.web import http
 
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
+from orbit_project.configuration import Configuration
 from orbit_project.serving import refusals, server_limits, telemetry
-from orbit_project.serving.client_addresses import Network
 from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.serving.handover import Receiver, SupervisorGone
 from orbit_project.serving.http_channel import OrbitChannel, OrbitRequest
-from orbit_project.serving.prompt_writes import PromptConnection
 from orbit_project.serving.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
 
@@ -68,114 +66,98 @@ class OrbitFactory(http.HTTPFactory):
 
 
 class OrbitServer(Server):
-    """HTTP and WebSockets on one event loop.
+    """HTTP and WebSockets on one event loop. Everything here runs in the thread that calls `serve`.
 
-    `front(request)` gets every complete HTTP request; `websocket_application` is the ASGI application of WebSockets.
-    Everything here runs in the thread of the event loop, which is the one that calls `serve`.
+    `front` gets every complete HTTP request. `message_bytes_max` limits WebSocket messages by path (default: 1 MiB).
     """
 
     def __init__(
         self,
+        configuration: Configuration,
         *,
+        front: Callable[[OrbitRequest], None],
         websocket_application: AsgiApplication,
-        silence_seconds: float,
-        trusted_proxies: Sequence[Network] = (),
-        message_bytes_max: Mapping[str, int] | None = None,
+        message_bytes_max: Mapping[bytes, int],
     ) -> None:
-        """`message_bytes_max`: by path, where WebSocket messages may be longer or must be shorter than 1 MiB."""
         super().__init__(websocket_application, endpoints=["unused"], signal_handlers=False, server_name="")
-        self.silence_seconds = silence_seconds
-        self.trusted_proxies = trusted_proxies
-        self.message_bytes_max = {path.encode(): limit for path, limit in (message_bytes_max or {}).items()}
+        self.silence_seconds = configuration.silence_timeout_ms / 1000
+        self.trusted_proxies = configuration.trusted_proxies
+        self.front = front
         self.is_draining = False
-        self.front: Callable[[OrbitRequest], None] = lambda request: request.respond_refusal(
-            refusals.unavailable("starting")
-        )
         self.channels: set[OrbitChannel] = set()
         self.websockets: set[OrbitWebSocket] = set()
         self.exchanges: set[OrbitRequest] = set()
-        self.connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, beside=NODE_CONNECTIONS_MAX)
-        self._uploads_bytes = 0
-        self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
-        self._ports: list[Any] = []
-        self.ws_factory = OrbitWebSocketFactory(self)
+        self.uploads_bytes = 0  # of all request bodies in memory
         self.each_tick: list[Callable[[], None]] = []
+        self._message_bytes_max = message_bytes_max
+        self._connections_max = connections_allowed(server_limits.CONNECTIONS_MAX, beside=NODE_CONNECTIONS_MAX)
+        self._applications: dict[OrbitWebSocket, asyncio.Task[None]] = {}
+        self._port: Any = None
+        self._ws_factory = OrbitWebSocketFactory(self)
+
+    @property
+    def connection_count(self) -> int:
+        return len(self.channels) + len(self.websockets)
+
+    def _connections(self) -> list[OrbitChannel | OrbitWebSocket]:
+        return [*self.channels, *self.websockets]
 
     # -- Start and stop
 
-    def listen(self, listener: socket.socket) -> str:
-        """Open the door on a bound socket, which is taken over; the URL. Only inside the running loop."""
-        listener.setblocking(False)  # the flag is shared with the reactor's descriptor
-        listener.listen(server_limits.LISTEN_BACKLOG)
-        door = OrbitPort._fromListeningDescriptor(reactor, listener.fileno(), listener.family, OrbitFactory(self))
-        door.startListening()
-        self._ports.append(door)
-        host, port = listener.getsockname()[:2]
-        listener.close()  # the reactor works on a descriptor of its own
-        return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+    def listen(self, listener: socket.socket) -> None:
+        """Accept connections on a bound socket, which is taken over."""
+        with listener:  # the reactor works on a descriptor of its own
+            listener.setblocking(False)  # the flag is shared with that one
+            listener.listen(server_limits.LISTEN_BACKLOG)
+            factory = OrbitFactory(self)
+            self._port = OrbitPort._fromListeningDescriptor(reactor, listener.fileno(), listener.family, factory)
+            self._port.startListening()
 
-    def take_from(self, receiver: Receiver, *, on_gone: Callable[[], None]) -> str:
-        """Serve what a supervisor accepts; the URL. `on_gone` is called when it is no more."""
-        loop, factory = asyncio.get_running_loop(), OrbitFactory(self)
+    def take_from(self, receiver: Receiver, *, on_gone: Callable[[], None]) -> None:
+        """Serve the connections that a supervisor accepts. `on_gone` is called when the supervisor has ended."""
+        factory = OrbitFactory(self)
 
         def take() -> None:
             try:
-                connection = receiver.take(connections())
+                connection = receiver.take(self.connection_count)
             except SupervisorGone:
-                loop.remove_reader(receiver.channel)
+                LOOP.remove_reader(receiver.channel)
                 on_gone()
                 return
             if connection is not None:
                 with connection, contextlib.suppress(OSError):  # the client may have left already
                     PromptConnection._fromConnectedSocket(connection.fileno(), connection.family, factory, reactor)
 
-        def connections() -> int:
-            return len(self.channels) + len(self.websockets)
+        LOOP.add_reader(receiver.channel, take)
+        self.each_tick.append(lambda: receiver.report(self.connection_count))
+        receiver.report(self.connection_count)
 
-        loop.add_reader(receiver.channel, take)
-        self.each_tick.append(lambda: receiver.report(connections()))
-        receiver.report(connections())
-        return receiver.url
-
-    def serve(self, main: Callable[[], Awaitable[None]]) -> None:
-        """Run the event loop until `main()` is done; what it raised is raised here."""
+    def serve(self, main: Awaitable[None]) -> None:
+        """Run the event loop until `main` is done; what it raised is raised here."""
         asyncio.set_event_loop(LOOP)
         globalLogBeginner.beginLoggingTo([_log_twisted_failure], redirectStandardIO=False, discardBuffer=True)
-        outcome: list[BaseException] = []
-
-        async def run() -> None:
-            ticker = LOOP.create_task(self._tick())
-            try:
-                await main()
-            except BaseException as error:  # raised again below, in the caller's frame
-                outcome.append(error)
-            finally:
-                ticker.cancel()
-                for port in self._ports:
-                    with contextlib.suppress(Exception):
-                        await port.stopListening().asFuture(LOOP)
-                self.drop_everything()
-                await asyncio.sleep(0)
-                reactor.stop()
-
-        reactor.callWhenRunning(lambda: LOOP.create_task(run()))
+        running = LOOP.create_task(self._run(main))
         reactor.run(installSignalHandlers=False)
-        if outcome:
-            raise outcome[0]
+        running.result()
 
-    def drop_everything(self) -> None:
-        """Cut what is still open, half-sent requests included."""
-        for channel in list(self.channels):
-            if channel.transport is not None:
-                channel.transport.abortConnection()
-        for websocket in list(self.websockets):
-            if websocket.transport is not None:
-                websocket.transport.abortConnection()
-        for task in list(self._applications.values()):
-            task.cancel()
+    async def _run(self, main: Awaitable[None]) -> None:
+        ticker = LOOP.create_task(self._tick())
+        try:
+            await main
+        finally:
+            ticker.cancel()
+            if self._port is not None:
+                with contextlib.suppress(Exception):
+                    await self._port.stopListening().asFuture(LOOP)
+            for connection in self._connections():
+                connection.transport.abortConnection()
+            for task in self._applications.values():
+                task.cancel()
+            await asyncio.sleep(0)
+            reactor.stop()
 
     def refuse_the_unfinished(self) -> None:
-        """Tell everybody who is still sending a request, and close who sends nothing."""
+        """Refuse requests that are still being sent, and close idle connections and WebSockets."""
         for channel in list(self.channels):
             channel.leave(refusals.draining())
         for websocket in list(self.websockets):
@@ -187,54 +169,25 @@ class OrbitServer(Server):
             now = time.monotonic()
             for look in self.each_tick:
                 look()
-            for channel in list(self.channels):
-                channel.check(now)
-            for websocket in list(self.websockets):
-                websocket.check(now)
-
-    # -- Connections
+            for connection in self._connections():
+                connection.check(now)
 
     def has_room(self) -> bool:
         """Whether one more connection may come; the one that is idle for longest gives way."""
-        if len(self.channels) + len(self.websockets) < self.connections_max:
+        if self.connection_count < self._connections_max:
             return True
-        idle = min(
-            (channel for channel in self.channels if not channel.is_processing),
-            key=lambda channel: channel.waiting_since,
-            default=None,
-        )
-        if idle is None or idle.transport is None:
-            return False
-        idle.transport.abortConnection()
-        return True
-
-    def hold_upload(self, count: int) -> bool:
-        """Take `count` bytes of the memory for bodies; False if there are none left."""
-        if self._uploads_bytes + count > server_limits.UPLOADS_BYTES_MAX:
-            return False
-        self._uploads_bytes += count
-        return True
-
-    def release_upload(self, count: int) -> None:
-        self._uploads_bytes -= count
-
-    # -- HTTP
-
-    def exchange_begins(self, request: OrbitRequest) -> None:
-        self.exchanges.add(request)
-        try:
-            self.front(request)
-        except Exception as error:  # whatever it was, the client gets an answer and the loop goes on
-            telemetry.front_failed(error)
-            request.respond_refusal(refusals.internal())
+        idle = [channel for channel in self.channels if not channel.is_processing]
+        if idle:
+            min(idle, key=lambda channel: channel.waiting_since).transport.abortConnection()
+        return bool(idle)
 
     # -- WebSockets
 
     def upgrade(self, request: OrbitRequest) -> None:
         """Hand the connection of `request` over to a WebSocket protocol, which reads the handshake again."""
         channel: OrbitChannel = request.channel
-        protocol = self.ws_factory.buildProtocol(channel.getPeer())
-        protocol.caller = request.head.caller
+        protocol = self._ws_factory.buildProtocol(channel.getPeer())
+        protocol.server, protocol.caller = self, request.head.caller
         protocol._raw_query_string = request.head.query.encode("ascii")
         lines = [request.method + b" " + request.uri + b" HTTP/1.1"]
         for name, values in request.requestHeaders.getAllRawHeaders():
@@ -247,7 +200,8 @@ class OrbitServer(Server):
         self.websockets.add(protocol)
         transport.protocol = protocol
         protocol.makeConnection(transport)
-        protocol.limit_messages(self.message_bytes_max.get(request.head.path, limits.FRAME_BYTES_MAX))
+        bytes_max = self._message_bytes_max.get(request.head.path, limits.FRAME_BYTES_MAX)
+        protocol.maxFramePayloadSize = protocol.maxMessagePayloadSize = bytes_max
         protocol.dataReceived(handshake)
         transport.resumeProducing()
 
@@ -258,7 +212,7 @@ class OrbitServer(Server):
         """Give the application a moment to leave."""
         task = self._applications.get(protocol)
         if task is not None and not task.done():
-            asyncio.get_running_loop().call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
+            LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
 
     def create_application(self, protocol: OrbitWebSocket, scope: dict[str, Any]) -> Inbox:
         """Start the application of one WebSocket; its inbox."""
@@ -270,31 +224,19 @@ class OrbitServer(Server):
             "scheme": "wss" if protocol.caller.scheme == "https" else "ws",
             "client": [protocol.caller.address, 0],
         }
-        application = self.application(scope, inbox.get, partial(self.handle_reply, protocol))
-        task = asyncio.get_running_loop().create_task(application)
-        self._applications[protocol] = task
+        task = self._applications[protocol] = LOOP.create_task(self.application(scope, inbox.get, protocol.send))
         task.add_done_callback(partial(self._application_ended, protocol))
         return inbox
 
-    async def handle_reply(self, protocol: OrbitWebSocket, message: dict[str, Any]) -> None:
-        """The application's `send`: waits while the client does not read."""
-        if message["type"] == "websocket.send":
-            await protocol.until_writable()
-        if not protocol.is_over:
-            protocol.handle_reply(message)
-
     def _application_ended(self, protocol: OrbitWebSocket, task: asyncio.Task[None]) -> None:
-        self._applications.pop(protocol, None)
-        if task.cancelled():
-            return
-        error = task.exception()
-        if error is not None:
+        del self._applications[protocol]
+        if not task.cancelled() and (error := task.exception()) is not None:
             telemetry.websocket_failed(error)
             if not protocol.is_over:
                 protocol.handle_exception(error)
 
 
 def _log_twisted_failure(event: dict[str, Any]) -> None:
-    """Twisted's own log: only its failures are news."""
+    """Of Twisted's own log only the failures are passed on."""
     if failure := event.get("log_failure"):
         telemetry.twisted_failed(failure.getTraceback())

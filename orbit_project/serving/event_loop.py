@@ -1,11 +1,59 @@
-"""The event loop of this process, with Twisted's reactor on it. Import it before anything else of Daphne or Twisted."""
+"""Installs Twisted's reactor on the event loop of this process, and adapts its TCP connections to that loop.
+
+Import it before anything else of Daphne or Twisted.
+"""
+
+from __future__ import annotations
 
 import asyncio
+from typing import Any
 
-from twisted.internet import asyncioreactor
+from twisted.internet import asyncioreactor, tcp
 
 from orbit_project.serving.fair_selector import FairSelector
 
 SOCKETS = FairSelector()
 LOOP = asyncio.SelectorEventLoop(SOCKETS)
 asyncioreactor.install(LOOP)
+
+
+class PromptConnection(tcp.Server):
+    """Sends what one turn of the loop wrote at the end of that turn, or with `flush()`.
+
+    Twisted watches the socket for each write, sends in the next turn and stops watching: three system calls, each of
+    which gives the interpreter to another thread. Here the socket is watched only if something remains unsent.
+    """
+
+    _flush_is_due = False
+    _is_watched = False
+
+    def __init__(self, sock: Any, protocol: Any, client: Any, *more: Any) -> None:
+        super().__init__(sock, protocol, client, *more)
+        self.belongs_to(client[0])
+
+    def belongs_to(self, caller: str) -> None:
+        """Take `caller`'s turns from now on: at first those of the address, which strangers share."""
+        if self.connected:
+            SOCKETS.callers[self.fileno()] = caller
+
+    def connectionLost(self, reason: Any) -> None:
+        SOCKETS.callers.pop(self.fileno(), None)
+        super().connectionLost(reason)
+
+    def startWriting(self) -> None:
+        if not (self._flush_is_due or self._is_watched):
+            self._flush_is_due = True
+            LOOP.call_soon(self.flush)
+
+    def stopWriting(self) -> None:
+        if self._is_watched:
+            self._is_watched = False
+            super().stopWriting()
+
+    def flush(self) -> None:
+        """Send now what was written. The reactor does the rest: what the client has no room for, and every end."""
+        if self._flush_is_due:
+            self._flush_is_due = False
+            if self.connected and (self.doWrite() is not None or self.dataBuffer or self._tempDataBuffer):
+                self._is_watched = True
+                super().startWriting()

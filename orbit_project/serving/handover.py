@@ -24,11 +24,10 @@ class SupervisorGone(Exception):
 
 @dataclass
 class Receiver:
-    """The end of the process; `url` is where the supervisor listens."""
+    """The process's end of the channel."""
 
     channel: socket.socket
-    url: str
-    _untold: int = 0
+    _unreported: int = 0
 
     def take(self, held: int) -> socket.socket | None:
         """The next connection, None if there is none now. Raises SupervisorGone.
@@ -43,22 +42,22 @@ class Receiver:
             read, descriptors = b"", []
         if not read:
             raise SupervisorGone
-        self._untold += 1
+        self._unreported += 1
         self.report(held + 1)
         return socket.socket(fileno=descriptors[0]) if descriptors else None
 
     def report(self, held: int) -> None:
-        """Put off while the supervisor does not read. That it is gone, `take` will hear."""
+        """Skipped while the supervisor does not read; `take` finds out if it is gone."""
         try:
-            self.channel.send(_REPORT.pack(held, self._untold))
+            self.channel.send(_REPORT.pack(held, self._unreported))
         except OSError:
             return
-        self._untold = 0
+        self._unreported = 0
 
 
 @dataclass(eq=False)
 class Sender:
-    """The supervisor's end."""
+    """The supervisor's end of the channel."""
 
     channel: socket.socket
     held: int = 0  # connections, as last reported
@@ -80,7 +79,7 @@ class Sender:
         return True
 
     def read_reports(self) -> bool:
-        """Note what the process said; False if it is gone."""
+        """Take in the reports of the process; False if it is gone."""
         try:
             read = self.channel.recv(_READ_BYTES)
         except BlockingIOError:
@@ -100,11 +99,3 @@ class Sender:
         self.read_reports()  # all of them: more do not fit into the channel
         self.channel.close()
         return list(self.untaken)
-
-
-def channel() -> tuple[Sender, socket.socket]:
-    """A new channel: the supervisor's end, and the socket that the process inherits."""
-    ours, theirs = socket.socketpair()
-    ours.setblocking(False)
-    theirs.setblocking(False)
-    return Sender(ours), theirs

@@ -1,17 +1,24 @@
-"""What a complete HTTP request says, and what it is answered, independent of Twisted and Django."""
+"""Parses and checks the head of an HTTP/1.1 request (RFC 9112), and holds its answer."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import IO
+from typing import IO, Any
+from urllib.parse import unquote_to_bytes
 
-from orbit_project.serving.client_addresses import Caller
+from daphne.utils import INVALID_HEADER_VALUE_BYTES
+
+from orbit_project.serving.client_addresses import Caller, caller
+from orbit_project.setting_values import Network
+from tasks_app.errors import InvalidArgument
+
+_SCHEMES = (b"http://", b"https://")
 
 
 @dataclass(frozen=True)
 class Head:
-    """What a complete request says. Header names are lower-case; values keep their bytes as latin-1."""
+    """Request line and headers. Header names are lower-case; values keep their bytes as latin-1."""
 
     method: str
     path: bytes  # decoded, without the query
@@ -28,7 +35,7 @@ class Head:
 
 @dataclass
 class Answer:
-    """A whole answer: its body is in memory, or spooled to a file of `size` bytes that stands at its beginning."""
+    """A whole response. Its body is in memory, or spooled to a rewound file of `size` bytes."""
 
     status: int
     reason: str
@@ -36,12 +43,70 @@ class Answer:
     body: bytes = b""
     file: IO[bytes] | None = None
     size: int = 0
-    close: bool = False
+    close: bool = False  # the connection is not used again
 
-    def header(self, name: str) -> str | None:
-        """The first value of `name` (lower-case), or None."""
-        return next((value for known, value in self.headers if known.lower() == name), None)
+    def pop_header(self, name: str) -> str | None:
+        """Remove a header that is spelled exactly so, and return its value."""
+        for index, (known, _) in enumerate(self.headers):
+            if known == name:
+                return self.headers.pop(index)[1]
+        return None
 
-    def without_header(self, name: str) -> Answer:
-        self.headers = [pair for pair in self.headers if pair[0].lower() != name]
-        return self
+    def encode_head(self, headers: Iterable[tuple[str, str]]) -> bytes:
+        """The status line and `headers`. No value has a line break: Django refuses them."""
+        lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
+        return f"HTTP/1.1 {self.status} {self.reason}\r\n{lines}\r\n".encode("latin-1", "replace")
+
+
+def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[Network]) -> Head:
+    """The head of a Twisted request whose target is in origin form. Raises InvalidArgument if it is malformed."""
+    raw_path, _, query = request.uri.partition(b"?")
+    if not request.uri.isascii():
+        raise InvalidArgument("the path or the query holds bytes that are not ASCII")
+    path = unquote_to_bytes(raw_path)
+    try:
+        path.decode()  # Django would keep other escapes as they are, and a name in a path would be stored as `%FF`
+    except UnicodeDecodeError:
+        raise InvalidArgument("the escapes in the path are not UTF-8") from None
+    headers = []
+    for name, values in request.requestHeaders.getAllRawHeaders():
+        for value in values:
+            if INVALID_HEADER_VALUE_BYTES.intersection(value):
+                raise InvalidArgument("a header value holds control characters")
+            # An underscore could pass for the dash of another header once names are upper-cased (CVE-2015-0219).
+            if b"_" not in name:
+                headers.append((name.decode("latin-1").lower(), value.decode("latin-1")))
+    http_version = request.clientproto.partition(b"/")[2].decode("ascii", "replace")
+    hosts = [pair for pair in headers if pair[0] == "host"]
+    if len(hosts) > 1:
+        raise InvalidArgument("the Host header stands there more than once")
+    if not hosts and http_version == "1.1":
+        raise InvalidArgument("the Host header is missing")
+    if authority is not None:
+        if not authority or b"@" in authority:
+            raise InvalidArgument("the target of the request names no host")
+        headers = [pair for pair in headers if pair not in hosts] + [("host", authority.decode("latin-1"))]
+    peer, server = request.channel.getPeer(), request.channel.getHost()
+    return Head(
+        method=request.method.decode("ascii", "replace"),
+        path=path,
+        query=query.decode("ascii"),
+        http_version=http_version,
+        headers=headers,
+        caller=caller(peer.host, dict(headers), scheme="http", trusted_proxies=trusted_proxies),
+        server=(server.host, server.port),
+    )
+
+
+def origin_form(target: bytes) -> tuple[bytes, bytes | None]:
+    """The target from its path on, and the authority that stood before it.
+
+    Proxies send `GET http://host/path`, which every server has to take; the host then is the one in the target.
+    """
+    scheme = next((scheme for scheme in _SCHEMES if target[: len(scheme)].lower() == scheme), None)
+    if scheme is None:
+        return target, None
+    rest = target[len(scheme) :]
+    end = next((index for index, byte in enumerate(rest) if byte in b"/?"), len(rest))
+    authority, path = rest[:end], rest[end:]
+    return (path if path.startswith(b"/") else b"/" + path), authority

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
+from concurrent.futures import Future
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
-from orbit_project.serving import refusals, server_limits, telemetry
+from django.core.wsgi import get_wsgi_application
+
+from orbit_project.serving import refusals, server_limits
 from orbit_project.serving.callers import Callers
 from orbit_project.serving.http_exchange import Answer
-from orbit_project.serving.long_polls import ENVIRON_ENABLED, ENVIRON_WAIT, WAIT_HEADER, LongPolls, Wait, parse_wait
-from orbit_project.serving.pooled_wsgi import PooledWsgi
+from orbit_project.serving.long_polls import LongPolls, parse_wait
+from orbit_project.serving.pooled_wsgi import run_wsgi
 from orbit_project.serving.throttle import Kind, Throttle
 from tasks_app import limits
-from tasks_app.threads import PoolSaturated
+from tasks_app.api import waits
+from tasks_app.threads import BoundedPool, PoolSaturated
 
 if TYPE_CHECKING:
     from orbit_project.serving.http_channel import OrbitRequest
@@ -26,219 +29,195 @@ if TYPE_CHECKING:
 LIVE_PATHS = (b"/healthz", b"/livez")
 READY_PATH = b"/readyz"
 METRICS_PATH = b"/metrics"
-RERUN_AGAIN_SECONDS = 0.05
-API_PREFIX, ADMIN_PREFIXES = b"/v1/", (b"/admin", b"/static/")
+API_PREFIX = b"/v1/"
+RERUN_SECONDS_MIN = 0.1  # one busy feed must not run the same long poll over and over
+RERUN_AGAIN_SECONDS = 0.05  # after the pool had no room for it
 
 
 class HttpFront:
-    """The front of one node. `roles` decides which paths it serves; `is_draining()` says whether it goes down."""
+    """Serves the paths of `roles`. A `key` names whose share a request takes: an application, or an address."""
 
     def __init__(
         self,
         *,
-        api: PooledWsgi,
-        pages: PooledWsgi,
+        api_pool: BoundedPool,
+        pages_pool: BoundedPool,
         callers: Callers,
         throttle: Throttle,
         long_polls: LongPolls,
         roles: Collection[str],
-        websocket_paths: Collection[str],
-        is_draining: Callable[[], bool],
-        reruns_max: int,
+        websocket_paths: Collection[bytes],
     ) -> None:
-        self._api = api
-        self._pages = pages
+        self._django = get_wsgi_application()
+        self._api_pool = api_pool
+        self._pages_pool = pages_pool
         self._callers = callers
         self._throttle = throttle
         self._long_polls = long_polls
-        self._roles = frozenset(roles)
-        self._websocket_paths = frozenset(path.encode() for path in websocket_paths)
-        self._is_draining = is_draining
-        self._reruns_max = reruns_max
-        self._reruns_waiting: defaultdict[str, deque[Callable[[], bool]]] = defaultdict(deque)
-        self._reruns_running: Counter[str] = Counter()
-        self._refusals_waiting: dict[str, dict[Callable[[], None], asyncio.TimerHandle]] = {}
+        self._roles = roles
+        self._websocket_paths = websocket_paths
+        self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._delayed: dict[str, dict[OrbitRequest, Answer]] = {}
 
     def __call__(self, exchange: OrbitRequest) -> None:
+        self._guarded(exchange, exchange.head.caller.address, partial(self._route, exchange))
+
+    def _guarded(self, exchange: OrbitRequest, key: str, work: Callable[[], None]) -> None:
+        """Do `work`; if it raises, the client still gets an answer and the event loop goes on."""
         try:
-            self._route(exchange)
+            work()
         except PoolSaturated:
-            self._refuse_in_a_while(exchange, exchange.head.caller.address)
+            self._refuse_as_busy(exchange, key)
+        except Exception as error:
+            exchange.fail(error)
 
     def _route(self, exchange: OrbitRequest) -> None:
-        path = exchange.head.path
-        if (exchange.head.header("upgrade") or "").strip().lower() == "websocket":
-            self._callers.tell(exchange.head, partial(self._upgrade, exchange))
-        elif path in LIVE_PATHS and exchange.head.method in ("GET", "HEAD"):
+        head, path = exchange.head, exchange.head.path
+        if (head.header("upgrade") or "").strip().lower() == "websocket":
+            self._callers.identify(head, partial(self._upgrade, exchange))
+        elif path in LIVE_PATHS and head.method in ("GET", "HEAD"):
             # Never through the pool: a node whose database hangs is slow, not dead.
-            exchange.respond(_json_answer(200, {"status": "ok"}))
-        elif self._is_draining() and path != METRICS_PATH:
-            if path == READY_PATH:
-                exchange.respond(_json_answer(503, {"status": "unavailable", "reasons": ["draining"]}))
-            else:
-                exchange.respond_refusal(refusals.draining())
+            exchange.respond(_json_answer(200, status="ok"))
+        elif exchange.server.is_draining and path == READY_PATH:
+            exchange.respond(_json_answer(503, status="unavailable", reasons=["draining"]))
+        elif exchange.server.is_draining and path != METRICS_PATH:
+            exchange.respond(refusals.draining())
         elif path in self._websocket_paths:
-            exchange.respond_refusal(refusals.upgrade_required())
+            exchange.respond(refusals.upgrade_required())
         elif not self._serves(path):
-            exchange.respond_refusal(refusals.not_found())
+            exchange.respond(refusals.not_found())
         elif path.startswith(API_PREFIX):
-            self._callers.tell(exchange.head, partial(self._run, exchange, time.monotonic()))
+            self._callers.identify(head, partial(self._call_api, exchange))
         else:
             # Threads of their own: no flood of the API hides the site, or the node's readiness.
-            key = path.decode() if path in (READY_PATH, METRICS_PATH) else exchange.head.caller.address
-            self._start(exchange, self._pages, key, time.monotonic())
+            key = path.decode() if path in (READY_PATH, METRICS_PATH) else head.caller.address
+            self._start(exchange, key, self._pages_pool)
 
     def _serves(self, path: bytes) -> bool:
         if path.startswith(API_PREFIX):
             return "api" in self._roles
-        if path == b"/":  # leads to the operators' site
+        if path.startswith(b"/static/"):
+            return "api" in self._roles or "admin" in self._roles
+        if path == b"/" or path.startswith(b"/admin"):
             return "admin" in self._roles
-        if path.startswith(ADMIN_PREFIXES):
-            return "admin" in self._roles or ("api" in self._roles and path.startswith(b"/static/"))
         return True
 
-    def _run(self, exchange: OrbitRequest, arrived_at: float, key: str) -> None:
-        """The first run of a request of the API."""
-        self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, self._api, key, arrived_at))
+    def _call_api(self, exchange: OrbitRequest, key: str) -> None:
+        self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, key, self._api_pool))
 
     def _upgrade(self, exchange: OrbitRequest, key: str) -> None:
         self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
-        """Does `work` when the throttle allows it, unless the client has left by then."""
+        """Do `work` when the throttle allows it, unless the client has left by then."""
         if exchange.gone:
             return
         exchange.belongs_to(key)
         is_tenant = key != exchange.head.caller.address
-
-        def admitted() -> None:
-            try:
-                work()
-            except PoolSaturated:
-                self._refuse_in_a_while(exchange, key)
-            except Exception as error:  # called from a timer, where nobody else would answer the client
-                telemetry.front_failed(error)
-                exchange.respond_refusal(refusals.internal())
-
+        admitted = partial(self._guarded, exchange, key, work)
         try:
             take_back = self._throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
-            self._refuse_in_a_while(exchange, key)
+            self._refuse_as_busy(exchange, key)
         else:
             if take_back is not None:
                 exchange.on_gone(take_back)
 
-    def _start(self, exchange: OrbitRequest, wsgi: PooledWsgi, key: str, arrived_at: float) -> None:
-        wsgi.start(
-            exchange,
-            key=key,
-            extra={ENVIRON_ENABLED: True},
-            then=lambda outcome: self._answered(exchange, outcome, key, arrived_at, is_rerun=False),
-        )
+    def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
+        """Run Django in a thread. A client that leaves takes back a request that waits; one that runs, runs on."""
+        loop = asyncio.get_running_loop()
+        future = pool.submit(partial(run_wsgi, self._django, exchange), key=key)
+        exchange.on_gone(future.cancel)
 
-    def _answered(
-        self, exchange: OrbitRequest, outcome: Answer | BaseException, key: str, arrived_at: float, *, is_rerun: bool
-    ) -> None:
-        if isinstance(outcome, BaseException):
-            telemetry.front_failed(outcome)
-            exchange.respond_refusal(refusals.internal())
+        def done(_: object) -> None:
+            # The loop is closed only when the node leaves, and then nobody waits for this answer.
+            if not future.cancelled() and not loop.is_closed():
+                loop.call_soon_threadsafe(self._answered, exchange, key, future)
+
+        future.add_done_callback(done)
+
+    def _answered(self, exchange: OrbitRequest, key: str, future: Future[Answer]) -> None:
+        if (error := future.exception()) is not None:
+            exchange.fail(error)
             return
-        text = outcome.header(WAIT_HEADER)
-        if text is None:
-            if outcome.status == HTTPStatus.TOO_MANY_REQUESTS and key == exchange.head.caller.address:
-                self._answer_in_a_while(partial(exchange.respond, outcome), key)
-            else:
-                exchange.respond(outcome)
-            return
-        try:
-            wait = parse_wait(text)
-        except (ValueError, KeyError, TypeError) as error:
-            telemetry.front_failed(error)
-            exchange.respond_refusal(refusals.internal())
-            return
-
-        def wake(final: bool) -> None:
-            self._admit(exchange, key, Kind.LONG_POLL, partial(rerun, final))
-
-        def rerun(final: bool) -> None:
-            self._reruns_waiting[key].append(partial(self._rerun, exchange, key, arrived_at, wait, final))
-            self._pump_reruns(key)
-
-        take_back = self._long_polls.park(wait, caller=key, arrived_at=arrived_at, is_rerun=is_rerun, wake=wake)
-        if take_back is None:
-            exchange.respond(outcome.without_header(WAIT_HEADER))
+        answer = future.result()
+        header = answer.pop_header(waits.HEADER)
+        if header is None or exchange.gone:
+            self._respond(exchange, key, answer)
         else:
-            exchange.on_gone(take_back)
+            exchange.on_gone(asyncio.create_task(self._long_poll(exchange, key, answer, header)).cancel)
 
-    # Who floods the node is not answered at once: he would only ask again, and refusing him would take the event loop
-    # from everybody else. The more of his refusals wait, the longer they do.
+    # -- Long polls
 
-    def _refuse_in_a_while(self, exchange: OrbitRequest, key: str) -> None:
+    async def _long_poll(self, exchange: OrbitRequest, key: str, answer: Answer, header: str | None) -> None:
+        """Hold `answer` back and run the request again after each change, for as long as its view asks for that."""
+        seconds_min = 0.0
+        try:
+            while header is not None:
+                wait = parse_wait(header)
+                is_final = await self._long_polls.hold(
+                    wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
+                )
+                if is_final is None:
+                    break
+                answer = await self._rerun(exchange, key, {**wait.document, "final": is_final})
+                header, seconds_min = answer.pop_header(waits.HEADER), RERUN_SECONDS_MIN
+        except Exception as error:
+            exchange.fail(error)
+        else:
+            self._respond(exchange, key, answer)
+
+    async def _rerun(self, exchange: OrbitRequest, key: str, wait: dict[str, Any]) -> Answer:
+        admitted = asyncio.Event()
+        self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
+        await admitted.wait()
+        # A change can wake a thousand waiters at once. Those of one key run a few at a time, so that they neither fill
+        # its share of the pool's queue nor are refused by it.
+        async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self._api_pool.threads // 2))):
+            while True:
+                try:
+                    return await self._api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)
+                except PoolSaturated:
+                    await asyncio.sleep(RERUN_AGAIN_SECONDS)
+
+    # -- Floods
+
+    def _respond(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:
+        if answer.status == HTTPStatus.TOO_MANY_REQUESTS and key == exchange.head.caller.address:
+            self._respond_later(exchange, key, answer)
+        else:
+            exchange.respond(answer)
+
+    def _refuse_as_busy(self, exchange: OrbitRequest, key: str) -> None:
         exchange.drop_body()
-        self._answer_in_a_while(partial(exchange.respond_refusal, refusals.saturated()), key)
+        busy = refusals.unavailable("the node is busy; repeat the same request", close=False)
+        self._respond_later(exchange, key, busy)
 
-    def _answer_in_a_while(self, answer: Callable[[], None], key: str) -> None:
-        if self._is_draining():
-            answer()
+    def _respond_later(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:
+        """A flooding caller that is refused at once only asks again, and refusing it would take the event loop from
+        everybody else. The more of its refusals wait, the longer they do."""
+        if exchange.server.is_draining:
+            exchange.respond(answer)
             return
-        waiting = self._refusals_waiting.setdefault(key, {})
-        seconds = max(limits.REFUSAL_SECONDS, (len(waiting) + 1) / server_limits.REFUSALS_PER_SECOND)
-        waiting[answer] = asyncio.get_running_loop().call_later(
-            min(seconds, server_limits.REFUSAL_SECONDS_MAX), self._answer_now, answer, key
-        )
+        delayed = self._delayed.setdefault(key, {})
+        delayed[exchange] = answer
+        seconds = max(limits.REFUSAL_SECONDS, len(delayed) / server_limits.REFUSALS_PER_SECOND)
+        seconds = min(seconds, server_limits.REFUSAL_SECONDS_MAX)
+        asyncio.get_running_loop().call_later(seconds, self._respond_delayed, exchange, key)
 
-    def _answer_now(self, answer: Callable[[], None], key: str) -> None:
-        self._refusals_waiting[key].pop(answer).cancel()
-        if not self._refusals_waiting[key]:
-            del self._refusals_waiting[key]
-        answer()
+    def _respond_delayed(self, exchange: OrbitRequest, key: str) -> None:
+        answer = self._delayed[key].pop(exchange)
+        if not self._delayed[key]:
+            del self._delayed[key]
+        exchange.respond(answer)
 
     def drain(self) -> None:
-        """Sends the refusals that wait: they must not keep the node from leaving."""
-        for key, waiting in list(self._refusals_waiting.items()):
-            for answer in list(waiting):
-                self._answer_now(answer, key)
-
-    # A change can wake a thousand waiters at once. Those of one key take their turns here, a few at a time, so that
-    # they neither fill its share of the pool's queue nor are refused by it.
-
-    def _pump_reruns(self, key: str) -> None:
-        while self._reruns_waiting[key] and self._reruns_running[key] < self._reruns_max:
-            if not self._reruns_waiting[key].popleft()():
-                return
-        if not self._reruns_waiting[key]:
-            del self._reruns_waiting[key]
-
-    def _rerun(self, exchange: OrbitRequest, key: str, arrived_at: float, wait: Wait, final: bool) -> bool:
-        """Run a request again; False if the pool had no room, and it waits for its turn once more."""
-        if exchange.gone:
-            return True
-        is_over = False
-
-        def then(outcome: Answer | BaseException) -> None:
-            over()
-            self._answered(exchange, outcome, key, arrived_at, is_rerun=True)
-
-        def over() -> None:
-            nonlocal is_over
-            if not is_over:  # told twice when the client leaves after the run began
-                is_over = True
-                self._reruns_running -= Counter([key])  # forgets a key that has none left
-                self._pump_reruns(key)
-
-        try:
-            extra = {ENVIRON_ENABLED: True, ENVIRON_WAIT: {**wait.document, "final": final}}
-            self._api.start(exchange, key=key, extra=extra, then=then)
-        except PoolSaturated:
-            self._reruns_waiting[key].append(partial(self._rerun, exchange, key, arrived_at, wait, final))
-            asyncio.get_running_loop().call_later(RERUN_AGAIN_SECONDS, self._pump_reruns, key)
-            return False
-        self._reruns_running[key] += 1
-        exchange.on_gone(over)
-        return True
+        """Send the delayed refusals now: they must not keep the node from leaving."""
+        for delayed in self._delayed.values():
+            for exchange, answer in delayed.items():
+                exchange.respond(answer)
 
 
-def _json_answer(status: int, document: Mapping[str, Any]) -> Answer:
-    reason = refusals.HTTPStatus(status).phrase
+def _json_answer(code: int, **document: Any) -> Answer:
     headers = [("Content-Type", "application/json"), ("Cache-Control", "no-store")]
-    return Answer(status, reason, headers, json.dumps(document).encode())
+    return Answer(code, HTTPStatus(code).phrase, headers, json.dumps(document).encode())

@@ -20,20 +20,18 @@ import asyncio
 import json
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from orbit_project.serving import server_limits
+from orbit_project.serving import server_limits, telemetry
 from tasks_app import limits
 from tasks_app.hints import Hint, HintKind
 from tasks_app.shares import may_take
+from tasks_app.threads import BoundedPool
 
-WAIT_HEADER = "x-orbit-wait"
-ENVIRON_WAIT = "orbit.wait"
-ENVIRON_ENABLED = "orbit.long_polls"
 POLL_SECONDS = 0.25
-RERUN_SECONDS_MIN = 0.1  # one busy feed must not run the same request over and over
 
 Key = tuple[str, str]  # kind and the id it is about
 
@@ -42,142 +40,87 @@ Key = tuple[str, str]  # kind and the id it is about
 class Wait:
     """What one request waits for: `seen` is the revision or position that its view saw."""
 
-    kind: str
-    subject: str
+    key: Key
     seen: int
     wait_ms: int
     document: Mapping[str, Any]
 
-    @property
-    def key(self) -> Key:
-        return self.kind, self.subject
-
 
 def parse_wait(text: str) -> Wait:
-    """The content of the header. Raises ValueError: a view that writes something else is at fault."""
+    """The content of the header."""
     document = json.loads(text)
     kind = document["kind"]
     subject, seen = {"task": ("task_id", "revision"), "events": ("namespace_id", "position")}[kind]
-    return Wait(kind, str(document[subject]), int(document[seen]), int(document["wait_ms"]), document)
-
-
-@dataclass(eq=False)
-class _Waiter:
-    wait: Wait
-    caller: str
-    until: float
-    not_before: float
-    wake: Callable[[bool], None]
-    timer: asyncio.TimerHandle | None = None
+    return Wait((kind, str(document[subject])), int(document[seen]), int(document["wait_ms"]), document)
 
 
 class LongPolls:
     """The requests that wait on this node, of each caller its share. Belongs to the event loop.
 
-    `look(waits)` tells which of the given (kind, subject, seen) have changed: one cheap query for all of them together,
-    asked at most every 250 ms while somebody waits, so that changes made on other nodes are seen too.
-    `look_changed` is told once when looks begin to fail, with the error, and once when they work again, with None.
+    While somebody waits, `changed(waits)` runs in `pool` every 250 ms, to see changes made on other nodes too.
     """
 
-    def __init__(
-        self,
-        *,
-        look: Callable[[Sequence[Wait]], Awaitable[set[Key]]],
-        look_changed: Callable[[BaseException | None], None] = lambda error: None,
-    ) -> None:
-        self._look = look
-        self._look_changed = look_changed
-        self._is_blind = False  # the last look failed
-        self._waiters: dict[Key, set[_Waiter]] = {}
+    def __init__(self, pool: BoundedPool, changed: Callable[[Sequence[Wait]], set[Key]]) -> None:
+        self._pool = pool
+        self._changed = changed
+        self._waiters: dict[Key, dict[asyncio.Event, Wait]] = {}
         self._held: Counter[str] = Counter()  # by caller
         self._poller: asyncio.Task[None] | None = None
+        self._is_failing = False  # the last poll failed
         self._is_draining = False
 
-    @property
-    def waiting(self) -> int:
-        return self._held.total()
+    async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
+        """Wait for a change, at least `seconds_min`. True if the next run is final: time is up, or the node drains.
 
-    def park(
-        self, wait: Wait, *, caller: str, arrived_at: float, is_rerun: bool, wake: Callable[[bool], None]
-    ) -> Callable[[], object] | None:
-        """Keep a request back. `wake(final)` is called once, later, to run it again; the result takes it back.
-
-        `arrived_at` is when the request came (monotonic). None if it must not wait: the node drains, too many of this
-        `caller` or of all wait already, or its time is up.
+        None at once if the request must not wait: the node drains, `caller` has no room, or the time is up already.
         """
         now = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
-        has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self.waiting)
+        has_room = may_take(self._held[caller], server_limits.LONG_POLLS_MAX - self._held.total())
         if self._is_draining or not has_room or now >= until:
             return None
-        waiter = _Waiter(wait, caller, until, now + RERUN_SECONDS_MIN if is_rerun else now, wake)
-        self._waiters.setdefault(wait.key, set()).add(waiter)
+        woken = asyncio.Event()
+        self._waiters.setdefault(wait.key, {})[woken] = wait
         self._held[caller] += 1
-        loop = asyncio.get_running_loop()
-        waiter.timer = loop.call_at(until, self._wake, waiter, True)
-        if self._poller is None:
-            self._poller = loop.create_task(self._poll())
-        return lambda: self._remove(waiter)
+        if self._poller is None or self._poller.done():
+            self._poller = asyncio.create_task(self._poll())
+        try:
+            async with asyncio.timeout_at(until):
+                await woken.wait()
+                await asyncio.sleep(now + seconds_min - time.monotonic())
+        except TimeoutError:
+            return True
+        finally:
+            self._held -= Counter([caller])  # forgets a caller that has none left
+            del self._waiters[wait.key][woken]
+            if not self._waiters[wait.key]:
+                del self._waiters[wait.key]
+        return self._is_draining
 
     def hint(self, hint: Hint) -> None:
-        """Something changed on this node. (What changed between a view's read and its `park`, the next look sees.)"""
+        """Something changed on this node. A change between a view's read and `hold` is found by the next poll."""
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
-            self._changed(("task", hint.task_id))
-            self._changed(("events", hint.namespace_id))
+            self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
     def drain(self) -> None:
         """Answer everybody now and let nobody wait any more."""
         self._is_draining = True
-        for waiters in list(self._waiters.values()):
-            for waiter in list(waiters):
-                self._wake(waiter, True)
+        self._wake(*self._waiters)
 
-    def _changed(self, key: Key) -> None:
-        now = time.monotonic()
-        for waiter in list(self._waiters.get(key, ())):
-            if waiter.not_before <= now:
-                self._wake(waiter, False)
-            elif waiter.timer is not None:
-                waiter.timer.cancel()
-                at = min(waiter.not_before, waiter.until)
-                waiter.timer = asyncio.get_running_loop().call_at(at, self._wake, waiter, at >= waiter.until)
-
-    def _wake(self, waiter: _Waiter, final: bool) -> None:
-        if self._remove(waiter):
-            waiter.wake(final)
-
-    def _remove(self, waiter: _Waiter) -> bool:
-        waiters = self._waiters.get(waiter.wait.key)
-        if waiters is None or waiter not in waiters:
-            return False
-        waiters.discard(waiter)
-        if not waiters:
-            del self._waiters[waiter.wait.key]
-        self._held -= Counter([waiter.caller])  # forgets a caller that has none left
-        if waiter.timer is not None:
-            waiter.timer.cancel()
-        return True
+    def _wake(self, *keys: Key) -> None:
+        for key in keys:
+            for woken in self._waiters.get(key, ()):
+                woken.set()
 
     async def _poll(self) -> None:
-        try:
-            while self._waiters:
-                await asyncio.sleep(POLL_SECONDS)
-                waits = [waiter.wait for waiters in self._waiters.values() for waiter in waiters]
-                if not waits:
-                    break
-                try:
-                    changed = await self._look(waits)
-                except Exception as error:
-                    # A database that does not answer wakes nobody; every waiter still has its own time.
-                    if not self._is_blind:
-                        self._is_blind = True
-                        self._look_changed(error)
-                    await asyncio.sleep(POLL_SECONDS * 4)
-                    continue
-                if self._is_blind:
-                    self._is_blind = False
-                    self._look_changed(None)
-                for key in changed:
-                    self._changed(key)
-        finally:
-            self._poller = None
+        await asyncio.sleep(POLL_SECONDS)
+        while waits := [wait for waiters in self._waiters.values() for wait in waiters.values()]:
+            error = None
+            try:
+                self._wake(*await self._pool.run(partial(self._changed, waits)))
+            except Exception as failure:  # wakes nobody: every waiter still has its own time-out
+                error = failure
+            if self._is_failing != (error is not None):
+                self._is_failing = error is not None
+                telemetry.long_polls_looked(error)
+            await asyncio.sleep(POLL_SECONDS * (5 if self._is_failing else 1))

@@ -1,98 +1,52 @@
-"""Runs Django as WSGI in a bounded pool of threads, each with its own database connection.
+"""Runs Django as WSGI for one request, in a thread of a bounded pool.
 
-Under ASGI Django opens a new database connection for every request; as WSGI in threads of our own the same view answers
-three times as many requests with as many connections as there are threads. When every
-thread is busy and the queue is full, a request is refused with 503 instead of waiting without an end.
+Under ASGI Django opens a new database connection for every request. As WSGI in long-lived threads the same view answers
+three times as many requests, with one connection for each thread.
 """
 
 from __future__ import annotations
 
-import asyncio
 import sys
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
+from contextlib import closing
 from io import BytesIO
 from typing import IO, TYPE_CHECKING, Any
 
+from django.core.handlers.wsgi import WSGIHandler
+
 from orbit_project.serving import server_limits
 from orbit_project.serving.http_exchange import Answer, Head
-from tasks_app.threads import BoundedPool
+from tasks_app.api import waits
+from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
 
 if TYPE_CHECKING:
     from orbit_project.serving.http_channel import OrbitRequest
-
-WsgiApplication = Callable[[dict[str, Any], Callable[..., Any]], Iterable[bytes]]
-
-# Names of headers that a request repeated; WSGI joins their values with commas, after which nobody could tell.
-REPEATED_HEADERS = "orbit.repeated_headers"
-# Says whether the client has left, to whoever works on something long.
-CLIENT_GONE = "orbit.client_gone"
 
 
 class ResponseTooLong(Exception):
     """A view produced more than a node sends."""
 
 
-class PooledWsgi:
-    """A WSGI application whose requests run in `pool`."""
+def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Answer:
+    """The application's whole answer. `wait` is given when a long poll runs again (`long_polls.py`)."""
+    environ = _environ(exchange.head, exchange.body)
+    environ[CLIENT_GONE] = lambda: exchange.gone
+    environ[waits.ENVIRON_WAIT] = wait
+    started: list[Any] = []
 
-    def __init__(self, application: WsgiApplication, pool: BoundedPool) -> None:
-        self._application = application
-        self._pool = pool
+    def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
+        started[:] = [status, headers]
 
-    def start(
-        self,
-        exchange: OrbitRequest,
-        *,
-        key: str,
-        extra: Mapping[str, Any],
-        then: Callable[[Answer | BaseException], None],
-    ) -> None:
-        """Have the request answered on `key`'s share; `then` gets the answer, or what went wrong, in the event loop.
-
-        `extra` is added to the environ. If the client leaves while the request waits for a thread it is taken back;
-        once it runs it runs to its end. Raises PoolSaturated at once if the key has no room.
-        """
-        loop = asyncio.get_running_loop()
-        future = self._pool.submit(lambda: self._answer(exchange, extra), key=key)
-        exchange.on_gone(future.cancel)
-
-        def deliver() -> None:
-            if not future.cancelled():
-                error = future.exception()
-                then(error if error is not None else future.result())
-
-        def done(_: object) -> None:
-            # The loop is gone only when the node leaves, and then nobody waits for this answer.
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(deliver)
-
-        future.add_done_callback(done)
-
-    def _answer(self, exchange: OrbitRequest, extra: Mapping[str, Any]) -> Answer:
-        """Runs in a pool thread."""
-        environ = make_environ(exchange.head, exchange.body)
-        environ.update(extra)
-        environ[CLIENT_GONE] = lambda: exchange.gone
-        started: list[Any] = []
-
-        def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> None:
-            started[:] = [status, headers]
-
-        chunks = self._application(environ, start_response)
-        try:
-            body, file, size = _collect(chunks, exchange)
-        finally:
-            close = getattr(chunks, "close", None)
-            if close is not None:
-                close()
-        status, headers = started
-        code, _, reason = status.partition(" ")
-        return Answer(int(code), reason, list(headers), body, file, size)
+    with closing(application(environ, start_response)) as chunks:
+        body, file, size = _collect(chunks, exchange)
+    status, headers = started
+    code, _, reason = status.partition(" ")
+    return Answer(int(code), reason, list(headers), body, file, size)
 
 
-def _collect(chunks: Iterable[bytes], exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | None, int]:
+def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | None, int]:
     """The body as bytes, or as a file once it is long, so that a slow reader never holds a thread."""
     parts: list[bytes] = []
     size = 0
@@ -118,8 +72,9 @@ def _collect(chunks: Iterable[bytes], exchange: OrbitRequest) -> tuple[bytes, IO
     return b"".join(parts), file, size
 
 
-def make_environ(head: Head, body: bytes) -> dict[str, Any]:
+def _environ(head: Head, body: bytes) -> dict[str, Any]:
     """The WSGI environ (PEP 3333) of a complete request; a chunked body gets its real length."""
+    counts = Counter(name for name, _ in head.headers)
     environ: dict[str, Any] = {
         "REQUEST_METHOD": head.method,
         "SCRIPT_NAME": "",
@@ -137,14 +92,14 @@ def make_environ(head: Head, body: bytes) -> dict[str, Any]:
         "wsgi.multiprocess": True,
         "wsgi.run_once": False,
         "wsgi.input_terminated": True,
+        REPEATED_HEADERS: frozenset(name for name, count in counts.items() if count > 1),
+        waits.ENVIRON_ENABLED: True,
     }
-    counts = Counter(name for name, _ in head.headers)
-    environ[REPEATED_HEADERS] = frozenset(name for name, count in counts.items() if count > 1)
     for name, value in head.headers:
         if name in ("content-length", "transfer-encoding"):
             continue
         key = "CONTENT_TYPE" if name == "content-type" else "HTTP_" + name.upper().replace("-", "_")
         environ[key] = f"{environ[key]},{value}" if key in environ else value
-    if body or any(name == "content-length" for name, _ in head.headers):
+    if body or "content-length" in counts:
         environ["CONTENT_LENGTH"] = str(len(body))
     return environ

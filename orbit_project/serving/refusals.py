@@ -3,69 +3,41 @@
 from __future__ import annotations
 
 import json
+import math
 import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from functools import cached_property
 from http import HTTPStatus
 
-from tasks_app.errors import (
-    Internal,
-    InvalidArgument,
-    NotFound,
-    OrbitError,
-    PayloadTooLarge,
-    PermissionDenied,
-    Unauthenticated,
-    Unavailable,
-)
+from orbit_project.serving.http_exchange import Answer
+from tasks_app import errors
+from tasks_app.errors import InvalidArgument, OrbitError
 
 
-@dataclass(frozen=True)
-class Refusal:
-    """A status and the error that stands in its envelope. `close`: the connection is not used again."""
+class Refusal(Answer):
+    """An answer whose body is `error` in the envelope."""
 
-    status: int
-    error: OrbitError
-    headers: tuple[tuple[str, str], ...] = ()
-    close: bool = True
-    request_id: str = field(default_factory=lambda: secrets.token_hex(16))
-
-    @property
-    def reason(self) -> str:
-        return HTTPStatus(self.status).phrase
-
-    @cached_property
-    def body(self) -> bytes:
-        envelope = {"request_id": self.request_id, "error": self.error.as_json()}
-        return json.dumps(envelope, separators=(",", ":")).encode()
-
-    @property
-    def all_headers(self) -> list[tuple[str, str]]:
-        """Every header of the answer but `Date`."""
+    def __init__(
+        self, status: int, error: OrbitError, *, headers: Iterable[tuple[str, str]] = (), close: bool = True
+    ) -> None:
+        self.code = error.code
+        self.request_id = secrets.token_hex(16)
+        body = json.dumps({"request_id": self.request_id, "error": error.as_json()}, separators=(",", ":")).encode()
         headers = [
             ("Content-Type", "application/json"),
-            ("Content-Length", str(len(self.body))),
+            ("Content-Length", str(len(body))),
             ("X-Request-Id", self.request_id),
             ("Cache-Control", "no-store"),
-            *self.headers,
+            *headers,
         ]
-        if self.error.retry_after_ms is not None:
-            headers.append(("Retry-After", str(-(-self.error.retry_after_ms // 1000))))
-        if self.close:
+        if error.retry_after_ms is not None:
+            headers.append(("Retry-After", str(math.ceil(error.retry_after_ms / 1000))))
+        if close:
             headers.append(("Connection", "close"))
-        return headers
+        super().__init__(status, HTTPStatus(status).phrase, headers, body, close=close)
 
-    @property
-    def message(self) -> bytes:
-        """The whole HTTP/1.1 answer, for a connection that has no request object yet."""
-        return head_of(self.status, self.reason, self.all_headers) + self.body
-
-
-def head_of(status: int, reason: str, headers: Iterable[tuple[str, str]]) -> bytes:
-    """The head of an HTTP/1.1 answer. No value has a line break: Django refuses them."""
-    lines = "".join([f"{name}: {value}\r\n" for name, value in headers])
-    return f"HTTP/1.1 {status} {reason}\r\n{lines}\r\n".encode("latin-1", "replace")
+    def encode(self) -> bytes:
+        """The whole response, for a connection that has no complete request to answer."""
+        return self.encode_head(self.headers) + self.body
 
 
 def bad_request(reason: str) -> Refusal:
@@ -74,7 +46,7 @@ def bad_request(reason: str) -> Refusal:
 
 def body_too_large(bytes_max: int) -> Refusal:
     details = [{"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}]
-    return Refusal(413, PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=details))
+    return Refusal(413, errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=details))
 
 
 def too_slow(seconds: int) -> Refusal:
@@ -82,34 +54,31 @@ def too_slow(seconds: int) -> Refusal:
     return Refusal(408, InvalidArgument(f"the request did not arrive within {seconds} s", details=details))
 
 
-def unavailable(reason: str, *, close: bool = False) -> Refusal:
-    return Refusal(503, Unavailable(reason), close=close)
+def unavailable(reason: str, *, close: bool = True) -> Refusal:
+    return Refusal(503, errors.Unavailable(reason), close=close)
 
 
 def draining() -> Refusal:
-    return unavailable("the node is going down; repeat the same request elsewhere", close=True)
-
-
-def saturated() -> Refusal:
-    return unavailable("the node is busy; repeat the same request")
+    return unavailable("the node is going down; repeat the same request elsewhere")
 
 
 def not_found(*, close: bool = False) -> Refusal:
-    return Refusal(404, NotFound("no such path on this node"), close=close)
+    return Refusal(404, errors.NotFound("no such path on this node"), close=close)
 
 
 def upgrade_required() -> Refusal:
     error = InvalidArgument("this path is spoken to by WebSocket; the request asks for no upgrade")
-    return Refusal(426, error, headers=(("Upgrade", "websocket"), ("Connection", "Upgrade")), close=False)
+    return Refusal(426, error, headers=[("Upgrade", "websocket"), ("Connection", "Upgrade")], close=False)
 
 
-def unauthenticated() -> Refusal:
-    return Refusal(401, Unauthenticated(), headers=(("WWW-Authenticate", 'Bearer error="invalid_token"'),))
-
-
-def permission_denied(reason: str | None = None) -> Refusal:
-    return Refusal(403, PermissionDenied(reason))
-
-
-def internal() -> Refusal:
-    return Refusal(500, Internal(), close=False)
+def of_handshake(close_code: int | None, reason: str | None) -> Refusal:
+    """The response for a WebSocket application that closes before it has accepted."""
+    if close_code == 4400:
+        return bad_request(reason or "the handshake is not valid")
+    if close_code == 4401:
+        return Refusal(401, errors.Unauthenticated(), headers=[("WWW-Authenticate", 'Bearer error="invalid_token"')])
+    if close_code == 4404:
+        return not_found(close=True)
+    if close_code in (4429, 1012, 1013):
+        return unavailable(reason or "the node takes no connections now")
+    return Refusal(403, errors.PermissionDenied(reason))

@@ -33,7 +33,7 @@ API_WAITING_PER_THREAD = 32
 PAGE_THREADS = 4  # for all that is not the API: the operators' site, readiness, metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
 CALLER_KNOWN_SECONDS = 10  # until one that is in use is looked up again
-REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of his refusals wait, the longer they do
+REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of its refusals wait, the longer they do
 LONG_POLLS_MAX = 1000
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
@@ -46,5 +46,5 @@ def body_bytes_max(path: bytes) -> int:
     return BATCH_BODY_BYTES_MAX if path == BATCH_PATH else BODY_BYTES_MAX
 
 
-assert HEAD_SECONDS < REQUEST_SECONDS  # noqa: S101
-assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES  # noqa: S101
+assert HEAD_SECONDS < REQUEST_SECONDS
+assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES

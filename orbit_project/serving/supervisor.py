@@ -15,15 +15,16 @@ import signal
 import socket
 import sys
 import tempfile
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from asyncio.subprocess import Process
+from collections.abc import Sequence
 
+from django.conf import settings
 from prometheus_client.multiprocess import mark_process_dead
 
 from orbit_project.serving import telemetry
-from orbit_project.serving.handover import Sender, channel
+from orbit_project.serving.handover import Sender
 from orbit_project.serving.server_limits import LISTEN_BACKLOG
-from orbit_project.stop_signals import stop_signals
+from orbit_project.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64
 LOOK_SECONDS = 5.0
@@ -32,48 +33,30 @@ CALM_SECONDS = 60.0
 RESTART_SECONDS_MAX = 30.0
 
 
-@dataclass(frozen=True)
-class ProcessOptions:
-    """What the processes are started with. `node_id` gets the number of each behind it."""
-
-    processes: int
-    node_id: str
-    arguments: Sequence[str]  # of `orbit_serve`
-    environ: Mapping[str, str]
-    stop_seconds: float  # from SIGTERM to SIGKILL
-
-
-@dataclass(eq=False)
-class _Child:
-    process: asyncio.subprocess.Process
-    sender: Sender = field(repr=False)
-
-
 class Supervisor:
-    """`run()` serves until SIGTERM or SIGINT; False if one of the processes could never start."""
+    """`listener` is bound and does not listen yet: that begins when the first process is ready.
 
-    def __init__(self, options: ProcessOptions, listener: socket.socket) -> None:
-        """`listener` is bound and does not listen yet: that begins when the first process is ready."""
-        self._options = options
+    Each process runs `orbit_serve` with `arguments`. It is killed if it is still there `stop_seconds` after SIGTERM.
+    """
+
+    def __init__(self, listener: socket.socket, *, arguments: Sequence[str], stop_seconds: float) -> None:
         self._listener = listener
-        self._children: set[_Child] = set()
+        self._arguments = arguments
+        self._stop_seconds = stop_seconds
+        self._children: dict[Sender, Process] = {}
         self._waiting: list[socket.socket] = []  # connections for whoever is ready next
-        self._has_failed = self._is_listening = self._is_accepting = False
+        self._has_failed = self._is_accepting = False
         self._stopping = asyncio.Event()
 
-    def run(self) -> bool:
-        asyncio.run(self._main())
-        return not self._has_failed
-
-    async def _main(self) -> None:
-        for number in stop_signals():
-            asyncio.get_running_loop().add_signal_handler(number, self._stop)
+    async def run(self, processes: int) -> bool:
+        """Serve until SIGTERM or SIGINT; False if one of the processes could never start."""
+        on_stop_signal(asyncio.get_running_loop(), self._stop)
         self._listener.setblocking(False)
-        with tempfile.TemporaryDirectory(prefix="orbit-metrics-") as metrics:
+        with self._listener, tempfile.TemporaryDirectory(prefix="orbit-metrics-") as metrics:
             watching = asyncio.create_task(self._watch())
-            await asyncio.gather(*(self._keep(n, metrics) for n in range(1, self._options.processes + 1)))
+            await asyncio.gather(*(self._keep(number, metrics) for number in range(1, processes + 1)))
             watching.cancel()
-        self._listener.close()
+        return not self._has_failed
 
     # -- Processes
 
@@ -98,47 +81,48 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), delay)
 
     async def _run(self, number: int, metrics: str) -> tuple[int, bool]:
-        """Run one process to its end: its exit status, or the system's error if it has no room, and whether it was
-        ready."""
+        """Run one process to its end: its exit status (errno if it cannot be started), and whether it was ready."""
         try:
-            child = await self._start(number, metrics)
+            sender, process = await self._start(number, metrics)
         except OSError as error:
             return error.errno or 1, False
-        status = await child.process.wait()
-        asyncio.get_running_loop().remove_reader(child.sender.channel)
-        self._children.discard(child)
-        for connection in child.sender.close():
+        self._children[sender] = process
+        asyncio.get_running_loop().add_reader(sender.channel, self._reported, sender)
+        if self._stopping.is_set():
+            _signal(process, signal.SIGTERM)
+        status = await process.wait()
+        asyncio.get_running_loop().remove_reader(sender.channel)
+        del self._children[sender]
+        for connection in sender.close():
             self._hand_out(connection)
         mark_process_dead(number, metrics)
-        return status, child.sender.is_ready
+        return status, sender.is_ready
 
-    async def _start(self, number: int, metrics: str) -> _Child:
-        options = self._options
+    async def _start(self, number: int, metrics: str) -> tuple[Sender, Process]:
         environ = {
-            **options.environ,
-            "ORBIT_NODE_ID": f"{options.node_id}/{number}",
+            **os.environ,
+            # It is started as a module of the project, from any directory.
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(settings.BASE_DIR), os.environ.get("PYTHONPATH")])),
+            "ORBIT_NODE_ID": f"{settings.ORBIT.node_id}/{number}",
             "PROMETHEUS_MULTIPROC_DIR": metrics,
         }
-        sender, theirs = channel()
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        theirs.setblocking(False)
         with theirs:
             process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", "orbit_project.serving.process", str(number)),
-                *("--handover", str(theirs.fileno()), *options.arguments),
+                *("--handover", str(theirs.fileno()), *self._arguments),
                 env=environ,
                 stdin=asyncio.subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 process_group=0,  # a Ctrl-C on the terminal is for the supervisor, which passes it on once
             )
-        child = _Child(process, sender)
-        self._children.add(child)
-        asyncio.get_running_loop().add_reader(sender.channel, self._reported, child)
-        if self._stopping.is_set():
-            process.terminate()
-        return child
+        return Sender(ours), process
 
-    def _reported(self, child: _Child) -> None:
-        if not child.sender.read_reports():
-            asyncio.get_running_loop().remove_reader(child.sender.channel)
+    def _reported(self, sender: Sender) -> None:
+        if not sender.read_reports():
+            asyncio.get_running_loop().remove_reader(sender.channel)
         elif not self._is_accepting:
             self._accept_again()
 
@@ -146,29 +130,27 @@ class Supervisor:
         """Kill what hangs: it would keep its connections, and no probe of the port would find it."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
-            for child in self._children:
-                child.sender.looks_in_silence += child.sender.is_ready
-                if child.sender.looks_in_silence > LOOKS_IN_SILENCE_MAX:
-                    telemetry.process_hangs(pid=child.process.pid)
-                    _signal(child, signal.SIGKILL)
+            for sender, process in self._children.items():
+                sender.looks_in_silence += sender.is_ready
+                if sender.looks_in_silence > LOOKS_IN_SILENCE_MAX:
+                    telemetry.process_hangs(pid=process.pid)
+                    _signal(process, signal.SIGKILL)
 
     def _stop(self) -> None:
         """Every signal is passed on: the second one tells a process to hurry."""
         if not self._stopping.is_set():
             self._stopping.set()
-            asyncio.get_running_loop().call_later(self._options.stop_seconds, self._signal_all, signal.SIGKILL)
+            asyncio.get_running_loop().call_later(self._stop_seconds, self._signal_all, signal.SIGKILL)
         self._signal_all(signal.SIGTERM)
 
     def _signal_all(self, number: signal.Signals) -> None:
-        for child in self._children:
-            _signal(child, number)
+        for process in self._children.values():
+            _signal(process, number)
 
     # -- Connections
 
     def _accept_again(self) -> None:
-        if not self._is_listening:
-            self._is_listening = True
-            self._listener.listen(LISTEN_BACKLOG)
+        self._listener.listen(LISTEN_BACKLOG)  # changes nothing if it listens already
         self._is_accepting = True
         asyncio.get_running_loop().add_reader(self._listener, self._accept)
         waiting, self._waiting = self._waiting, []
@@ -179,7 +161,7 @@ class Supervisor:
         """While no process takes them, connections wait in the system's queue until one gives a sign."""
         for _ in range(ACCEPTS_AT_ONCE):
             try:
-                if self._waiting or not any(child.sender.is_ready for child in self._children):
+                if self._waiting or not any(sender.is_ready for sender in self._children):
                     break
                 self._hand_out(self._listener.accept()[0])
             except (BlockingIOError, ConnectionAbortedError):
@@ -193,7 +175,7 @@ class Supervisor:
         asyncio.get_running_loop().remove_reader(self._listener)
 
     def _hand_out(self, connection: socket.socket) -> None:
-        ready = [child.sender for child in self._children if child.sender.is_ready]
+        ready = [sender for sender in self._children if sender.is_ready]
         if not any(sender.hand_over(connection) for sender in sorted(ready, key=lambda sender: sender.load)):
             self._waiting.append(connection)
 
@@ -203,12 +185,6 @@ def restart_delay(previous: float, *, ran_seconds: float) -> float:
     return 0.0 if ran_seconds >= CALM_SECONDS else min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
 
 
-def environ_with_project(project: str) -> dict[str, str]:
-    """This process's environment, for one that is started as a module of the project from any directory."""
-    path = [project, *filter(None, [os.environ.get("PYTHONPATH")])]
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(path)}
-
-
-def _signal(child: _Child, number: signal.Signals) -> None:
+def _signal(process: Process, number: signal.Signals) -> None:
     with contextlib.suppress(ProcessLookupError):
-        child.process.send_signal(number)
+        process.send_signal(number)

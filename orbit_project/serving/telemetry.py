@@ -5,9 +5,12 @@ No query strings, headers, tokens or bodies: an address, a path and numbers.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import structlog
 from prometheus_client import Counter, Histogram
 
+from orbit_project.configuration import Configuration
 from orbit_project.logs import DirectLogger
 from orbit_project.serving.http_exchange import Head
 from orbit_project.serving.refusals import Refusal
@@ -47,8 +50,8 @@ def access(head: Head, *, status: int, response_bytes: int, seconds: float, clie
 
 def refused(refusal: Refusal) -> None:
     """A request or a handshake was answered before it was complete."""
-    REFUSED.labels(code=refusal.error.code).inc()
-    _log.info("refused at the door", status=refusal.status, code=refusal.error.code, request_id=refusal.request_id)
+    REFUSED.labels(code=refusal.code).inc()
+    _log.info("refused at the door", status=refusal.status, code=refusal.code, request_id=refusal.request_id)
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
@@ -85,8 +88,9 @@ def twisted_failed(traceback: str) -> None:
     _log.error("a failure inside the server", traceback=traceback)
 
 
-def node_ready(*, node_id: str, address: str, roles: str, database: str) -> None:
-    _log.info("node ready", node_id=node_id, address=address, roles=roles, database=database)
+def node_ready(configuration: Configuration, roles: Sequence[str]) -> None:
+    address, database = f"http://{configuration.http_addr}", str(configuration.database_url)  # without its password
+    _log.info("node ready", node_id=configuration.node_id, address=address, roles=",".join(roles), database=database)
 
 
 def process_ended(*, number: int, status: int, restart_seconds: float) -> None:
@@ -112,7 +116,7 @@ def drain_ended(*, attempts_running: int, requests_open: int) -> None:
 
 
 def long_polls_looked(error: BaseException | None) -> None:
-    """Once when looks begin to fail, once when they work again. A database that is away needs no traceback."""
+    """Once when polls begin to fail, once when they work again. A database that is away needs no traceback."""
     if error is None:
         _log.info("long polls see changes again")
     elif is_away(error):

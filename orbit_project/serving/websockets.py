@@ -1,7 +1,7 @@
 """WebSocket connections: Daphne's protocol with limits, time-outs and flow control.
 
 - A handshake is refused with a real status and the JSON envelope: a `websocket.close` before the accept carries a close
-  code, and the table below says which status that is.
+  code, which `refusals.of_handshake` maps to a status.
 - Frames beyond the limit of their path (1 MiB where nothing else is said) are answered 1009 without being read; there
   is no compression.
 - Pings, silence and slow readers are timed by the monotonic clock.
@@ -20,7 +20,7 @@ from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 from orbit_project.serving import refusals, server_limits, telemetry
 from orbit_project.serving.refusals import Refusal
 from tasks_app import limits
-from tasks_app.errors import InvalidArgument
+from tasks_app.errors import InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
     from orbit_project.serving.daphne_server import OrbitServer
@@ -31,21 +31,8 @@ INBOX_BYTES_MAX = 2 * limits.FRAME_BYTES_MAX  # 64 of the longest frames would b
 CLOSE_HANDSHAKE_SECONDS = 2
 
 
-def handshake_refusal(close_code: int | None, reason: str | None) -> Refusal:
-    """What an application means that closes before it accepted."""
-    if close_code == 4400:
-        return refusals.bad_request(reason or "the handshake is not valid")
-    if close_code == 4401:
-        return refusals.unauthenticated()
-    if close_code == 4404:
-        return refusals.not_found(close=True)
-    if close_code in (4429, 1012, 1013):
-        return refusals.unavailable(reason or "the node takes no connections now", close=True)
-    return refusals.permission_denied(reason)
-
-
 class Inbox(asyncio.Queue[dict[str, Any]]):
-    """What arrived for the application; tells when it is empty enough to read on."""
+    """The messages that the application has not taken yet; resumes reading when there is room again."""
 
     def __init__(self, protocol: OrbitWebSocket) -> None:
         super().__init__()
@@ -80,9 +67,7 @@ class OrbitWebSocket(WebSocketProtocol):
 
     def __init__(self) -> None:
         super().__init__()
-        now = time.monotonic()
-        self.last_sign_at = now
-        self.last_ping_at = now
+        self.last_sign_at = self.last_ping_at = time.monotonic()
         self.is_reading_paused = False
         self._unsent_since: float | None = None
         self._unsent_bytes = 0
@@ -92,34 +77,24 @@ class OrbitWebSocket(WebSocketProtocol):
 
     # -- Handshake
 
-    def serverReject(self, code: int | None = None, reason: str | None = None) -> None:
-        """Refuse the handshake."""
-        self._refuse_handshake(handshake_refusal(code, reason))
-        self.server.protocol_disconnected(self)
-
     def sendHttpErrorResponse(self, code: int, reason: str, responseHeaders: Any = None) -> None:
-        headers = tuple((str(name), str(value)) for name, value in responseHeaders or ())
-        error = InvalidArgument(reason) if code < 500 else refusals.unavailable(reason).error
-        self.sendData(Refusal(code if 400 <= code < 600 else 400, error, headers=headers).message)
+        headers = [(str(name), str(value)) for name, value in responseHeaders or ()]
+        error = InvalidArgument(reason) if code < 500 else Unavailable(reason)
+        self.sendData(Refusal(code if 400 <= code < 600 else 400, error, headers=headers).encode())
 
     def onOpenHandshakeTimeout(self) -> None:
         self.openHandshakeTimeoutCall = None
-        if self.state == self.STATE_CONNECTING:
-            self._refuse_handshake(refusals.unavailable("the handshake took too long", close=True))
+        self._refuse_handshake(refusals.unavailable("the handshake took too long"))
 
     def _refuse_handshake(self, refusal: Refusal) -> None:
         if self.state != self.STATE_CONNECTING:
             return
         telemetry.refused(refusal)
         self.wasNotCleanReason = "the handshake was refused"
-        self.sendData(refusal.message)
+        self.sendData(refusal.encode())
         self.dropConnection(abort=False)
 
     # -- Life
-
-    def limit_messages(self, bytes_max: int) -> None:
-        """No message of this connection, whole or in fragments, may be longer."""
-        self.maxFramePayloadSize = self.maxMessagePayloadSize = bytes_max
 
     def onOpen(self) -> None:
         super().onOpen()
@@ -137,11 +112,8 @@ class OrbitWebSocket(WebSocketProtocol):
         if self.application_queue is not None:
             self.application_queue.put_nowait({"type": "websocket.disconnect", "code": code or CLOSE_NO_CODE})
 
-    def check_timeouts(self) -> None:
-        """Daphne's own checks follow the wall clock and are not used; see `check`."""
-
     def check(self, now: float) -> None:
-        """Ping, and cut who is silent or does not read; called by the server's tick with the monotonic clock."""
+        """Ping, and cut a peer that is silent or does not read. Replaces Daphne's checks by the wall clock."""
         if self.state != self.STATE_OPEN:
             return
         if self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX:
@@ -197,11 +169,6 @@ class OrbitWebSocket(WebSocketProtocol):
     def stopProducing(self) -> None:
         self._writable.set()
 
-    async def until_writable(self) -> None:
-        """Wait while the client does not read what was sent; ends at once when the connection does."""
-        if self._unsent_since is not None:
-            await self._writable.wait()
-
     def sendData(self, data: bytes, sync: bool = False, chopsize: int | None = None) -> None:
         """Straight to the transport: autobahn's own composes a log line for every frame and throws it away."""
         if self._unsent_since is not None:
@@ -215,68 +182,53 @@ class OrbitWebSocket(WebSocketProtocol):
         self._dataReceived(data)
 
     def _cut(self, reason: str) -> None:
-        """Drop the connection without a closing handshake, for which a client that does not read has no ear."""
+        """Drop the connection without a closing handshake, which this client would not read."""
         self.wasClean = False
         self.wasNotCleanReason = reason
         telemetry.websocket_cut(self.caller.address, reason)
         self.dropConnection(abort=True)
 
-    # -- What the application says
+    # -- Messages of the application
 
-    def handle_reply(self, message: dict[str, Any]) -> None:
+    async def send(self, message: dict[str, Any]) -> None:
+        """The application's ASGI `send`; waits while the client does not read. What comes too late is dropped."""
         kind = message["type"]
+        if kind == "websocket.send" and self._unsent_since is not None:
+            await self._writable.wait()
+        if self.is_over:
+            return
         if kind == "websocket.close":
-            code, reason = message.get("code"), message.get("reason")
-            if self.state == self.STATE_CONNECTING:
-                self.serverReject(code, reason)
-            else:
-                self.serverClose(code, reason)
-        elif kind == "websocket.send" and self.state != self.STATE_OPEN:
-            return  # it was closed while the application wrote
-        elif kind == "websocket.accept" and self.state != self.STATE_CONNECTING:
-            return  # the handshake timed out or the client left meanwhile
-        else:
-            super().handle_reply(message)
+            self.serverClose(message.get("code"), message.get("reason"))
+        elif self.state == (self.STATE_CONNECTING if kind == "websocket.accept" else self.STATE_OPEN):
+            self.handle_reply(message)
 
     def serverClose(self, code: int | None = None, reason: str | None = None) -> None:
-        """Start the closing handshake; unlike autobahn's `sendClose`, any code of the protocol may be given."""
+        """Refuse the handshake, or start the closing one; unlike autobahn's `sendClose`, with any code."""
         if self.state == self.STATE_CONNECTING:
-            self.serverReject(code, reason)
-            return
-        self.sendCloseFrame(code=code or 1000, reasonUtf8=(reason or "").encode()[:123] or None)
+            self._refuse_handshake(refusals.of_handshake(code, reason))
+            self.server.protocol_disconnected(self)
+        else:
+            self.sendCloseFrame(code=code or 1000, reasonUtf8=(reason or "").encode()[:123] or None)
 
     def handle_exception(self, exception: BaseException) -> None:
         if self.state == self.STATE_CONNECTING:
-            self._refuse_handshake(Refusal(500, refusals.unavailable("the handshake failed").error))
+            self._refuse_handshake(Refusal(500, Unavailable("the handshake failed")))
         else:
             self.serverClose(CLOSE_INTERNAL, "internal error")
 
 
 class OrbitWebSocketFactory(WebSocketFactory):
-    """Makes `OrbitWebSocket`s with the limits of the protocol."""
-
     protocol = OrbitWebSocket
 
     def __init__(self, server: OrbitServer) -> None:
         super().__init__(server, server="")
-        self._server = server
         self.setProtocolOptions(
             versions=[13],
             webStatus=False,
             utf8validateIncoming=False,  # decoded once, in onMessage
-            maxFramePayloadSize=limits.FRAME_BYTES_MAX,
-            maxMessagePayloadSize=limits.FRAME_BYTES_MAX,
             failByDrop=False,  # a close code instead of a bare reset
             openHandshakeTimeout=server_limits.HANDSHAKE_SECONDS,
             closeHandshakeTimeout=CLOSE_HANDSHAKE_SECONDS,
-            autoPingInterval=0,
-            autoPingTimeout=0,
             perMessageCompressionAccept=lambda offers: None,
             allowNullOrigin=True,  # origins are judged by the application, which knows the settings
-            tcpNoDelay=True,
         )
-
-    def buildProtocol(self, addr: Any) -> OrbitWebSocket:
-        protocol: OrbitWebSocket = super().buildProtocol(addr)
-        protocol.server = self._server
-        return protocol

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from django.core.management.base import BaseCommand
@@ -10,7 +11,7 @@ from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from orbit_project import outboxes
-from orbit_project.stop_signals import StopRequest
+from orbit_project.stop_signals import on_stop_signal
 from workers_app.maintenance import Maintenance, counting, loops
 
 STOP_SECONDS = 10.0
@@ -21,15 +22,17 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:
-        stop = StopRequest()
-        maintenance = Maintenance([*loops(), counting(), *outboxes.loops()])
-        maintenance.start()
-        lifecycle = self._lifecycle()
-        self.stdout.write("orbit maintenance runs")
-        self.stdout.flush()
-        stop.wait()
-        maintenance.stop(wait_seconds=STOP_SECONDS)
-        lifecycle.stop()
+        with asyncio.Runner() as runner:
+            stop = asyncio.Event()
+            on_stop_signal(runner.get_loop(), stop.set)
+            maintenance = Maintenance([*loops(), counting(), *outboxes.loops()])
+            maintenance.start()
+            lifecycle = self._lifecycle()
+            self.stdout.write("orbit maintenance runs")
+            self.stdout.flush()
+            runner.run(stop.wait())
+            maintenance.stop(wait_seconds=STOP_SECONDS)
+            lifecycle.stop()
 
     def _lifecycle(self) -> LifecycleMaintenance:
         """Recovery and notifications, under a name of its own: a node on this machine must not be taken for an older

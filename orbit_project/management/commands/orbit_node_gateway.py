@@ -16,7 +16,7 @@ from lifecycle_app.node_part import LifecyclePart
 from orbit_project.configuration import default_node_id
 from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.setting_values import Address, parse_address
-from orbit_project.stop_signals import stop_signals
+from orbit_project.stop_signals import on_stop_signal
 from tasks_app import ids
 from tasks_app.instants import process_now_us
 
@@ -43,10 +43,8 @@ class Command(BaseCommand):
             raise CommandError(f"cannot listen on {bind}: {error.strerror or error}") from error
 
     async def _serve(self, bind: Address) -> None:
-        loop = asyncio.get_running_loop()
         stop = asyncio.Event()
-        for number in stop_signals():
-            loop.add_signal_handler(number, stop.set)
+        on_stop_signal(asyncio.get_running_loop(), stop.set)
         owner = Owner(_node_id(bind), ids.new_id(process_now_us()))
         part = LifecyclePart(
             owner=owner,
@@ -56,9 +54,8 @@ class Command(BaseCommand):
         )
         await part.start()
         try:
-            assert part.address is not None  # noqa: S101 - it listens
-            host, port = part.address
-            self.stdout.write(f"storage nodes connect to {Address(host, port)}")
+            assert part.address is not None
+            self.stdout.write(f"storage nodes connect to {Address(*part.address)}")
             self.stdout.flush()
             await stop.wait()
         finally:

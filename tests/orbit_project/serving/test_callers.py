@@ -167,7 +167,7 @@ def test_what_is_sent_with_a_revoked_token_soon_counts_against_its_address(tenan
     async def caller() -> str:
         told = asyncio.get_running_loop().create_future()
         try:
-            callers.tell(head, told.set_result)
+            callers.identify(head, told.set_result)
         except PoolSaturated:  # as for any stranger
             return "address"
         return await told

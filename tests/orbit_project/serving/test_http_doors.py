@@ -182,9 +182,10 @@ def test_malformed_request_is_400_in_the_envelope(node: TinyNode, data: bytes) -
     assert node.state()["calls"] == before
 
 
-def test_http_1_0_needs_no_host(node: TinyNode) -> None:
+@pytest.mark.parametrize("rest", [b"HTTP/1.0", b"HTTP/1.1\r\nHost:"])
+def test_host_may_be_empty_and_in_http_1_0_missing(node: TinyNode, rest: bytes) -> None:
     connection = node.connect()
-    connection.send(b"GET /v1/echo HTTP/1.0\r\n\r\n")
+    connection.send(b"GET /v1/echo " + rest + b"\r\n\r\n")
     assert connection.read_reply().status == 200
 
 

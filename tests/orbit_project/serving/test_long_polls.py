@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 from django.db import OperationalError
 
-from orbit_project.serving.long_polls import LongPolls, Wait, parse_wait
+from orbit_project.serving.long_polls import LongPolls, parse_wait
+from tasks_app.threads import BoundedPool
 from tests.orbit_project.serving.conftest import TinyNode, seconds_of
 from tests.support.waiting import eventually
 
@@ -143,23 +144,17 @@ def test_busy_subject_does_not_run_the_request_for_every_change(node: TinyNode) 
     assert state["calls"] <= 20 < state["revision"]
 
 
-async def test_outage_is_told_when_it_begins_and_when_it_ends_however_often_is_looked() -> None:
-    """Each look once left a traceback, every 1.25 s for as long as the database was away."""
-    away, looks, told = OperationalError(2006, "gone"), asyncio.Semaphore(0), []
-    answers = iter([away, away, None, None])
-
-    async def look(waits: Sequence[Wait]) -> set[tuple[str, str]]:
-        looks.release()
-        if (error := next(answers, None)) is not None:
-            raise error
-        return set()
-
-    polls = LongPolls(look=look, look_changed=told.append)
+async def test_outage_is_logged_when_it_begins_and_when_it_ends_however_often_is_polled(monkeypatch, caplog) -> None:
+    """Each poll once left a traceback, every 1.25 s for as long as the database was away."""
+    monkeypatch.setattr("orbit_project.serving.long_polls.POLL_SECONDS", 0.01)
+    caplog.set_level("INFO", "orbit.serving")
     wait = parse_wait('{"kind": "task", "task_id": "t", "revision": 1, "wait_ms": 20000}')
-    take_back = polls.park(wait, caller="a", arrived_at=time.monotonic(), is_rerun=False, wake=lambda final: None)
-    async with asyncio.timeout(20):
-        for _ in range(4):
-            await looks.acquire()
-    assert told == [away, None]
-    assert take_back is not None
-    take_back()
+    away = OperationalError(2006, "gone")
+    changed = Mock(side_effect=[away, away, set(), set(), {wait.key}])
+    pool = BoundedPool("p", threads=1, waiting_max=1)
+    assert await LongPolls(pool, changed).hold(wait, caller="a", arrived_at=time.monotonic()) is False
+    pool.close(wait_seconds=10)
+    assert [record.msg["event"] for record in caplog.records] == [
+        "long polls see no changes: the database does not answer",
+        "long polls see changes again",
+    ]

@@ -1,10 +1,10 @@
-"""The request target and the host of a request."""
+"""The request target in origin form and in absolute form."""
 
 from __future__ import annotations
 
 import pytest
 
-from orbit_project.serving.request_target import host_fault, origin_form
+from orbit_project.serving.http_exchange import origin_form
 
 
 @pytest.mark.parametrize(
@@ -23,20 +23,3 @@ from orbit_project.serving.request_target import host_fault, origin_form
 )
 def test_origin_form(target: bytes, found: tuple[bytes, bytes | None]) -> None:
     assert origin_form(target) == found
-
-
-@pytest.mark.parametrize(
-    ("version", "hosts", "authority", "is_fault"),
-    [
-        ("1.1", ["a"], None, False),
-        ("1.1", [""], None, False),
-        ("1.1", [], None, True),
-        ("1.0", [], None, False),
-        ("1.1", ["a", "a"], None, True),
-        ("1.1", ["a"], b"b", False),
-        ("1.1", ["a"], b"", True),
-        ("1.1", ["a"], b"user@b", True),
-    ],
-)
-def test_host_fault(version: str, hosts: list[str], authority: bytes | None, is_fault: bool) -> None:
-    assert (host_fault(version, hosts, authority) is not None) is is_fault

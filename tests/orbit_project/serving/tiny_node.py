@@ -7,6 +7,7 @@ Limits that a test wants smaller come as `NAME=VALUE`: they replace constants of
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import os
 import signal
@@ -15,15 +16,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_network
 from typing import Any
 
 import django
 from django.conf import settings
-from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
+from orbit_project.configuration import load
 from orbit_project.logs import logging_settings
 
 PAGE = b"0123456789abcdef" * 4096  # 64 KiB
@@ -250,35 +250,33 @@ def main() -> None:
         else:
             setattr(module, name, number)
 
-    from orbit_project.serving.node import Node, NodeOptions
+    from orbit_project.serving.node import Node
     from workers_app.hint_relay import HintRelay
 
     listener = socket.socket()
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.bind(("127.0.0.1", int(options.get("port", 0))))
+    address = f"127.0.0.1:{listener.getsockname()[1]}"
+    configuration = load(
+        {"ORBIT_DEBUG": "1", "ORBIT_HTTP_ADDR": address, "ORBIT_TRUSTED_PROXIES": os.environ.get("TINY_PROXIES", "")}
+    )
     node = Node(
-        NodeOptions(
-            node_id="tiny",
-            door=listener,
-            roles=os.environ.get("TINY_ROLES", "api,admin").split(","),
-            drain_timeout_seconds=options.get("drain", 10),
-            api_pool_threads=int(options.get("threads", 4)),
-            silence_seconds=options.get("silence", 30),
-            trusted_proxies=[ip_network(text) for text in os.environ.get("TINY_PROXIES", "").split() if text],
-            websocket_paths=["/v1/socket"],
-            message_bytes_max={"/v1/echo/wide": WIDE_MESSAGE_BYTES_MAX},
+        dataclasses.replace(
+            configuration, api_pool=options.get("threads", 4), silence_timeout_ms=1000 * options.get("silence", 30)
         ),
-        wsgi_application=get_wsgi_application(),
+        roles=os.environ.get("TINY_ROLES", "api,admin").split(","),
         websocket_application=websocket,
+        websocket_paths={b"/v1/socket": limits.FRAME_BYTES_MAX, b"/v1/echo/wide": WIDE_MESSAGE_BYTES_MAX},
         changed=changed,
         application_of=lambda token: token if token.startswith("tenant-") else None,
         relay=HintRelay(),
         throttle=throttle.Throttle(),
         parts=[StubbornPart()],
-        on_ready=lambda url: print(f"ready {url}", flush=True),
     )
     signal.signal(signal.SIGUSR1, lambda *_: State.released.set())
-    node.run()
+    node.run(
+        listener, drain_seconds=options.get("drain", 10), on_ready=lambda: print(f"ready http://{address}", flush=True)
+    )
 
 
 if __name__ == "__main__":

@@ -10,8 +10,8 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from orbit_project.serving import long_polls, pooled_wsgi
-from tasks_app.api import context, waits
+from orbit_project.serving import long_polls
+from tasks_app.api import waits
 from tasks_app.domain.tasks import reads
 from tasks_app.endings import Report
 from tasks_app.instants import format_rfc3339
@@ -99,14 +99,6 @@ def held(answer: Answer) -> dict[str, Any] | None:
 
 
 NODE = {waits.ENVIRON_ENABLED: True}
-
-
-def test_the_words_between_views_and_the_node_are_the_same_on_both_sides():
-    assert waits.HEADER.lower() == long_polls.WAIT_HEADER
-    assert waits.ENVIRON_WAIT == long_polls.ENVIRON_WAIT
-    assert waits.ENVIRON_ENABLED == long_polls.ENVIRON_ENABLED
-    assert context.REPEATED_HEADERS == pooled_wsgi.REPEATED_HEADERS
-    assert context.CLIENT_GONE == pooled_wsgi.CLIENT_GONE
 
 
 def test_a_wait_asks_the_node_to_keep_the_answer_back(caller: Caller, tenant: Tenant):

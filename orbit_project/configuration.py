@@ -12,6 +12,7 @@ import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from orbit_project import setting_values as values
@@ -25,7 +26,7 @@ FOREIGN_PREFIXES: Final = ("ORBIT_TEST_", "ORBIT_EXAMPLE_", "ORBIT_BENCH_")
 
 NODE_ID_LENGTH_MAX: Final = 64
 PROCESSES_MAX: Final = 99
-PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # what the node id of one process has behind that of its node
+PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # of the suffix in the node id of one process
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
 # In debug only: a node that forgot its database would accept tasks into a file that nobody looks at.
@@ -70,6 +71,12 @@ class Variable:
     @property
     def default_text(self) -> str:
         return self.default_note or ("none" if self.default is None else self.default)
+
+    def problem(self, text: str) -> Problem:
+        """What to report of a text that cannot be parsed."""
+        expected = self.kind.expected + (f" ({self.unit})" if self.unit else "")
+        found = f"{len(text)} characters (not shown)" if self.secret else self.kind.found(text)
+        return Problem(self.name, expected, found)
 
 
 def _setting(
@@ -139,7 +146,7 @@ class Configuration:
     webhook_networks: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "private networks that webhooks of tasks may reach; public addresses they always may"
     )
-    outboxes: tuple[OutboxPlace, ...] | None = _setting(
+    outboxes: tuple[OutboxPlace, ...] = _setting(
         values.OUTBOX_LIST, None, "outboxes of Django projects that this node's maintenance sends by itself"
     )
     channel_layer_url: str | None = _setting(
@@ -176,10 +183,7 @@ class Configuration:
     retain_audit_days: int = _days(400, 1, "audit entries are kept")
     retain_reports_days: int = _days(30, 1, "report receipts of storage nodes are kept")
     log_format: str = _setting(
-        values.choice("console", "json"),
-        None,
-        "how log lines are written",
-        default_note="console in debug, else json",
+        values.choice("console", "json"), None, "how log lines are written", default_note="console in debug, else json"
     )
     log_level: str = _setting(
         values.choice("DEBUG", "INFO", "WARNING", "ERROR"), "INFO", "the least grave lines written"
@@ -187,23 +191,13 @@ class Configuration:
     metrics_token: str | None = _setting(
         values.text(16, 512), None, "bearer token for /metrics from elsewhere than loopback", secret=True
     )
-    sources: Mapping[str, str] = dataclasses.field(default_factory=dict, compare=False)
+    # What the environment set, by attribute.
+    given: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)
 
     def bound_to(self, address: Address) -> Configuration:
-        """This configuration for a node told on its command line to listen elsewhere (`--bind`).
-
-        What was derived from the address (node id, allowed hosts) is derived again unless it was set by name.
-        Raises ConfigurationError where the new address needs something that was not set.
-        """
-        moved = dataclasses.replace(self, http_addr=address)
-        if self.sources.get("ORBIT_NODE_ID") == "default":
-            moved = dataclasses.replace(moved, node_id=default_node_id(address))
-        if self.sources.get("ORBIT_ALLOWED_HOSTS") == "default":
-            if not address.is_loopback:
-                raise ConfigurationError([_hosts_missing(address)])
-            moved = dataclasses.replace(moved, allowed_hosts=LOOPBACK_HOSTS)
-        _check_relations(moved)
-        return moved
+        """This configuration for a node that listens elsewhere (`--bind`): node id and allowed hosts follow the address
+        unless they were set. Raises ConfigurationError if the new address needs something that was not set."""
+        return _complete(self.given, http_addr=address)
 
     def describe(self) -> list[dict[str, Any]]:
         """Every setting as `manage.py orbit_settings` shows it. Of secrets it says only whether they are set."""
@@ -220,7 +214,7 @@ BY_NAME: Final = {variable.name: variable for variable in VARIABLES}
 
 @dataclass(frozen=True, slots=True)
 class Relation:
-    """A rule between settings: the variable to blame, what must hold, in words and as a test."""
+    """A rule between settings: the variable to blame, and what must hold, in words and as a test."""
 
     name: str
     expected: str
@@ -229,12 +223,8 @@ class Relation:
 
 
 def _less(name: str, than: str) -> Relation:
-    def both(configuration: Configuration) -> list[int]:
-        return [getattr(configuration, BY_NAME[one].attribute) for one in (name, than)]
-
-    return Relation(
-        name, f"less than {than}", lambda c: both(c)[0] < both(c)[1], lambda c: " and ".join(map(str, both(c)))
-    )
+    lower, upper = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[than].attribute)
+    return Relation(name, f"less than {than}", lambda c: lower(c) < upper(c), lambda c: f"{lower(c)} and {upper(c)}")
 
 
 SILENT_PINGS_MIN: Final = 3
@@ -277,74 +267,44 @@ def load(environ: Mapping[str, str]) -> Configuration:
     Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
     """
     problems = [_unknown(name) for name in sorted(environ) if _is_unknown(name)]
-    read: dict[str, Any] = {}
-    sources: dict[str, str] = {}
+    given: dict[str, Any] = {}
     for variable in VARIABLES:
         text = environ.get(variable.name)
-        if text == "" and variable.default is None:
-            text = None  # `ORBIT_NODE_ADDR=` in a compose file means "none"
-        sources[variable.name] = "default" if text is None else "environment"
-        if text is None:
-            text = variable.default
+        if text is None or (text == "" and variable.default is None):
+            continue  # `ORBIT_NODE_ADDR=` in a compose file means "none"
         try:
-            read[variable.attribute] = None if text is None else variable.kind.parse(text)
+            given[variable.attribute] = variable.kind.parse(text)
         except ValueError:
-            problems.append(_wrong(variable, text or ""))
-    if not problems:
-        problems = _derive(read)
+            problems.append(variable.problem(text))
     if problems:
         raise ConfigurationError(problems)
-    configuration = Configuration(**read, sources=sources)
-    _check_relations(configuration)
+    return _complete(given)
+
+
+def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
+    """Add the defaults, and check that nothing required is missing and that the relations hold."""
+    fixed = {one.attribute: one.kind.unset if one.default is None else one.kind.parse(one.default) for one in VARIABLES}
+    known = {**fixed, **given, **overrides}
+    address, debug = known["http_addr"], known["debug"]
+    derived = {
+        "database_url": values.parse_database_url(DEBUG_DATABASE_URL) if debug else None,
+        "secret_key": DEBUG_SECRET_KEY if debug else None,
+        "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
+        "node_id": default_node_id(address),
+        "log_format": "console" if debug else "json",
+    }
+    configuration = Configuration(**{**known, **derived, **given, **overrides}, given=given)
+    required = {
+        "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected}, because ORBIT_DEBUG is not 1",
+        "ORBIT_SECRET_KEY": "at least 32 characters, because ORBIT_DEBUG is not 1",
+        "ORBIT_ALLOWED_HOSTS": f"{values.HOST_LIST.expected}, because {address} is not a loopback address",
+    }
+    missing = [name for name in required if getattr(configuration, BY_NAME[name].attribute) is None]
+    if missing:
+        raise ConfigurationError([Problem(name, required[name], "nothing") for name in missing])
+    if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
+        raise ConfigurationError([Problem(one.name, one.expected, one.found(configuration)) for one in broken])
     return configuration
-
-
-def _check_relations(configuration: Configuration) -> None:
-    problems = [
-        Problem(relation.name, relation.expected, relation.found(configuration))
-        for relation in RELATIONS
-        if not relation.holds(configuration)
-    ]
-    if problems:
-        raise ConfigurationError(problems)
-
-
-def _derive(read: dict[str, Any]) -> list[Problem]:
-    """Fill in what has no fixed default; what cannot be derived is a problem."""
-    problems = []
-    address: Address = read["http_addr"]
-    if read["database_url"] is None:
-        if read["debug"]:
-            read["database_url"] = values.DATABASE_URL.parse(DEBUG_DATABASE_URL)
-        else:
-            expected = f"{values.DATABASE_URL.expected}, because ORBIT_DEBUG is not 1"
-            problems.append(Problem("ORBIT_DATABASE_URL", expected, "nothing"))
-    if read["secret_key"] is None:
-        if read["debug"]:
-            read["secret_key"] = DEBUG_SECRET_KEY
-        else:
-            problems.append(
-                Problem("ORBIT_SECRET_KEY", "at least 32 characters, because ORBIT_DEBUG is not 1", "nothing")
-            )
-    if read["allowed_hosts"] is None:
-        if address.is_loopback:
-            read["allowed_hosts"] = LOOPBACK_HOSTS
-        else:
-            problems.append(_hosts_missing(address))
-    read["trusted_proxies"] = read["trusted_proxies"] or ()
-    read["webhook_networks"] = read["webhook_networks"] or ()
-    read["ws_origins"] = read["ws_origins"] or ()
-    read["node_id"] = read["node_id"] or default_node_id(address)
-    read["log_format"] = read["log_format"] or ("console" if read["debug"] else "json")
-    return problems
-
-
-def _hosts_missing(address: Address) -> Problem:
-    return Problem(
-        "ORBIT_ALLOWED_HOSTS",
-        f"host names, separated by commas, because {address} is not a loopback address",
-        "nothing",
-    )
 
 
 def default_node_id(address: Address) -> str:
@@ -354,22 +314,13 @@ def default_node_id(address: Address) -> str:
 
 
 def _is_unknown(name: str) -> bool:
-    return (
-        name.startswith(PREFIX)
-        and name not in BY_NAME
-        and name not in FOREIGN_NAMES
-        and not name.startswith(FOREIGN_PREFIXES)
-    )
+    is_foreign = name in FOREIGN_NAMES or name.startswith(FOREIGN_PREFIXES)
+    return name.startswith(PREFIX) and name not in BY_NAME and not is_foreign
 
 
 def _unknown(name: str) -> Problem:
     near = difflib.get_close_matches(name, BY_NAME, n=1)
     return Problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
-
-
-def _wrong(variable: Variable, text: str) -> Problem:
-    unit = f" ({variable.unit})" if variable.unit else ""
-    return Problem(variable.name, variable.kind.expected + unit, variable.kind.shown_when_wrong(text, variable.secret))
 
 
 def _described(variable: Variable, configuration: Configuration) -> dict[str, Any]:
@@ -378,7 +329,7 @@ def _described(variable: Variable, configuration: Configuration) -> dict[str, An
     return {
         "name": variable.name,
         "value": values.HIDDEN if variable.secret and text is not None else text,
-        "source": configuration.sources[variable.name],
+        "source": "environment" if variable.attribute in configuration.given else "default",
         "default": variable.default_text,
         "unit": variable.unit,
         "range": variable.kind.expected,

@@ -20,13 +20,11 @@ _SHARED: list[Any] = [
     structlog.stdlib.add_logger_name,
     structlog.processors.TimeStamper(fmt="iso", utc=True),
 ]
-
-
-_renderers: list[Any] = []  # how every line is written in the end
+_renderers: list[Any] = []  # the last processors of every line; set by `logging_settings`
 
 
 def _without_request(logger: Any, method: str, event: dict[str, Any]) -> dict[str, Any]:
-    """Django hands the whole request to its lines; its ids stand there already, and its query is nobody's business."""
+    """Django attaches the whole request to its records; the query string must not be logged."""
     event.pop("request", None)
     return event
 
@@ -53,14 +51,10 @@ class DirectLogger:
         if self._level.isEnabledFor(logging.INFO):
             now = datetime.now(UTC).isoformat().replace("+00:00", "Z")
             event_dict = {**facts, "event": event, "level": "info", "logger": self._name, "timestamp": now}
+            for render in _renderers:
+                event_dict = render(None, "info", event_dict)
             with contextlib.suppress(OSError):  # a full disk, as `logging` has it: the line is lost, not the request
-                sys.stderr.write(f"{_render(event_dict)}\n")
-
-
-def _render(event_dict: dict[str, Any]) -> Any:
-    for render in _renderers:
-        event_dict = render(None, "info", event_dict)
-    return event_dict
+                sys.stderr.write(f"{event_dict}\n")
 
 
 def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
@@ -77,23 +71,20 @@ def logging_settings(*, log_format: str, log_level: str) -> dict[str, Any]:
         wrapper_class=structlog.stdlib.BoundLogger,
         cache_logger_on_first_use=True,
     )
-    renderers: list[Any]
     if log_format == "json":
-        renderers = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(ensure_ascii=False)]
+        _renderers[:] = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer(ensure_ascii=False)]
     else:
         colors = sys.stderr.isatty()
         plain = structlog.dev.plain_traceback
-        renderers = [_escape_line_breaks, structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=plain)]
-    _renderers[:] = renderers
-    of_the_library = [*_SHARED, structlog.stdlib.ExtraAdder(), _without_request]  # what a record carries in `extra`
+        _renderers[:] = [_escape_line_breaks, structlog.dev.ConsoleRenderer(colors=colors, exception_formatter=plain)]
     return {
         "version": 1,
         "disable_existing_loggers": False,
         "formatters": {
             "line": {
                 "()": structlog.stdlib.ProcessorFormatter,
-                "foreign_pre_chain": of_the_library,
-                "processors": [structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
+                "foreign_pre_chain": [*_SHARED, structlog.stdlib.ExtraAdder(), _without_request],
+                "processors": [structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_renderers],
             }
         },
         "handlers": {"stderr": {"class": "logging.StreamHandler", "formatter": "line"}},

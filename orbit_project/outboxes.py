@@ -42,12 +42,12 @@ LOOK_SECONDS: Final = 0.2
 LONGEST_DELAY_SECONDS: Final = 60
 TABLE: Final = "orbit_outbox_outboxentry"
 # The outcome is known and will not change by itself: a person has to look.
-_FOR_GOOD: Final = (InvalidArgument, PayloadTooLarge, NotFound, IdempotencyConflict, FailedPrecondition)
+_PERMANENT: Final = (InvalidArgument, PayloadTooLarge, NotFound, IdempotencyConflict, FailedPrecondition)
 
 
 def loops() -> list[Loop]:
     """One for each outbox: a project whose database is away holds up no other."""
-    places = settings.ORBIT.outboxes or ()
+    places = settings.ORBIT.outboxes
     return [Loop(f"outbox {place.namespace}", LOOK_SECONDS, Outbox(place).send) for place in places]
 
 
@@ -72,17 +72,17 @@ class Outbox:
             return False
         principal = self._principal()
         known = queues_by_name(principal.namespace_id)
-        wanted = []
+        valid = []
         for entry_id, key, request, attempts in entries:
             try:
-                wanted.append((entry_id, attempts, self._submission(principal, known, key, request)))
+                valid.append((entry_id, attempts, self._submission(principal, known, key, request)))
             except OrbitError as error:
-                self._note(entry_id, attempts, error)
-        if wanted:
-            outcomes = accept_some(principal, [submission for _, _, submission in wanted])
-            # Those that it did not come to are still due.
-            for (entry_id, attempts, _), outcome in zip(wanted, outcomes, strict=False):
-                self._note(entry_id, attempts, outcome)
+                self._record(entry_id, attempts, error)
+        if valid:
+            outcomes = accept_some(principal, [submission for _, _, submission in valid])
+            # Entries without an outcome stay due.
+            for (entry_id, attempts, _), outcome in zip(valid, outcomes, strict=False):
+                self._record(entry_id, attempts, outcome)
         return True
 
     def _principal(self) -> Principal:
@@ -103,12 +103,12 @@ class Outbox:
         submit = read_task(parse_document(f"{{{text}}}"))
         return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
-    def _note(self, entry_id: int, attempts: int, outcome: Outcome) -> None:
+    def _record(self, entry_id: int, attempts: int, outcome: Outcome) -> None:
         """Guarded by the state: what another relay has ended meanwhile stays ended."""
         if not isinstance(outcome, OrbitError):
             telemetry.outbox_entry("sent")
             changes: dict[str, Any] = {"state": "SENT", "task_id": outcome.receipt.task_id, "error_code": ""}
-        elif isinstance(outcome, _FOR_GOOD):
+        elif isinstance(outcome, _PERMANENT):
             telemetry.outbox_entry("refused", entry=f"{self._place.namespace} {entry_id}", code=outcome.code)
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
@@ -130,7 +130,7 @@ class Outbox:
 
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
-    """Of a queue by name; made with its first task."""
+    """The id of the named queue, which is created with its first task."""
     if name not in known:
         try:
             known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id

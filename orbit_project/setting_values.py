@@ -21,25 +21,19 @@ EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
+def _quoted(text: str) -> str:
+    return repr(text if len(text) <= FOUND_LENGTH_MAX else text[:FOUND_LENGTH_MAX] + "…")
+
+
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """How one kind of value is read from text, shown again, and described.
-
-    `found` words a wrong value for an error message; kinds whose text may carry a password give their own.
-    """
+    """How one kind of value is read from text, shown again, and described."""
 
     expected: str
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
-    found: Callable[[str], str] | None = None
-
-    def shown_when_wrong(self, text: str, secret: bool) -> str:
-        if secret:
-            return f"{len(text)} characters (not shown)"
-        if self.found is not None:
-            return self.found(text)
-        cut = text if len(text) <= FOUND_LENGTH_MAX else text[:FOUND_LENGTH_MAX] + "…"
-        return repr(cut)
+    found: Callable[[str], str] = _quoted  # a wrong text in an error message; it must not show a password
+    unset: Any = None  # the value of a setting that is not given and has no default
 
 
 def _kind(
@@ -93,7 +87,7 @@ class Address:
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return _place(self.host, self.port)
 
     @property
     def is_loopback(self) -> bool:
@@ -103,6 +97,11 @@ class Address:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
             return False
+
+
+def _place(host: str, port: int | None) -> str:
+    """Host and port as a URL has them."""
+    return (f"[{host}]" if ":" in host else host) + ("" if port is None else f":{port}")
 
 
 def parse_address(value: str) -> Address:
@@ -118,15 +117,15 @@ def parse_address(value: str) -> Address:
 ADDRESS: Final = Kind("host:port", parse_address)
 
 
-def _parse_list(value: str, one: Callable[[str], Any]) -> tuple[Any, ...]:
-    parts = [part.strip() for part in value.split(",")]
-    if not all(parts):
-        raise ValueError
-    return tuple(one(part) for part in parts)
-
-
-def _show_list(items: tuple[Any, ...]) -> str:
-    return ",".join(str(item) for item in items)
+def _list_of(what: str, parse_item: Callable[[str], Any], found: Callable[[str], str] = _quoted) -> Kind:
+    """`parse_item` must refuse an empty text."""
+    return Kind(
+        f"{what}, separated by commas",
+        parse=lambda value: tuple(parse_item(part.strip()) for part in value.split(",")),
+        show=lambda items: ",".join(map(str, items)),
+        found=found,
+        unset=(),
+    )
 
 
 def _parse_host(value: str) -> str:
@@ -141,20 +140,12 @@ def _parse_origin(value: str) -> str:
         raise ValueError
     if parts.path or parts.query or parts.fragment:
         raise ValueError
-    port = f":{parts.port}" if parts.port is not None else ""
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{parts.scheme}://{host}{port}"
+    return f"{parts.scheme}://{_place(parts.hostname, parts.port)}"
 
 
-HOST_LIST: Final = Kind("host names, separated by commas", lambda value: _parse_list(value, _parse_host), _show_list)
-NETWORK_LIST: Final = Kind(
-    "addresses or networks (10.0.0.0/8), separated by commas",
-    lambda value: _parse_list(value, ipaddress.ip_network),
-    _show_list,
-)
-ORIGIN_LIST: Final = Kind(
-    "origins (https://host[:port]), separated by commas", lambda value: _parse_list(value, _parse_origin), _show_list
-)
+HOST_LIST: Final = _list_of("host names", _parse_host)
+NETWORK_LIST: Final = _list_of("addresses or networks (10.0.0.0/8)", ipaddress.ip_network)
+ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin)
 
 
 def without_password(url: str) -> str:
@@ -193,8 +184,8 @@ WEB_URL: Final = Kind(
 REDIS_URL: Final = Kind(
     "redis://host:port/n or rediss://…",
     lambda value: _parse_url(value, ("redis", "rediss")),
-    without_password,
-    without_password,
+    show=without_password,
+    found=without_password,
 )
 
 MYSQL_FILE_OPTIONS: Final = ("ssl_ca", "ssl_cert", "ssl_key", "unix_socket")
@@ -221,8 +212,7 @@ class DatabaseUrl:
         if self.engine == "sqlite":
             return f"sqlite:///{self.name}"
         login = quote(self.user, safe="") + (":***" if self.password else "")
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        place = host + (f":{self.port}" if self.port is not None else "")
+        place = _place(self.host, self.port)
         query = "&".join(f"{key}={quote(value, safe='/')}" for key, value in self.options)
         return f"mysql://{login}@{place}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
 
@@ -262,8 +252,7 @@ def parse_database_url(value: str) -> DatabaseUrl:
 DATABASE_URL: Final = Kind(
     "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&unix_socket=…]",
     parse_database_url,
-    str,
-    without_password,
+    found=without_password,
 )
 
 
@@ -285,9 +274,6 @@ def _parse_outbox(value: str) -> OutboxPlace:
     return OutboxPlace(namespace, parse_database_url(url))
 
 
-OUTBOX_LIST: Final = Kind(
-    "application/namespace=mysql://user:password@host:port/name, separated by commas",
-    lambda value: _parse_list(value, _parse_outbox),
-    _show_list,
-    lambda text: HIDDEN,
+OUTBOX_LIST: Final = _list_of(
+    "application/namespace=mysql://user:password@host:port/name", _parse_outbox, found=lambda text: HIDDEN
 )

@@ -107,7 +107,7 @@ def test_every_variable_of_the_design_has_its_default():
 
 
 def test_every_field_of_the_configuration_has_a_variable():
-    attributes = {variable.attribute for variable in VARIABLES} | {"sources"}
+    attributes = {variable.attribute for variable in VARIABLES} | {"given"}
 
     assert attributes == set(configuration.Configuration.__dataclass_fields__)
 

@@ -45,9 +45,10 @@ class Command(BaseCommand):
     async def _serve(self, bind: Address) -> None:
         stop = asyncio.Event()
         on_stop_signal(asyncio.get_running_loop(), stop.set)
-        owner = Owner(_node_id(bind), ids.new_id(process_now_us()))
+        # By default a name of its own: an API node on this machine must not be taken for an older process of it.
+        node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
-            owner=owner,
+            owner=Owner(node_id, ids.new_id(process_now_us())),
             roles=[NODES],
             node_address=(bind.host, bind.port),
             connections_max=connections_allowed(NODE_CONNECTIONS_MAX),
@@ -60,13 +61,6 @@ class Command(BaseCommand):
             await stop.wait()
         finally:
             await part.stop()
-
-
-def _node_id(bind: Address) -> str:
-    """Its own name where none was set: a node of the API on this machine must not be taken for an older process."""
-    configuration = settings.ORBIT
-    is_default = configuration.sources.get("ORBIT_NODE_ID") == "default"
-    return default_node_id(bind) if is_default else configuration.node_id
 
 
 def _address(text: str) -> Address:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from lifecycle_app.domain.metering import iso_week
@@ -10,7 +11,6 @@ from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, Stora
 from lifecycle_app.states import IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.instants import US_PER_SECOND, to_datetime
-from tasks_app.transactions import Tx, unit
 from tools.example_week.tasks import NODES, Place, TaskMaker
 
 INTENTS: Final = 400
@@ -19,14 +19,9 @@ _SHOWN: Final = (DisplayStatus.COMPLETE, DisplayStatus.COMPLETE, DisplayStatus.D
 
 
 def write_lifecycle(place: Place, maker: TaskMaker, ends_at: int) -> None:
-    unit(lambda tx: _write(tx, place, maker, ends_at))
-
-
-def _write(tx: Tx, place: Place, maker: TaskMaker, ends_at: int) -> None:
     nodes = [_storage_node(number, place, maker, ends_at) for number in range(3)]
     StorageNode.objects.bulk_create(nodes)
     tasks, intents, entries = [], [], []
-    sums: dict[tuple[str, str], int] = {}
     for number in range(INTENTS):
         at = ends_at - (INTENTS - number) * 1500 * US_PER_SECOND
         operation_id, requester = maker.new_id(at), REQUESTERS[number % 3]
@@ -53,21 +48,18 @@ def _write(tx: Tx, place: Place, maker: TaskMaker, ends_at: int) -> None:
             )
         )  # fmt: skip
         if not is_unknown:
-            week = iso_week(at)
             entries.append(
                 UsageEntry(
                     entry_id=maker.new_id(at), operation_id=operation_id, namespace_id=place.namespace_id,
-                    gid=task.gid, requester=requester, week=week, quantity=1,
-                    created_at=to_datetime(at),
+                    gid=task.gid, requester=requester, week=iso_week(at), quantity=1, created_at=to_datetime(at),
                 )
             )  # fmt: skip
-            sums[requester, week] = sums.get((requester, week), 0) + 1
     LifecycleTask.objects.bulk_create(tasks)
     OperationIntent.objects.bulk_create(intents)
     UsageEntry.objects.bulk_create(entries)
     WeeklyUsage.objects.bulk_create(
         WeeklyUsage(namespace_id=place.namespace_id, requester=requester, week=week, quantity=quantity)
-        for (requester, week), quantity in sums.items()
+        for (requester, week), quantity in Counter((entry.requester, entry.week) for entry in entries).items()
     )
 
 
@@ -98,7 +90,5 @@ def _status(state: IntentState, number: int) -> DisplayStatus:
 
 
 def _evidence(at: int, gid: int) -> str:
-    facts = {
-        "request": f"POST /submit gid={gid}", "fault": "TIMED_OUT", "result": "UNKNOWN", "elapsed_ms": 30_000,
-    }  # fmt: skip
+    facts = {"request": f"POST /submit gid={gid}", "fault": "TIMED_OUT", "result": "UNKNOWN", "elapsed_ms": 30_000}
     return with_entry(None, Kind.SUBMIT, at + 30 * US_PER_SECOND, facts)

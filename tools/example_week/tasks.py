@@ -102,7 +102,7 @@ class TaskMaker:
     def __init__(self, places: Mapping[tuple[str, str], Place], *, seed: int, ends_at: int) -> None:
         self._places = places
         self._ends_at = ends_at
-        self._chance = random.Random(seed)  # noqa: S311 - the same week again is what is wanted
+        self._random = random.Random(seed)  # noqa: S311 - the same week again is what is wanted
         self._owed = ["run", "unknown", "unknown", "unknown", "reserved", "later"]  # the smallest week has some of each
         self._hot_queues: set[str] = set()
         self._positions: dict[str, int] = defaultdict(int)
@@ -115,10 +115,10 @@ class TaskMaker:
         tenants = [tenant for tenant in TENANTS for _ in range(tenant.weight)]
         moments = sorted(self._moments(tasks), reverse=True)
         for number, (before_end, is_unfinished) in enumerate(moments, start=1):
-            tenant = self._chance.choice(tenants)
-            line = self._chance.choices(tenant.lines, [line.weight for line in tenant.lines])[0]
+            tenant = self._random.choice(tenants)
+            line = self._random.choices(tenant.lines, [line.weight for line in tenant.lines])[0]
             at = self._ends_at - before_end
-            handler = self._chance.choice(line.handlers)
+            handler = self._random.choice(line.handlers)
             place = self._places[tenant.application, line.name]
             story = Story(number, place, handler, self.new_id(at), at, at, self._priority(tenant))
             (self._leave_unfinished if is_unfinished else self._end)(story)
@@ -129,9 +129,9 @@ class TaskMaker:
                 yield made
 
     def new_id(self, at_us: int) -> str:
-        """A time-ordered id as `ids.new_id` makes them, from the seed instead of the system's chance."""
+        """A time-ordered id as `ids.new_id` makes them, but from the seed."""
         stamp = at_us * 4096 // 1000
-        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | self._chance.getrandbits(62)
+        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | self._random.getrandbits(62)
         return f"{value:032x}"
 
     # -- What became of it
@@ -140,59 +140,55 @@ class TaskMaker:
         """When a task was accepted (microseconds before the end), and whether it is not finished by then."""
         recent = tasks // 50
         for _ in range(recent):
-            yield (
-                self._chance.randrange(
-                    20 * US_PER_SECOND, SERVED_US if self._chance.randrange(10) < 6 else UNFINISHED_US
-                ),
-                True,
-            )
+            oldest = SERVED_US if self._random.randrange(10) < 6 else UNFINISHED_US
+            yield self._random.randrange(20 * US_PER_SECOND, oldest), True
         for _ in range(tasks - recent):
             while True:
-                at = self._chance.randrange(ENDED_US, WEEK_US)
-                if self._chance.randrange(100) < _HOURS[(at // (3600 * US_PER_SECOND)) % 24]:
+                at = self._random.randrange(ENDED_US, WEEK_US)
+                if self._random.randrange(100) < _HOURS[(at // (3600 * US_PER_SECOND)) % 24]:
                     break
             yield at, False
 
     def _priority(self, tenant: Tenant) -> int:
         if tenant.policy is Policy.AGED:
-            return self._chance.choices((0, 3, 5, 9), (70, 18, 9, 3))[0]
-        return self._chance.choices((-5, 0, 4, 9), (20, 60, 15, 5))[0]
+            return self._random.choices((0, 3, 5, 9), (70, 18, 9, 3))[0]
+        return self._random.choices((-5, 0, 4, 9), (20, 60, 15, 5))[0]
 
     def _end(self, task: Story) -> None:
-        chance, place = self._chance, task.place
-        task.state = chance.choices(list(_ENDS), list(_ENDS.values()))[0]
+        dice, place = self._random, task.place
+        task.state = dice.choices(list(_ENDS), list(_ENDS.values()))[0]
         if place.line.keyed:
-            task.key = f"account-{chance.randrange(400)}"
-        at = task.accepted_at + int(chance.expovariate(1 / 1_500_000)) + 4000
+            task.key = f"account-{dice.randrange(400)}"
+        at = task.accepted_at + int(dice.expovariate(1 / 1_500_000)) + 4000
         if task.state in (S.CANCELED, S.EXPIRED):
             ended_at = at if task.state is S.CANCELED else task.accepted_at + 60 * US_PER_SECOND
             task.events.append((ended_at, _ENTERED[task.state], task.state, None))
             return
         if place.tenant.policy is Policy.STRICT:
-            task.yields = chance.choices((0, 1, 2, 5), (960, 30, 8, 2))[0]
+            task.yields = dice.choices((0, 1, 2, 5), (960, 30, 8, 2))[0]
             step = (at - task.accepted_at) // (task.yields + 1)
             for number in range(1, task.yields + 1):
                 yielded_at = task.accepted_at + number * step
                 task.events.append((yielded_at, EventType.YIELDED, S.READY, {"yields": number}))
-        length = int(chance.lognormvariate(13.4, 1.1)) + 3000
-        for _ in range(chance.choices((0, 1, 2), (93, 5, 2))[0]):
-            how = AttemptState.LOST if chance.randrange(5) == 0 else AttemptState.FAILED
+        length = int(dice.lognormvariate(13.4, 1.1)) + 3000
+        for _ in range(dice.choices((0, 1, 2), (93, 5, 2))[0]):
+            how = AttemptState.LOST if dice.randrange(5) == 0 else AttemptState.FAILED
             self._run(task, at, at + length, how, then=S.SCHEDULED)
             at += length + BACKOFF_US
         self._run(task, at, at + length, AttemptState(task.state.value), then=task.state)
         is_old = task.accepted_at < self._ends_at - WEEK_US // 7
-        if task.state is S.FAILED and is_old and chance.randrange(100) < 92:  # somebody has looked at most of them
-            task.dismissed_at = at + length + chance.randrange(600, 20 * 3600) * US_PER_SECOND
+        if task.state is S.FAILED and is_old and dice.randrange(100) < 92:  # somebody has looked at most of them
+            task.dismissed_at = at + length + dice.randrange(600, 20 * 3600) * US_PER_SECOND
             reason = {"reason": "known, the sender was told"}
             task.events.append((task.dismissed_at, EventType.DISMISSED, task.state, reason))
 
     def _leave_unfinished(self, task: Story) -> None:
-        chance, place = self._chance, task.place
+        dice, place = self._random, task.place
         which = place.tenant.application, place.line.name
         if which == STARVING:
             task.priority = -5  # the urgent ones are served at once; the low tier is not
             return
-        kind = chance.choices(("wait", "later", "run", "unknown", "reserved"), (74, 18, 5, 2, 1))[0]
+        kind = dice.choices(("wait", "later", "run", "unknown", "reserved"), (74, 18, 5, 2, 1))[0]
         if which in (FULL, PAUSED):
             kind = "wait"
         elif place.line.keyed and "run" in self._owed:
@@ -205,7 +201,7 @@ class TaskMaker:
             self._run(task, task.accepted_at + US_PER_SECOND, ended_at, AttemptState.LOST, then=S.UNKNOWN)
         elif kind == "run":
             task.state = S.RUNNING
-            began = self._ends_at - chance.randrange(1, 50) * US_PER_SECOND
+            began = self._ends_at - dice.randrange(1, 50) * US_PER_SECOND
             self._run(task, max(task.accepted_at + US_PER_MS, began), None, AttemptState.RUNNING, then=S.RUNNING)
             if place.line.keyed and place.queue_id not in self._hot_queues:
                 self._hot_queues.add(place.queue_id)
@@ -214,7 +210,7 @@ class TaskMaker:
             task.state, task.attempt_id = S.RESERVED, self.new_id(self._ends_at)
         elif kind == "later" or task.accepted_at < self._ends_at - SERVED_US:
             task.state = S.SCHEDULED
-            task.available_at = self._ends_at + chance.randrange(60, 36 * 3600) * US_PER_SECOND
+            task.available_at = self._ends_at + dice.randrange(60, 36 * 3600) * US_PER_SECOND
         elif place.queue_id in self._hot_queues and task.number % 3 == 0:
             task.key, task.lane = HOT_KEY, Lane.HELD
 
@@ -273,7 +269,7 @@ class TaskMaker:
         ))  # fmt: skip
         rows["orbit_idempotency_record"].append((
             self.new_id(accepted_at), place.namespace_id, Operation.TASK_SUBMIT.value,
-            f"{place.line.name}-{task.number:08d}", self._chance.randbytes(32), task.task_id, place.queue_id,
+            f"{place.line.name}-{task.number:08d}", self._random.randbytes(32), task.task_id, place.queue_id,
             accepted_at,
         ))  # fmt: skip
         rows["orbit_audit_entry"].append((

@@ -1,6 +1,6 @@
 """Writes an example week into an empty database.
 
-Tenants, queues, credentials and plans are made by the same verbs as ever; tasks are written in bulk, with everything
+Tenants, queues, credentials and plans are made by the domain functions; tasks are written in bulk, with everything
 that their acceptance and their ends would have left, so that `orbit_check` finds nothing. Every chunk is one unit with
 its counters: a week that was cut short is a smaller week, and holds together.
 """
@@ -10,11 +10,13 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from tasks_app import ids
+from django.db.models import F, Model
+
+from lifecycle_app.models import OperationIntent
+from tasks_app import ids, models
 from tasks_app.domain import audit
 from tasks_app.domain.operations import throughput
 from tasks_app.domain.plans import plans
@@ -29,21 +31,11 @@ from tasks_app.domain.tenants.applications import (
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import FailedPrecondition
-from tasks_app.instants import US_PER_SECOND, format_rfc3339, to_datetime
-from tasks_app.models import (
-    ActorKind,
-    FiringStatus,
-    Handler,
-    Node,
-    NodeState,
-    Operation,
-    PlanFiring,
-    Queue,
-    ResourceKey,
-)
+from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import ActorKind, FiringStatus, Handler, Node, NodeState, Operation, Queue, ResourceKey, Task
 from tasks_app.states import Action
 from tasks_app.strict_json import parse_document
-from tasks_app.transactions import Tx, reading, unit
+from tasks_app.transactions import Tx, unit
 from tools.example_week.lifecycle import write_lifecycle
 from tools.example_week.tasks import HOT_KEY, NODES, OPERATORS, TABLES, Made, Place, TaskMaker
 from tools.example_week.tenants import FULL, PAUSED, TENANTS, Line, Tenant
@@ -51,48 +43,39 @@ from workers_app.models import WorkerSession
 
 ROWS_PER_STATEMENT: Final = 500
 ACTOR: Final = audit.command("orbit_example_week")
-_MUST_BE_EMPTY: Final = (
-    "orbit_application", "orbit_task", "orbit_event", "orbit_audit_entry", "orbit_node", "orbit_operation_intent",
-)  # fmt: skip
 
 
-@dataclass(frozen=True, slots=True)
-class WeekOrder:
-    """`ends_at` is the end of the week (microseconds); None: now."""
+def write_week(tasks: int, *, seed: int, ends_at: int | None, on_progress: Callable[[int], None]) -> None:
+    """Write a week that ends at `ends_at` (microseconds; None: now). `on_progress` gets the number of tasks written.
 
-    tasks: int
-    seed: int
-    ends_at: int | None = None
-
-
-def write_week(order: WeekOrder, *, tell: Callable[[int], None]) -> None:
-    """`tell` hears how many tasks are written. Raises FailedPrecondition for a database that holds anything."""
-    _require_empty()
-    ends_at = unit(lambda tx: tx.now_us) if order.ends_at is None else order.ends_at
+    Raises FailedPrecondition for a database that holds anything.
+    """
+    _require_empty(models.Application, Task, models.Event, models.AuditEntry, Node, OperationIntent)
+    if ends_at is None:
+        ends_at = unit(lambda tx: tx.now_us)
     places = {
         (tenant.application, place.line.name): place for tenant in TENANTS for place in _make_tenant(tenant, ends_at)
     }
-    maker = TaskMaker(places, seed=order.seed, ends_at=ends_at)
+    maker = TaskMaker(places, seed=seed, ends_at=ends_at)
     written = 0
-    for made in maker.make(order.tasks):
+    for made in maker.make(tasks):
         unit(partial(_write, made=made, ends_at=ends_at))
         written += len(made.rows["orbit_task"])
-        tell(written)
+        on_progress(written)
     _limit_and_pause(places)
     unit(lambda tx: _operators(tx, places, maker, ends_at))
     _make_plans(places, ends_at)
     _make_nodes(ends_at)
-    write_lifecycle(places["media", "video"], maker, ends_at)
+    unit(lambda tx: write_lifecycle(places["media", "video"], maker, ends_at))
 
 
-def _require_empty() -> None:
-    with reading() as tx:
-        for table in _MUST_BE_EMPTY:
-            if tx.row(f"SELECT 1 FROM {table} LIMIT 1") is not None:
-                raise FailedPrecondition(
-                    f"the database holds rows already ({table}): an example week is written into an empty one only",
-                    details=[{"field": "database", "reason": "must be empty", "table": table}],
-                )
+def _require_empty(*checked: type[Model]) -> None:
+    for model in checked:
+        if model._default_manager.exists():
+            table = model._meta.db_table
+            raise FailedPrecondition(
+                f"the database holds rows already ({table}): an example week is written into an empty one only"
+            )
 
 
 def _write(tx: Tx, made: Made, ends_at: int) -> None:
@@ -100,15 +83,13 @@ def _write(tx: Tx, made: Made, ends_at: int) -> None:
         for start in range(0, len(rows), ROWS_PER_STATEMENT):
             tx.insert(table, TABLES[table], rows[start : start + ROWS_PER_STATEMENT])
     for owner, more in sorted(made.unfinished.items()):
-        for table, key in (("orbit_queue", "queue_id"), ("orbit_application", "application_id")):
-            tx.execute(
-                f"UPDATE {table} SET unfinished = unfinished + %s, running = running + %s WHERE {key} = %s",
-                [more, made.running[owner], owner],
-            )
+        counters = {"unfinished": F("unfinished") + more, "running": F("running") + made.running[owner]}
+        Queue.objects.filter(pk=owner).update(**counters)
+        models.Application.objects.filter(pk=owner).update(**counters)
     for ref, more in sorted(made.held.items()):
-        tx.execute("UPDATE orbit_resource_key SET held = held + %s WHERE resource_ref = %s", [more, ref])
+        ResourceKey.objects.filter(pk=ref).update(held=F("held") + more)
     for namespace_id, position in sorted(made.positions.items()):
-        tx.execute("UPDATE orbit_event_head SET position = %s WHERE namespace_id = %s", [position, namespace_id])
+        models.EventHead.objects.filter(pk=namespace_id).update(position=position)
     throughput.add(tx, made.tallies, now_us=ends_at)
     # Of the week before nothing is left but these numbers: they were much the same, some hours earlier.
     earlier = (throughput.WEEK_SECONDS + 3 * 3600) * US_PER_SECOND
@@ -134,28 +115,25 @@ def _make_tenant(tenant: Tenant, ends_at: int) -> Iterator[Place]:
     application_id, namespace_id, credential_id = unit(run)
     for line in tenant.lines:
         queue = queues.create(operator_of(namespace_id), QueueSettings(name=line.name, max_running=2000), actor=ACTOR)
-        for handler, version in line.handlers:
-            Handler.objects.get_or_create(namespace_id=namespace_id, handler=handler, handler_version=version)
-        refs = {
-            (one.handler, one.handler_version): one.handler_ref
-            for one in Handler.objects.filter(namespace_id=namespace_id)
+        handler_refs = {
+            (name, version): Handler.objects.get_or_create(
+                namespace_id=namespace_id, handler=name, handler_version=version
+            )[0].handler_ref
+            for name, version in line.handlers
         }
         sessions = _make_sessions(tenant, line, namespace_id, credential_id, queue.queue_id, ends_at)
-        keys = [HOT_KEY, *(f"account-{number}" for number in range(400))] if line.keyed else []
-        known = set(ResourceKey.objects.filter(namespace_id=namespace_id).values_list("resource_key", flat=True))
-        wanted = [_scoped_key(line, key) for key in keys]
-        ResourceKey.objects.bulk_create(
-            [ResourceKey(namespace_id=namespace_id, resource_key=key) for key in wanted if key not in known]
-        )
-        by_key = dict(ResourceKey.objects.filter(namespace_id=namespace_id).values_list("resource_key", "resource_ref"))
+        keys = _make_keys(line, namespace_id) if line.keyed else {}
         yield Place(
-            tenant, line, namespace_id, application_id, queue.queue_id, credential_id, refs, sessions,
-            {key: by_key[_scoped_key(line, key)] for key in keys},
-        )  # fmt: skip
+            tenant, line, namespace_id, application_id, queue.queue_id, credential_id, handler_refs, sessions, keys
+        )
 
 
-def _scoped_key(line: Line, key: str) -> str:
-    return f"{line.name}/{key}"
+def _make_keys(line: Line, namespace_id: str) -> dict[str, int]:
+    """The reference of each resource key. In the database its name begins with that of the line."""
+    keys = {f"{line.name}/{key}": key for key in (HOT_KEY, *(f"account-{number}" for number in range(400)))}
+    ResourceKey.objects.bulk_create(ResourceKey(namespace_id=namespace_id, resource_key=name) for name in keys)
+    refs = dict(ResourceKey.objects.filter(namespace_id=namespace_id).values_list("resource_key", "resource_ref"))
+    return {key: refs[name] for name, key in keys.items()}
 
 
 def _make_sessions(
@@ -164,10 +142,10 @@ def _make_sessions(
     """Three workers a line: two at work, one gone; on one line one that is silent, on another one that drains."""
     found: list[str] = []
     for number in range(3):
-        at = ends_at - (3 - number) * 8 * 3600 * US_PER_SECOND - len(found)
+        at = ends_at - (3 - number) * 8 * 3600 * US_PER_SECOND - number
         gone = number == 2
         silent = (tenant.application, number) == ("search", 1)
-        session_id = f"{at * 4096 // 1000 >> 12:012x}7000{hash_of(namespace_id, line.name, number)}"
+        session_id = f"{at * 4096 // 1000 >> 12:012x}7000{_hash_of(namespace_id, line.name, number)}"
         WorkerSession.objects.create(
             session_id=session_id, namespace_id=namespace_id, credential_id=credential_id,
             worker_name=f"{tenant.application}-{line.name}-{number + 1}", sdk="orbit-sdk/1.0 Python/3.11",
@@ -182,7 +160,7 @@ def _make_sessions(
     return tuple(found[:2])
 
 
-def hash_of(*parts: object) -> str:
+def _hash_of(*parts: object) -> str:
     """Sixteen hex digits that stand for the parts."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
@@ -191,7 +169,7 @@ def _make_nodes(ends_at: int) -> None:
     ages = (2, 4, 19 * 60)  # the last one has been silent for a while
     Node.objects.bulk_create(
         Node(
-            node_id=name, incarnation=hash_of(name) * 2, state=NodeState.SERVING,
+            node_id=name, incarnation=_hash_of(name) * 2, state=NodeState.SERVING,
             roles="api workers nodes maintenance admin", version="1.0", connections=26 if age < 60 else 0,
             started_at=to_datetime(ends_at - 3 * 24 * 3600 * US_PER_SECOND),
             heartbeat_at=to_datetime(ends_at - age * US_PER_SECOND),
@@ -262,41 +240,27 @@ _REFUSAL: Final = json.dumps(
 
 def _write_firings(tx: Tx, plan_id: str, place: Place, ends_at: int) -> None:
     """One time of the plan a day. Those that fired name a task of the week, which names the plan."""
-    last_fired_at, missed = None, 0
+    finished = Task.objects.filter(namespace_id=place.namespace_id, queue_id=place.queue_id, finished_at__isnull=False)
+    plan = models.Plan.objects.filter(pk=plan_id)
     for days, status in zip(range(6, 0, -1), _OUTCOMES, strict=True):
         fire_time, task_id = ends_at - days * 24 * 3600 * US_PER_SECOND, None
         if status is FiringStatus.ACCEPTED:
-            found = _task_to_be_fired(tx, place, fire_time)
-            if found is None:
+            task = finished.filter(task_id__gte=ids.id_floor(fire_time), plan_id=None).order_by("task_id").first()
+            if task is None:
                 continue  # a small week may have none on that day
-            task_id, created_at = found
+            task_id, created_at = task.task_id, from_datetime(task.created_at)
             fire_time = created_at - created_at % US_PER_SECOND
-            tx.execute("UPDATE orbit_task SET plan_id = %s WHERE task_id = %s", [plan_id, task_id])
+            Task.objects.filter(pk=task_id).update(plan_id=plan_id)
             # Its receipt, made in the same millisecond, is the firing's.
-            tx.execute(
-                "UPDATE orbit_idempotency_record SET operation = %s, idempotency_key = %s"
-                " WHERE record_id >= %s AND record_id < %s AND task_id = %s",
-                [
-                    Operation.PLAN_FIRE.value, f"{plan_id}:{format_rfc3339(fire_time)}", ids.id_floor(created_at),
-                    ids.id_floor(created_at + US_PER_SECOND), task_id,
-                ],
-            )  # fmt: skip
-            last_fired_at = fire_time
-        missed += status is FiringStatus.MISSED
-        PlanFiring.objects.create(
+            same_second = ids.id_floor(created_at), ids.id_floor(created_at + US_PER_SECOND)
+            models.IdempotencyRecord.objects.filter(record_id__range=same_second, task_id=task_id).update(
+                operation=Operation.PLAN_FIRE, idempotency_key=f"{plan_id}:{format_rfc3339(fire_time)}"
+            )
+            plan.update(last_fired_at=to_datetime(fire_time))
+        elif status is FiringStatus.MISSED:
+            plan.update(missed=F("missed") + 1)
+        models.PlanFiring.objects.create(
             plan_id=plan_id, version=1, fire_time=to_datetime(fire_time), status=status, task_id=task_id,
             error=_REFUSAL if status is FiringStatus.REFUSED else None,
             created_at=to_datetime(fire_time + US_PER_SECOND),
         )  # fmt: skip
-    tx.execute(
-        "UPDATE orbit_plan SET last_fired_at = %s, missed = %s WHERE plan_id = %s", [last_fired_at, missed, plan_id]
-    )
-
-
-def _task_to_be_fired(tx: Tx, place: Place, after: int) -> tuple[str, int] | None:
-    """The first finished task of the line that was accepted after that time."""
-    return tx.row(
-        "SELECT task_id, created_at FROM orbit_task WHERE namespace_id = %s AND task_id >= %s AND queue_id = %s"
-        " AND finished_at IS NOT NULL AND plan_id IS NULL ORDER BY task_id LIMIT 1",
-        [place.namespace_id, ids.id_floor(after), place.queue_id],
-    )

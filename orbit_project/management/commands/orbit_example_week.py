@@ -9,11 +9,11 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from tasks_app.instants import parse_rfc3339
 from tasks_app.management import arguments
-from tools.example_week.writing import WeekOrder, write_week
+from tools.example_week.writing import write_week
 
 TASKS_MIN: Final = 1000  # fewer leave some queues without anything
 TASKS_MAX: Final = 10_000_000
-TELL_EVERY: Final = 50_000
+REPORT_EVERY: Final = 50_000
 
 
 class Command(BaseCommand):
@@ -37,10 +37,10 @@ class Command(BaseCommand):
             raise CommandError(f"--until {error}, found {options['until']!r}") from None
         began = time.monotonic()
         with arguments.told_as_command_errors():
-            write_week(WeekOrder(options["tasks"], options["seed"], ends_at), tell=self._tell)
+            write_week(options["tasks"], seed=options["seed"], ends_at=ends_at, on_progress=self._report)
         self.stdout.write(f"{options['tasks']} tasks in {time.monotonic() - began:.0f} s")
 
-    def _tell(self, written: int) -> None:
-        if written % TELL_EVERY == 0:
+    def _report(self, written: int) -> None:
+        if written % REPORT_EVERY == 0:
             self.stdout.write(f"{written} tasks")
             self.stdout.flush()

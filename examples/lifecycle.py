@@ -22,11 +22,9 @@ sys.path.insert(0, str(ROOT))  # the stand-ins stand in the repository, not in t
 
 from orbit_sdk import OrbitClient  # noqa: E402
 from orbit_sdk.errors import ApiError  # noqa: E402
-from tools.environment import clean_environ  # noqa: E402
 from tools.lifecycle_fakes.storage_node import FakeStorageNode  # noqa: E402
 from tools.lifecycle_fakes.upstream import FakeUpstream, start  # noqa: E402
-from tools.node import CHECKOUT, Node, free_port  # noqa: E402
-from tools.steps import run_program  # noqa: E402
+from tools.node import Node, free_port, manage  # noqa: E402
 
 SCENE_SECONDS = 20  # once all processes run; on an idle machine it takes three
 FIRST, SECOND = 4711, 4712
@@ -166,7 +164,7 @@ def stage() -> Iterator[tuple[OrbitClient, FakeUpstream, FakeStorageNode]]:
         }
         bootstrap = ("orbit_bootstrap", "--application", "example", "--namespace", "downloads", "--node-access")
         for command in (("migrate",), (*bootstrap, "--environment", "example", "--output", credentials)):
-            run_program([*CHECKOUT, *command], environ=clean_environ(**environ), log=log, next_command="make doctor")
+            manage(environ, *command, log=log)
         orbit_node = running.enter_context(Node(environ, log_name=str(log)))
         token = json.loads(credentials.read_text())["token"]
         node = FakeStorageNode(name="storage-1", token=token, port=node_port)

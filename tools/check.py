@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass, field
 
 from tools.environment import PYTHON, VENV, clean_environ
-from tools.steps import LOGS, ROOT, StepFailed, Steps, explain, run_main, run_program
+from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, explain, run_main, run_program
 from tools.suite import prepare
 
 
@@ -16,7 +16,7 @@ class Check:
 
     name: str
     command: tuple[str, ...]
-    mend: str
+    next_command: str
     environ: dict[str, str] = field(default_factory=dict)
     folder: str = "."
 
@@ -62,14 +62,12 @@ def main() -> int:
     for check in CHECKS:
         try:
             with steps.step(check.name) as step:
-                log = LOGS / f"check-{check.name}.txt"
-                log.write_text("")
                 run_program(
                     check.command,
                     environ=clean_environ(**check.environ),
                     folder=ROOT / check.folder,
-                    log=log,
-                    next_command=check.mend,
+                    log=emptied(LOGS / f"check-{check.name}.txt"),
+                    next_command=check.next_command,
                 )
                 step.result = "ok"
         except StepFailed as one:

@@ -6,14 +6,15 @@ import platform
 import sqlite3
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from tools import environment
 from tools.environment import PYTHON, clean_environ
-from tools.node import CHECKOUT, Command, Node, debug_environ
-from tools.steps import LOGS, ROOT, StepFailed, Steps, relative, run_main, run_program
+from tools.node import CHECKOUT, Command, Node, bootstrap_command, debug_environ, manage
+from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, relative, run_main, run_program
 
-DATABASE = ROOT / "var" / "orbit.sqlite3"
+DATABASE_URL = "sqlite:///var/orbit.sqlite3"
 CREDENTIALS = ROOT / "var" / "demo.credentials.json"
 SETUP_LOG = LOGS / "setup.txt"
 CREDENTIAL_SECONDS = 86_400
@@ -25,41 +26,20 @@ EXPECTED_PRIORITY = [
 ]
 
 
-def prepare(steps: Steps, environ: dict[str, str]) -> None:
-    """The first three steps, which `make run` takes too: environment, database, credential."""
-    with steps.step("environment") as step:
-        made = environment.ensure(environment.RUN_GROUPS)
-        step.result = f"{relative(environment.VENV):<29} {made.packages} packages"
-        step.note = f"log: {relative(environment.INSTALL_LOG)}" if made.changed else "nothing to install"
-    set_up(steps, environ)
-
-
 def set_up(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT) -> None:
     """Two steps: the database, and a credential for it."""
-    SETUP_LOG.write_text("")
-    orbit = clean_environ(**environ)
+    orbit = partial(manage, environ, command=command, log=emptied(SETUP_LOG))
     with steps.step("database") as step:
-        run_program(
-            [*command, "migrate", "--verbosity", "0"],
-            environ=orbit,
-            log=SETUP_LOG,
-            cause="the database could not be brought to the current schema",
-            next_command="make doctor",
-        )
+        orbit("migrate", "--verbosity", "0", cause="the database could not be brought to the current schema")
         step.result = _database_result(environ)
     with steps.step("bootstrap") as step:
         # A new credential each time, good for a day: the file of an earlier run may belong to another database.
         CREDENTIALS.unlink(missing_ok=True)
-        run_program(
-            [
-                *(*command, "orbit_bootstrap", "--application", "demo", "--namespace", "demo", "--environment", "demo"),
-                *("--queue", "work", "--worker-access", "--expires-in", str(CREDENTIAL_SECONDS)),
-                *("--output", str(CREDENTIALS)),
-            ],
-            environ=orbit,
-            log=SETUP_LOG,
+        orbit(
+            *bootstrap_command("demo", CREDENTIALS),
+            *("--queue", "work", "--expires-in", str(CREDENTIAL_SECONDS)),
             cause="application, queue and credential could not be made",
-            next_command=f"rm -r {relative(DATABASE.parent)} && make demo",
+            next_command="rm -r var && make demo",
         )
         step.result = f"application demo, queue work, credential → {relative(CREDENTIALS)} (0600)"
 
@@ -85,14 +65,11 @@ def start(steps: Steps, stack: ExitStack, node: Node) -> Node:
 
 def run_example(name: str, url: str, credentials: Path = CREDENTIALS, python: Path = PYTHON) -> list[str]:
     """Run one example against a node and give the lines that it printed. Raises StepFailed."""
-    log = LOGS / f"example-{name}.txt"
-    log.write_text("")
     printed = run_program(
         [python, ROOT / "examples" / f"{name}.py"],
         environ=clean_environ(ORBIT_URL=url, ORBIT_CREDENTIALS_FILE=str(credentials)),
-        log=log,
+        log=emptied(LOGS / f"example-{name}.txt"),
         cause=f"the example {name} failed",
-        next_command="make doctor",
         seconds=EXAMPLE_SECONDS_MAX,
     )
     return printed.splitlines()
@@ -105,8 +82,7 @@ def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, pyt
         with steps.step("priority") as step:
             lines = run_example("priority", node.url, python=python)
             if lines[-2:] != EXPECTED_PRIORITY:
-                log = LOGS / "example-priority.txt"
-                raise StepFailed("the example did not print what it must", next_command="make doctor", log=log)
+                raise StepFailed("the example did not print what it must", log=LOGS / "example-priority.txt")
             step.result = "\n".join(EXPECTED_PRIORITY)
         with steps.step("batch") as step:
             step.result = "\n".join(run_example("batch", node.url, python=python))
@@ -115,8 +91,9 @@ def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, pyt
 def main() -> None:
     """All six steps; nothing is left running."""
     steps = Steps(f"Orbit demo · Python {platform.python_version()} · SQLite (no server needed)", 6)
-    environ = debug_environ(ORBIT_DATABASE_URL=f"sqlite:///{DATABASE.relative_to(ROOT)}")
-    prepare(steps, environ)
+    environ = debug_environ(ORBIT_DATABASE_URL=DATABASE_URL)
+    environment.ensure_step(steps, environment.RUN_GROUPS)
+    set_up(steps, environ)
     show(steps, environ)
     print("     what you saw: receipts survive a crash; a worker runs only what the database granted;")
     print("                   nothing was retried blindly")

@@ -18,7 +18,7 @@ from tools import environment
 from tools.demo import set_up, show
 from tools.environment import PYTHON, clean_environ
 from tools.node import debug_environ
-from tools.steps import LOGS, ROOT, StepFailed, Steps, relative, run_main, run_program
+from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, relative, run_main, run_program
 
 DIST = ROOT / "dist"
 LOG = LOGS / "dist.txt"
@@ -31,7 +31,7 @@ def main() -> None:
     steps = Steps("Orbit packages", 10)
     with steps.step("tools") as step:
         environment.ensure(["build"])
-        LOG.write_text("")
+        emptied(LOG)
         step.result = relative(environment.VENV)
     with steps.step("build") as step:
         shutil.rmtree(DIST, ignore_errors=True)

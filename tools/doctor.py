@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import platform
 import socket
 import sqlite3
 import subprocess
@@ -18,25 +19,25 @@ from pathlib import Path
 
 from tests.support.mariadb import server_version
 from tools import demo, environment, system_packages
-from tools.environment import PYTHON, PYTHON_MIN, VENV, clean_environ
-from tools.node import CHECKOUT, Node, debug_environ
-from tools.steps import LOGS, ROOT, StepFailed, relative, run_program
+from tools.environment import PYTHON, PYTHON_MIN, VENV, clean_environ, own_settings
+from tools.node import CHECKOUT, Node, bootstrap_command, debug_environ, manage
+from tools.steps import LOGS, ROOT, StepFailed, emptied, relative
 
 SQLITE_MIN = (3, 37)
 
 
 class Findings:
-    """The lines so far, and how many of them want mending."""
+    """Prints findings, and counts those that need a fix."""
 
     def __init__(self) -> None:
         self.to_fix = 0
 
-    def line(self, name: str, ok: bool, seen: str, mend: str = "") -> bool:
-        """Print one finding; whether it is well."""
+    def line(self, name: str, ok: bool, seen: str, fix: str = "") -> bool:
+        """Print one finding; returns `ok`."""
         print(f" {'OK ' if ok else 'FIX'}  {name:<14} {seen}", flush=True)
         if not ok:
             self.to_fix += 1
-            print(f"{'':<21}→ {mend}")
+            print(f"{'':<21}→ {fix}")
         return ok
 
 
@@ -44,18 +45,17 @@ def main() -> int:
     sys.stdout.reconfigure(errors="replace", line_buffering=True)  # type: ignore[union-attr]
     print("Orbit doctor")
     findings = Findings()
-    _look_at_the_machine(findings)
-    if _look_at_the_environment(findings) and _look_at_the_settings(findings):
-        _look_at_the_database(findings)
+    _check_machine(findings)
+    if _check_environment(findings) and _check_settings(findings):
+        _check_database(findings)
         _round_trip(findings)
-    _look_at_the_tests(findings)
+    _check_tests(findings)
     print(f" {findings.to_fix} to mend" if findings.to_fix else " All well.")
     return 1 if findings.to_fix else 0
 
 
-def _look_at_the_machine(findings: Findings) -> None:
-    version = ".".join(str(part) for part in sys.version_info[:3])
-    findings.line("Python", sys.version_info >= PYTHON_MIN, version, "make doctor PYTHON=python3.11")
+def _check_machine(findings: Findings) -> None:
+    findings.line("Python", sys.version_info >= PYTHON_MIN, platform.python_version(), "make doctor PYTHON=python3.11")
     embedded = sqlite3.sqlite_version_info
     findings.line("SQLite", embedded >= SQLITE_MIN, sqlite3.sqlite_version, "a Python with SQLite 3.37 or newer")
     try:
@@ -73,23 +73,16 @@ def _look_at_the_machine(findings: Findings) -> None:
         findings.line("free port", False, str(error), "allow programs to listen on the loopback interface")
 
 
-def _look_at_the_environment(findings: Findings) -> bool:
+def _check_environment(findings: Findings) -> bool:
     missing = [group for group in environment.RUN_GROUPS if not environment.is_installed(group)]
     seen = relative(VENV) if not missing else f"{relative(VENV)} lacks {', '.join(missing)}"
     return findings.line("environment", not missing, seen, "make demo   (installs it)")
 
 
-def _look_at_the_settings(findings: Findings) -> bool:
+def _check_settings(findings: Findings) -> bool:
     """The settings as a command would find them; debug is assumed only where there is no secret key."""
-    done = subprocess.run(
-        [PYTHON, ROOT / "manage.py", "orbit_settings", "--json"],
-        env=_own_environ(),
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        cwd=ROOT,
-        check=False,
-    )
+    command = (*CHECKOUT, "orbit_settings", "--json")
+    done = subprocess.run(command, env=_own_environ(), stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode != 0:
         lines = done.stderr.splitlines()
         wrong = [line for line in lines if line.startswith("ORBIT_")] or lines[-1:]
@@ -103,14 +96,12 @@ def _look_at_the_settings(findings: Findings) -> bool:
 
 
 def _own_environ() -> dict[str, str]:
-    own = {name: value for name, value in os.environ.items() if name.startswith("ORBIT_")}
-    if "ORBIT_SECRET_KEY" not in own:
-        own = debug_environ() | own
-    return clean_environ(**own)
+    own = own_settings()
+    return clean_environ(**(own if "ORBIT_SECRET_KEY" in own else debug_environ() | own))
 
 
-def _look_at_the_database(findings: Findings) -> None:
-    """In a process that has Django; it prints its own lines and ends with how many of them want mending."""
+def _check_database(findings: Findings) -> None:
+    """In a process that has Django; it prints its own findings, and its exit status is the number to fix."""
     command = (PYTHON, "-m", "tools.doctor_database")
     done = subprocess.run(command, env=_own_environ(), stdin=subprocess.DEVNULL, cwd=ROOT, check=False)
     findings.to_fix += done.returncode
@@ -119,26 +110,13 @@ def _look_at_the_database(findings: Findings) -> None:
 def _round_trip(findings: Findings) -> None:
     """Submit, claim and finish through a node, on a database that exists for this alone."""
     began = time.monotonic()
-    log = LOGS / "doctor.txt"
-    log.write_text("")
+    log = emptied(LOGS / "doctor.txt")
     try:
         with tempfile.TemporaryDirectory(prefix="orbit-doctor-", ignore_cleanup_errors=True) as home:
             environ = debug_environ(ORBIT_DATABASE_URL=f"sqlite:///{home}/orbit.sqlite3")
             credentials = Path(home, "credentials.json")
-            for command in (
-                ("migrate", "--verbosity", "0"),
-                (
-                    *("orbit_bootstrap", "--application", "doctor", "--namespace", "doctor", "--environment", "doctor"),
-                    *("--worker-access", "--output", str(credentials)),
-                ),
-            ):
-                run_program(
-                    [*CHECKOUT, *command],
-                    environ=clean_environ(**environ),
-                    log=log,
-                    cause=f"{command[0]} failed",
-                    next_command="make demo",
-                )
+            for command in (("migrate", "--verbosity", "0"), bootstrap_command("doctor", credentials)):
+                manage(environ, *command, log=log, cause=f"{command[0]} failed")
             with Node(environ, log_name="doctor-server.txt") as node:
                 demo.run_example("priority", node.url, credentials)
         seconds = time.monotonic() - began
@@ -147,8 +125,8 @@ def _round_trip(findings: Findings) -> None:
         findings.line("round trip", False, failure.cause, f"read {relative(failure.log or log)}")
 
 
-def _look_at_the_tests(findings: Findings) -> None:
-    """Not needed to run Orbit, so these lines never count as something to mend."""
+def _check_tests(findings: Findings) -> None:
+    """Not needed to run Orbit, so these lines never count as something to fix."""
     version = server_version()
     missing = system_packages.missing()
     print(f" {'OK ' if not missing else '-  '}  for make test  ", end="")

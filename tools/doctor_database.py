@@ -7,6 +7,12 @@ import sys
 import time
 from typing import Any
 
+import django
+from django.conf import settings
+from django.db import DatabaseError, connection
+from django.db.migrations.executor import MigrationExecutor
+
+from tasks_app.databases.assertions import server_faults
 from tools.doctor import Findings
 
 SKEW_SECONDS_MAX = 1.0
@@ -14,12 +20,7 @@ SKEW_SECONDS_MAX = 1.0
 
 def main() -> int:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
-    import django
-
     django.setup()
-    from django.conf import settings
-    from django.db import DatabaseError, connection
-
     findings, url = Findings(), str(settings.ORBIT.database_url)
     try:
         connection.ensure_connection()
@@ -27,39 +28,35 @@ def main() -> int:
         findings.line("database", False, f"{url}: {error}", "start the server, or mend ORBIT_DATABASE_URL")
     else:
         findings.line("database", True, url)
-        _look_at_the_server(findings, connection, relaxed_durability=settings.ORBIT.accept_relaxed_durability)
-        _look_at_migrations(findings, connection)
+        _check_server(findings)
+        _check_migrations(findings)
     return findings.to_fix
 
 
-def _look_at_the_server(findings: Findings, connection: Any, *, relaxed_durability: bool) -> None:
+def _check_server(findings: Findings) -> None:
     """What Orbit asks of a database before it trusts it with a receipt, and that its clock agrees with ours."""
-    from tasks_app.databases.assertions import server_faults
-
-    faults = server_faults(connection, relaxed_durability=relaxed_durability)
+    faults = server_faults(connection, relaxed_durability=settings.ORBIT.accept_relaxed_durability)
     for fault in faults:
         findings.line("server", False, fault, "docs/settings.md, Databases")
     if connection.vendor == "sqlite":
-        seen = f"SQLite {_ask(connection, 'SELECT sqlite_version()')}, WAL, synchronous"
+        seen = f"SQLite {_ask('SELECT sqlite_version()')}, WAL, synchronous"
     else:
-        seen = f"{_ask(connection, 'SELECT VERSION()')}, READ COMMITTED, UTC, strict, durable"
-        skew = float(_ask(connection, "SELECT UNIX_TIMESTAMP(NOW(6))")) - time.time()
+        seen = f"{_ask('SELECT VERSION()')}, READ COMMITTED, UTC, strict, durable"
+        skew = float(_ask("SELECT UNIX_TIMESTAMP(NOW(6))")) - time.time()
         off = f"the database is {skew:+.3f} s off this machine"
         findings.line("clock", abs(skew) < SKEW_SECONDS_MAX, off, "run NTP on both")
     if not faults:
         findings.line("server", True, seen)
 
 
-def _look_at_migrations(findings: Findings, connection: Any) -> None:
-    from django.db.migrations.executor import MigrationExecutor
-
+def _check_migrations(findings: Findings) -> None:
     executor = MigrationExecutor(connection)
     waiting = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
     seen = f"{waiting} to apply" if waiting else "all applied"
     findings.line("migrations", waiting == 0, seen, "make run   (or .venv/bin/python manage.py migrate)")
 
 
-def _ask(connection: Any, statement: str) -> Any:
+def _ask(statement: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchone()[0]

@@ -10,14 +10,12 @@ import hashlib
 import importlib.util
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
-from tools.steps import LOGS, ROOT, StepFailed, relative
+from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, relative
 
 VENV = ROOT / ".venv"
 PYTHON = VENV / "bin" / "python"
@@ -31,18 +29,15 @@ BROWSER_GROUP = "browser"  # of use where Chromium is installed
 SDK = ROOT / "sdk"
 
 
-@dataclass(frozen=True)
-class Environment:
-    """What `ensure` found or made."""
-
-    packages: int
-    changed: bool
-
-
 def clean_environ(**more: str) -> dict[str, str]:
     """This process's environment without a developer's own `ORBIT_…` settings, for processes that must not see them."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("ORBIT_")}
     return {**kept, "PYTHONUNBUFFERED": "1", **more}
+
+
+def own_settings() -> dict[str, str]:
+    """The `ORBIT_…` variables of whoever runs this."""
+    return {name: value for name, value in os.environ.items() if name.startswith("ORBIT_")}
 
 
 def require_python() -> None:
@@ -54,26 +49,32 @@ def require_python() -> None:
         )
 
 
-def ensure(groups: Iterable[str]) -> Environment:
-    """Make `.venv` and install the groups of requirements that are not installed yet. Raises StepFailed."""
+def ensure_step(steps: Steps, groups: Iterable[str]) -> None:
+    """`ensure` as one step on the terminal."""
+    with steps.step("environment") as step:
+        step.note = f"log: {relative(INSTALL_LOG)}" if ensure(groups) else "nothing to install"
+        packages = list(VENV.glob("lib/python3*/site-packages/*.dist-info"))
+        step.result = f"{relative(VENV):<29} {len(packages)} packages"
+
+
+def ensure(groups: Iterable[str]) -> bool:
+    """Make `.venv` and install the missing groups of requirements; whether there were any. Raises StepFailed."""
     require_python()
     LOGS.mkdir(parents=True, exist_ok=True)
     wanted = {group: _fingerprint(group) for group in groups}
-    installed = _stamp() if _works(PYTHON) else None
-    if installed is None:
-        INSTALL_LOG.write_text("")
+    if not _works():
         _make()
-        installed = {}
+    installed = _stamp()
     missing = [group for group, fingerprint in wanted.items() if installed.get(group) != fingerprint]
     if missing:
         _install(missing)
-        STAMP.write_text(json.dumps({**installed, **{group: wanted[group] for group in missing}}, indent=1))
-    return Environment(len(list(VENV.glob("lib/python3*/site-packages/*.dist-info"))), bool(missing))
+        STAMP.write_text(json.dumps(installed | wanted, indent=1))
+    return bool(missing)
 
 
 def is_installed(group: str) -> bool:
     """Whether a group stands in `.venv` as pinned."""
-    return _works(PYTHON) and (_stamp() or {}).get(group) == _fingerprint(group)
+    return _works() and _stamp().get(group) == _fingerprint(group)
 
 
 def _requirements(group: str) -> Path:
@@ -88,50 +89,45 @@ def _fingerprint(group: str) -> str:
     return digest.hexdigest()
 
 
-def _stamp() -> dict[str, str] | None:
-    """Which groups are installed; None where `.venv` was not made here (it is then filled anew, not removed)."""
+def _stamp() -> dict[str, str]:
+    """The fingerprint of each installed group. A `.venv` that was not made here has none: it is filled, not removed."""
     try:
         stamp = json.loads(STAMP.read_text())
     except (OSError, ValueError):
-        return {} if VENV.is_dir() else None
+        return {}
     return stamp if isinstance(stamp, dict) else {}
 
 
-def _works(python: Path) -> bool:
+def _works() -> bool:
     """A virtual environment breaks when its folder or its interpreter moves."""
-    if not python.exists():
+    if not PYTHON.exists():
         return False
     probe = "import sys; raise SystemExit(sys.version_info < (3, 11) or sys.prefix != sys.argv[1])"
-    return subprocess.run([python, "-c", probe, str(VENV)], capture_output=True, check=False).returncode == 0
+    return subprocess.run([PYTHON, "-c", probe, str(VENV)], capture_output=True, check=False).returncode == 0
 
 
 def _make() -> None:
-    if VENV.exists():
-        shutil.rmtree(VENV)
-    with_pip = importlib.util.find_spec("ensurepip") is not None
-    if with_pip and _logged([sys.executable, "-m", "venv", str(VENV)]):
-        return
-    if VENV.exists():
-        shutil.rmtree(VENV)
-    if not _logged([sys.executable, "-m", "venv", "--without-pip", str(VENV)]):
+    emptied(INSTALL_LOG)
+    make = [sys.executable, "-m", "venv", "--clear", str(VENV)]
+    has_ensurepip = importlib.util.find_spec("ensurepip") is not None
+    if not ((has_ensurepip and _logged(make)) or _logged([*make, "--without-pip"])):
         raise StepFailed(
             "Python could not make a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
         )
 
 
 def _install(groups: list[str]) -> None:
-    pip = _pip()
+    install = [*_pip(), "install", "--no-input", "--disable-pip-version-check"]
     requirements = [argument for group in groups for argument in ("-r", str(_requirements(group)))]
-    if not _logged([*pip, "install", "--no-input", "--disable-pip-version-check", *requirements]):
+    if not _logged([*install, *requirements]):
         raise StepFailed(
             f"pip could not install {', '.join(relative(_requirements(group)) for group in groups)}",
             next_command="the same again, once the package index can be reached; the log says what pip missed",
             log=INSTALL_LOG,
         )
     # The SDK's own folder, so that its examples and the command `orbit` run what stands in this checkout.
-    editable = ["install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-build-isolation", "-e"]
-    if "sdk" in groups and not _logged([*pip, *editable, str(SDK)]):
-        raise StepFailed("pip could not install the SDK from sdk/", next_command="make doctor", log=INSTALL_LOG)
+    if "sdk" in groups and not _logged([*install, "--no-deps", "--no-build-isolation", "-e", str(SDK)]):
+        raise StepFailed("pip could not install the SDK from sdk/", log=INSTALL_LOG)
 
 
 def _pip() -> list[str]:

@@ -16,15 +16,16 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from tests.support.mariadb import start_private_mariadb
-from tools.steps import LOGS, ROOT, StepFailed, Steps, run_main, run_program
+from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, run_main, run_program
 
 PAGE = ROOT / "docs" / "deploy" / "README.md"
 SECTION = re.compile(r"^## One machine, step by step\n(.*?)^## ", re.MULTILINE | re.DOTALL)
+SHELL_BLOCK = re.compile(r"^ *```sh\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 LOG = LOGS / "deploy.txt"
 _run = partial(run_program, log=LOG, next_command="read the log")
 KEPT = re.compile(r"(PIP_|SSL_|CURL_CA|https?_proxy|no_proxy)", re.IGNORECASE)  # how this machine reaches the network
@@ -41,20 +42,14 @@ $(value ExecStartPost)
 """
 
 
-def commands(page: str) -> list[str]:
-    """The shell blocks of the section, in order."""
-    [section] = SECTION.findall(page)
-    return re.findall(r"^ *```sh\n(.*?)^ *```", section, re.MULTILINE | re.DOTALL)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description="Try docs/deploy on a fresh Debian.")
     parser.add_argument("--mirror", default="http://deb.debian.org/debian")
     parser.add_argument("--share", action="append", default=[], help="a path that pip or apt of this machine needs")
     options = parser.parse_args()
-    blocks = commands(PAGE.read_text())
-    LOGS.mkdir(parents=True, exist_ok=True)
-    LOG.write_text("")
+    [section] = SECTION.findall(PAGE.read_text())
+    blocks = SHELL_BLOCK.findall(section)
+    emptied(LOG)
     if os.geteuid() != 0:
         raise StepFailed("a file system of its own needs root", next_command="sudo make deploy-test")
     if shutil.which("debootstrap") is None:
@@ -73,8 +68,7 @@ def main() -> None:
             (root / "opt/orbit").mkdir(parents=True)
             _run(["sh", "-c", f"git archive HEAD | tar -x -C {root}/opt/orbit"])
         with steps.step("database"):
-            server = start_private_mariadb()
-            stack.callback(server.stop)
+            server = stack.enter_context(start_private_mariadb())
         stack.callback(_end_processes_below, root)
         environ = {name: value for name, value in os.environ.items() if KEPT.match(name)}
         environ |= {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "DATABASE_URL": server.url}
@@ -104,11 +98,9 @@ def _mounted(path: Path, root: Path) -> Iterator[None]:
 def _end_processes_below(root: Path) -> None:
     """What the page started goes on running; its processes are those whose root directory is the fresh system."""
     for process in Path("/proc").glob("[0-9]*"):
-        try:
+        with suppress(OSError):
             if (process / "root").readlink() == root:
                 os.kill(int(process.name), signal.SIGKILL)
-        except OSError:
-            continue
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""One Orbit node on a free loopback port: started, waited for, stopped in order."""
+"""Runs Orbit's commands, and one node on a free loopback port."""
 
 from __future__ import annotations
 
@@ -8,10 +8,9 @@ import socket
 import subprocess
 import time
 from pathlib import Path
-from types import TracebackType
 
 from tools.environment import PYTHON, clean_environ
-from tools.steps import LOGS, ROOT, StepFailed
+from tools.steps import DOCTOR, LOGS, ROOT, StepFailed, emptied, run_program
 
 READY_SECONDS_MAX = 120.0  # a busy machine starts a node in ten times its usual time
 STOP_SECONDS_MAX = 45.0
@@ -40,6 +39,25 @@ def debug_environ(**more: str) -> dict[str, str]:
     return {"ORBIT_DEBUG": "1", "ORBIT_SECRET_KEY": SECRET_KEY_FILE.read_text().strip(), **more}
 
 
+def manage(
+    environ: dict[str, str],
+    *arguments: str | Path,
+    log: Path,
+    command: Command = CHECKOUT,
+    cause: str | None = None,
+    next_command: str = DOCTOR,
+) -> str:
+    """Run one of Orbit's commands with these settings alone, and return its output. Raises StepFailed."""
+    clean = clean_environ(**environ)
+    return run_program([*command, *arguments], environ=clean, log=log, cause=cause, next_command=next_command)
+
+
+def bootstrap_command(name: str, output: Path) -> tuple[str, ...]:
+    """Makes an application and a namespace called `name`, and a credential for workers too."""
+    names = ("--application", name, "--namespace", name, "--environment", name)
+    return ("orbit_bootstrap", *names, "--worker-access", "--output", str(output))
+
+
 class Node:
     """A node process, ready when the `with` block begins; it drains and ends with the block."""
 
@@ -60,8 +78,7 @@ class Node:
         self._environ = clean_environ(**environ)
 
     def __enter__(self) -> Node:
-        self.log.parent.mkdir(parents=True, exist_ok=True)
-        with self.log.open("wb") as log:
+        with emptied(self.log).open("wb") as log:
             self.process = subprocess.Popen(
                 self._command, env=self._environ, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
@@ -78,9 +95,7 @@ class Node:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         status = self._stop()
         if error is None and status != 0:
             raise self._failed(f"ended with {status}")
@@ -105,4 +120,4 @@ class Node:
             return self.process.wait()
 
     def _failed(self, what: str) -> StepFailed:
-        return StepFailed(f"the server {what}", next_command="make doctor", log=self.log)
+        return StepFailed(f"the server {what}", log=self.log)

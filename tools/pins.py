@@ -6,15 +6,14 @@ packages are not installed is left as it is, and said so.
 
 from __future__ import annotations
 
-import sys
 import tomllib
 from importlib import metadata
-from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-ROOT = Path(__file__).resolve().parent.parent
+from tools.steps import ROOT
+
 GROUPS = ("build", "server", "sdk", "cli", "mysql", "redis", "otel", "dev", "browser", "audit")
 
 
@@ -28,25 +27,23 @@ def direct_requirements(group: str) -> list[Requirement]:
 def closure(requirements: list[Requirement]) -> dict[str, str]:
     """Every installed distribution that the requirements pull in: canonical name -> version."""
     pins: dict[str, str] = {}
-    open_ones = [(requirement, frozenset(requirement.extras)) for requirement in requirements]
+    pending = list(requirements)
     seen: set[tuple[str, frozenset[str]]] = set()
-    while open_ones:
-        requirement, extras = open_ones.pop()
-        name = canonicalize_name(requirement.name)
+    while pending:
+        requirement = pending.pop()
+        name, extras = canonicalize_name(requirement.name), frozenset(requirement.extras)
         if (name, extras) in seen:
             continue
         seen.add((name, extras))
         distribution = metadata.distribution(name)
         pins[name] = distribution.version
-        for line in distribution.requires or []:
-            child = Requirement(line)
-            environments = [{"extra": extra} for extra in extras] or [{"extra": ""}]
-            if child.marker is None or any(child.marker.evaluate(environment) for environment in environments):
-                open_ones.append((child, frozenset(child.extras)))
+        for child in map(Requirement, distribution.requires or []):
+            if child.marker is None or any(child.marker.evaluate({"extra": extra}) for extra in extras or [""]):
+                pending.append(child)
     return pins
 
 
-def main() -> int:
+def main() -> None:
     for group in GROUPS:
         target = ROOT / "requirements" / f"{group}.txt"
         try:
@@ -58,8 +55,7 @@ def main() -> int:
         lines += [f"{name}=={version}" for name, version in sorted(pins.items())]
         target.write_text("\n".join(lines) + "\n")
         print(f"{target.relative_to(ROOT)}: {len(pins)} packages")
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

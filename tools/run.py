@@ -3,34 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import platform
 import sys
 
-from tools.demo import DATABASE, SETUP_LOG, prepare, start
-from tools.environment import clean_environ
-from tools.node import CHECKOUT, Node, debug_environ
-from tools.steps import ROOT, Steps, run_main, run_program
+from tools.demo import DATABASE_URL, SETUP_LOG, set_up, start
+from tools.environment import RUN_GROUPS, ensure_step, own_settings
+from tools.node import Node, debug_environ, manage
+from tools.steps import Steps, run_main
 
 USUAL_PORT = 8080
 
 
 def main() -> None:
-    # Unlike the demo, it obeys settings of the person who runs it.
-    own = {name: value for name, value in os.environ.items() if name.startswith("ORBIT_")}
-    own.setdefault("ORBIT_DATABASE_URL", f"sqlite:///{DATABASE.relative_to(ROOT)}")
-    environ = debug_environ() | own
+    environ = debug_environ(ORBIT_DATABASE_URL=DATABASE_URL) | own_settings()  # which the demo ignores
     steps = Steps(f"Orbit · Python {platform.python_version()}", 4)
-    prepare(steps, environ)
+    ensure_step(steps, RUN_GROUPS)
+    set_up(steps, environ)
     with contextlib.ExitStack() as stack:
         node = start(steps, stack, Node(environ, port=USUAL_PORT))
-        link = run_program(
-            [*CHECKOUT, "orbit_login_link", "--url", node.url],
-            environ=clean_environ(**environ),
-            log=SETUP_LOG,
-            cause="no one-time login could be made",
-            next_command="make doctor",
-        )
+        cause = "no one-time login could be made"
+        link = manage(environ, "orbit_login_link", "--url", node.url, log=SETUP_LOG, cause=cause)
         print(f" Admin:  {link.strip()}")
         print("         (logs you in once, within 10 minutes, from this machine only)")
         print(f" API:    {node.url}/docs/ · credential: var/demo.credentials.json")

@@ -1,7 +1,4 @@
-"""`make schemas`: writes the published API and protocol schemas to docs/api/; `make check` compares them.
-
-`make check` compares them with what the code says now; `make schemas` writes them anew.
-"""
+"""`make schemas`: writes the published API and protocol schemas to docs/api/; `make check` compares them."""
 
 from __future__ import annotations
 
@@ -10,8 +7,9 @@ import difflib
 import json
 import os
 import sys
-from collections.abc import Callable
 from typing import Any
+
+import django
 
 from tools.steps import ROOT, relative
 
@@ -19,17 +17,19 @@ FOLDER = ROOT / "docs" / "api"
 DIFFERENCE_LINES_MAX = 60
 
 
-def documents() -> dict[str, Callable[[], Any]]:
-    """File name -> what makes the document. Django must be set up."""
+def documents() -> dict[str, Any]:
+    """The documents by file name, as the code describes them."""
+    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
+    django.setup()
     from lifecycle_app.node_protocol.schema import node_asyncapi
     from tasks_app.api.docs_views import openapi_document
     from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
     return {
-        "openapi.json": lambda: json.loads(openapi_document()),
-        "worker-schema.json": worker_schema,
-        "worker-asyncapi.json": worker_asyncapi,
-        "node-asyncapi.json": node_asyncapi,
+        "openapi.json": json.loads(openapi_document()),
+        "worker-schema.json": worker_schema(),
+        "worker-asyncapi.json": worker_asyncapi(),
+        "node-asyncapi.json": node_asyncapi(),
     }
 
 
@@ -37,20 +37,15 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Compare the published documents with the code.")
     parser.add_argument("--write", action="store_true", help="write them anew")
     options = parser.parse_args()
-    os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
-    import django
-
-    django.setup()
     changed = False
-    for name, make in documents().items():
+    for name, document in documents().items():
         path = FOLDER / name
-        now = json.dumps(make(), indent=1, ensure_ascii=False) + "\n"
+        now = json.dumps(document, indent=1, ensure_ascii=False) + "\n"
         before = path.read_text() if path.exists() else ""
         if now == before:
             continue
         changed = True
         if options.write:
-            FOLDER.mkdir(parents=True, exist_ok=True)
             path.write_text(now)
             print(f"{relative(path)}: written")
         else:

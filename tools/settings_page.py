@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 from orbit_project.configuration import FOREIGN_NAMES, FOREIGN_PREFIXES, RELATIONS, VARIABLES, Variable
+from tools.steps import ROOT
 
-PAGE = Path(__file__).resolve().parent.parent / "docs" / "settings.md"
+PAGE = ROOT / "docs" / "settings.md"
 
 HEAD = """\
 # Settings
@@ -33,7 +31,6 @@ DATABASE = """
 
 
 def page() -> str:
-    """The page's text."""
     rows = "".join(_row(variable) for variable in VARIABLES)
     relations = "".join(f"- `{relation.name}`: {relation.expected}.\n" for relation in RELATIONS)
     others = ", ".join(f"`{name}`" for name in [*sorted(FOREIGN_NAMES), *(f"{prefix}…" for prefix in FOREIGN_PREFIXES)])
@@ -52,4 +49,3 @@ def _row(variable: Variable) -> str:
 
 if __name__ == "__main__":
     PAGE.write_text(page())
-    sys.exit(0)

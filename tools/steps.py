@@ -8,17 +8,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 LOGS = ROOT / "var" / "log"
 LOG_TAIL_LINES = 15
+DOCTOR = "make doctor"
 
 
 class StepFailed(Exception):
     """One step could not be done: `cause` in one sentence, the command to type next, and the log if there is one."""
 
-    def __init__(self, cause: str, *, next_command: str, log: Path | None = None) -> None:
+    def __init__(self, cause: str, *, next_command: str = DOCTOR, log: Path | None = None) -> None:
         self.cause = cause
         self.next_command = next_command
         self.log = log
@@ -28,18 +30,21 @@ class StepFailed(Exception):
 
 def relative(path: Path) -> str:
     """A path as a person in the project's folder would type it."""
-    try:
-        return str(path.relative_to(ROOT))
-    except ValueError:
-        return str(path)
+    return str(path.relative_to(ROOT) if path.is_relative_to(ROOT) else path)
 
 
+def emptied(log: Path) -> Path:
+    log.parent.mkdir(parents=True, exist_ok=True)
+    log.write_text("")
+    return log
+
+
+@dataclass
 class Step:
     """One step under way; `result` is what its line says when it is done."""
 
-    def __init__(self) -> None:
-        self.result = ""
-        self.note = ""
+    result: str = ""
+    note: str = ""
 
 
 class Steps:
@@ -83,14 +88,13 @@ def run_program(
     command: Sequence[str | Path],
     *,
     log: Path,
-    next_command: str,
+    next_command: str = DOCTOR,
     cause: str | None = None,
     environ: Mapping[str, str] | None = None,
     folder: Path = ROOT,
     seconds: float | None = None,
 ) -> str:
-    """Run a program to its end and give what it printed; the log gets that too. Raises StepFailed unless it ends with
-    0, with `cause` if that is given."""
+    """Run a program and return its output, which is also logged. Raises StepFailed unless it ends with 0."""
     name = Path(command[0]).name
     with log.open("ab") as errors:
         try:

@@ -20,7 +20,7 @@ from tests.support.mariadb import MariaDBUnavailable, PrivateMariaDB, server_ver
 from tests.support.scratch import one_run
 from tools import environment, system_packages
 from tools.environment import PYTHON
-from tools.steps import ROOT, StepFailed, Steps, relative, run_main
+from tools.steps import ROOT, StepFailed, Steps, run_main
 
 ENGINES = ("sqlite", "mysql")
 PARALLEL = "2"
@@ -82,11 +82,8 @@ def prepare() -> None:
         environment.require_python()
         installed = system_packages.ensure()
         step.result = f"installed {' '.join(installed)}" if installed else "nothing to install"
-    with steps.step("environment") as step:
-        for_browsers = () if chromium() is None else (environment.BROWSER_GROUP,)
-        made = environment.ensure((*environment.TEST_GROUPS, *for_browsers))
-        step.result = f"{relative(environment.VENV):<29} {made.packages} packages"
-        step.note = f"log: {relative(environment.INSTALL_LOG)}" if made.changed else "nothing to install"
+    for_browsers = () if chromium() is None else (environment.BROWSER_GROUP,)
+    environment.ensure_step(steps, (*environment.TEST_GROUPS, *for_browsers))
 
 
 def chromium() -> str | None:

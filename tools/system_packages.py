@@ -11,19 +11,17 @@ from pathlib import Path
 
 from tests.support.mariadb import find_program
 from tools import environment
-from tools.steps import LOGS, StepFailed, run_program
+from tools.steps import LOGS, StepFailed, emptied, run_program
 
 LOG = LOGS / "apt.txt"
 SERVER = ("mariadb-server-core", "mariadb-client-core")
-BUILD = ("libmariadb-dev", "pkg-config", "gcc", "python3-dev")
 
 
 def missing() -> list[str]:
     """The packages that are needed and not there; none where a MySQL server is given and its driver is installed."""
     names: list[str] = []
-    if not os.environ.get("ORBIT_TEST_MYSQL_URL") and not (
-        find_program("mariadbd") and find_program("mariadb-install-db")
-    ):
+    has_server = find_program("mariadbd") and find_program("mariadb-install-db")
+    if not has_server and not os.environ.get("ORBIT_TEST_MYSQL_URL"):
         names += SERVER
     if not environment.is_installed("mysql"):
         names += _missing_for_the_driver()
@@ -35,7 +33,7 @@ def _missing_for_the_driver() -> list[str]:
     names = []
     if shutil.which("pkg-config") is None:
         names += ["pkg-config", "libmariadb-dev"]
-    elif not any(_pkg_config(name) for name in ("libmariadb", "mysqlclient", "mariadb")):
+    elif not any(_succeeds("pkg-config", "--exists", name) for name in ("libmariadb", "mysqlclient", "mariadb")):
         names.append("libmariadb-dev")
     if shutil.which("gcc") is None and shutil.which("cc") is None:
         names.append("gcc")
@@ -44,8 +42,8 @@ def _missing_for_the_driver() -> list[str]:
     return names
 
 
-def _pkg_config(name: str) -> bool:
-    return subprocess.run(["pkg-config", "--exists", name], check=False).returncode == 0
+def _succeeds(*command: str) -> bool:
+    return subprocess.run(command, capture_output=True, stdin=subprocess.DEVNULL, check=False).returncode == 0
 
 
 def ensure() -> list[str]:
@@ -63,11 +61,10 @@ def ensure() -> list[str]:
             f"the tests on MariaDB need {', '.join(names)}, and only root can install them",
             next_command=f"sudo {command}",
         )
-    LOGS.mkdir(parents=True, exist_ok=True)
-    LOG.write_text("")
+    emptied(LOG)
     as_root = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive"]
     with contextlib.suppress(StepFailed):  # stale lists of other sources do not matter: the install shows what does
-        run_program([*as_root, "apt-get", "update"], log=LOG, next_command=f"sudo {command}")
+        run_program([*as_root, "apt-get", "update"], log=LOG)
     cause = f"apt could not install {', '.join(names)}"
     run_program([*as_root, *command.split()], log=LOG, cause=cause, next_command=f"sudo {command}")
     return names
@@ -77,8 +74,4 @@ def _as_root() -> list[str] | None:
     """How to run a program as root without being asked for anything; None if that is not possible."""
     if os.geteuid() == 0:
         return []
-    if shutil.which("sudo") is not None:
-        asked = subprocess.run(["sudo", "-n", "true"], capture_output=True, stdin=subprocess.DEVNULL, check=False)
-        if asked.returncode == 0:
-            return ["sudo", "-n"]
-    return None
+    return ["sudo", "-n"] if shutil.which("sudo") and _succeeds("sudo", "-n", "true") else None

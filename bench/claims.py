@@ -1,54 +1,46 @@
-"""Measures how long a claim takes at a backlog: `python -m bench.claims SAMPLES` prints JSON.
+"""Prints the median milliseconds of a claim of 8 tasks, which are given back after each sample.
 
-Each sample claims 8 tasks through `claims.claim` and hands them back.
+`python -m bench.claims APPLICATION_ID NAMESPACE_ID QUEUE_ID HANDLER_REF SAMPLES`
 """
 
 from __future__ import annotations
 
-import json
 import os
+import statistics
 import sys
 import time
-from typing import Any
+
+import django
 
 
-def main() -> None:
+def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str, samples: str) -> None:
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "orbit_project.settings")
-    import django
-
     django.setup()
     from tasks_app import ids
     from tasks_app.attempt_items import Claimant, Held
     from tasks_app.domain.tasks import claims, releases
     from tasks_app.states import Policy
 
-    order_json: dict[str, Any] = json.loads(sys.argv[1])
-    session_id = ids.new_id(time.time_ns() // 1000)
     claimant = Claimant(
-        application_id=order_json["application_id"],
-        namespace_id=order_json["namespace_id"],
-        queue_ids=(order_json["queue_id"],),
-        handler_refs=tuple(order_json["handler_refs"]),
+        application_id=application_id,
+        namespace_id=namespace_id,
+        queue_ids=(queue_id,),
+        handler_refs=(int(handler_ref),),
         resource_keys=True,
         policy=Policy.AGED,
-        session_id=session_id,
+        session_id=ids.new_id(time.time_ns() // 1000),
     )
     order = claims.ClaimOrder(claimant, claimant.queue_ids, limit=8)
-    times: list[float] = []
-    claimed = 0
-    for _ in range(order_json["samples"]):
+    times = []
+    for _ in range(int(samples)):
         begin = time.perf_counter()
         outcome = claims.claim(order)
         times.append((time.perf_counter() - begin) * 1000)
-        claimed += len(outcome.offers)
-        releases.release(
-            [
-                Held(offer.task.task_id, str(offer.task.attempt_id), offer.task.fencing_token, offer.task.namespace_id)
-                for offer in outcome.offers
-            ]
-        )
-    print(json.dumps({"ms": times, "claimed": claimed}))
+        tasks = [offer.task for offer in outcome.offers]
+        assert len(tasks) == order.limit, len(tasks)
+        releases.release([Held(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks])
+    print(statistics.median(times))
 
 
 if __name__ == "__main__":
-    main()
+    main(*sys.argv[1:])

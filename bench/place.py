@@ -10,14 +10,12 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import MySQLdb
 
+from orbit_project.setting_values import parse_database_url
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
-from tools.environment import clean_environ
-from tools.node import CHECKOUT, Node
-from tools.steps import run_program
+from tools.node import Node, manage
 
 BUFFER_POOL = "2G"
 
@@ -27,19 +25,17 @@ class Place:
     server: PrivateMariaDB
     directory: Path
 
-    def environ(self, **more: str) -> dict[str, str]:
-        """The environment of a process of the product."""
-        return clean_environ(
-            ORBIT_DATABASE_URL=self.server.url,
-            ORBIT_SECRET_KEY="a-long-key-that-only-benchmarks-ever-use",
-            ORBIT_LOG_FORMAT="json",
-            ORBIT_LOG_LEVEL="WARNING",
-            **more,
-        )
+    @property
+    def settings(self) -> dict[str, str]:
+        return {
+            "ORBIT_DATABASE_URL": self.server.url,
+            "ORBIT_SECRET_KEY": "a-long-key-that-only-benchmarks-ever-use",
+            "ORBIT_LOG_FORMAT": "json",
+            "ORBIT_LOG_LEVEL": "WARNING",
+        }
 
     def manage(self, *arguments: str) -> None:
-        log = self.directory / "manage.log"
-        run_program([*CHECKOUT, *arguments], environ=self.environ(), log=log, next_command="make doctor")
+        manage(self.settings, *arguments, log=self.directory / "manage.log")
 
     def credentials(self, application: str, queues: list[str]) -> dict[str, Any]:
         path = self.directory / f"{application}.json"
@@ -52,20 +48,15 @@ class Place:
 
     def connect(self) -> Any:
         """A raw connection in the session state that Orbit uses."""
-        url = urlsplit(self.server.url)
+        url = parse_database_url(self.server.url)
         connection = MySQLdb.connect(
-            host=url.hostname,
-            port=url.port,
-            user=url.username,
-            db=url.path.strip("/"),
-            charset="utf8mb4",
-            autocommit=True,
+            host=url.host, port=url.port, user=url.user, db=url.name, charset="utf8mb4", autocommit=True
         )
         connection.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         return connection
 
     def node(self, *, processes: int = 1) -> Node:
-        return Node(self.environ(), "--processes", str(processes), log_name=f"bench-node-{processes}.txt")
+        return Node(self.settings, "--processes", str(processes), log_name=f"bench-node-{processes}.txt")
 
     @contextmanager
     def metering(self, node: Node, *, tasks: int) -> Iterator[dict[str, float]]:

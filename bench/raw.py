@@ -89,10 +89,10 @@ class RawTasks:
             f" updated_at = %s WHERE task_id IN ({marks}) AND state = 'RESERVED'",
             (now, now + 30_000_000, now, *task_ids),
         )
-        self._insert_many(
+        self._insert(
             "orbit_attempt",
             ATTEMPT_COLUMNS,
-            [(task_id, task_id, 1, 1, self.queue_id, "raw", "raw", "RUNNING", now) for task_id in task_ids],
+            *[(task_id, task_id, 1, 1, self.queue_id, "raw", "raw", "RUNNING", now) for task_id in task_ids],
         )
         self._events(task_ids, "STARTED", "RUNNING", 2, now)
         run("COMMIT")
@@ -115,10 +115,10 @@ class RawTasks:
         return len(task_ids)
 
     def _events(self, task_ids: list[str], kind: str, state: str, revision: int, now: int) -> None:
-        self._insert_many(
+        self._insert(
             "orbit_event", EVENT_COLUMNS,
-            [(ids.new_id(now), self.namespace_id, task_id, self.queue_id, kind, revision, state, now, '{"attempt":1}')
-             for task_id in task_ids],
+            *[(ids.new_id(now), self.namespace_id, task_id, self.queue_id, kind, revision, state, now, '{"attempt":1}')
+              for task_id in task_ids],
         )  # fmt: skip
 
     def _counters(self, *, running: int, unfinished: int = 0) -> None:
@@ -131,10 +131,7 @@ class RawTasks:
                 (running, unfinished, identity),
             )
 
-    def _insert(self, table: str, columns: tuple[str, ...], row: tuple[Any, ...]) -> None:
-        self._insert_many(table, columns, [row])
-
-    def _insert_many(self, table: str, columns: tuple[str, ...], rows: list[tuple[Any, ...]]) -> None:
+    def _insert(self, table: str, columns: tuple[str, ...], *rows: tuple[Any, ...]) -> None:
         one = "(" + ", ".join(["%s"] * len(columns)) + ")"
         self.cursor.execute(
             f"INSERT INTO {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}",

@@ -28,13 +28,13 @@ WITH_A_NODE: dict[str, Callable[[Place, Node, Scale], Iterator[Figure]]] = {
 }
 
 
-def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], None]) -> list[Figure]:
+def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], None]) -> None:
     """Runs the named workloads on a private server and node; writes results.json and results.md to `directory`."""
     scale = QUICK if quick else FULL
     figures: list[Figure] = []
     with place() as found:
         server = f"MariaDB {found.server.version}"
-        say(f"MariaDB {found.server.version} on port {found.server.port}, {cores()} cores")
+        say(f"{server} on port {found.server.port}, {cores()} cores")
         for figure in _measure(names, scale, found):
             figures.append(figure)
             say(_line(figure))
@@ -43,7 +43,6 @@ def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], 
     data.write_text(json.dumps(_as_json(figures, server=server), indent=1) + "\n")
     table.write_text(_as_markdown(figures, server=server))
     say(f"written: {data} and {table}")
-    return figures
 
 
 def _measure(names: list[str], scale: Scale, found: Place) -> Iterator[Figure]:

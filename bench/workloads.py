@@ -7,7 +7,6 @@ import http.client
 import json
 import os
 import random
-import signal
 import statistics
 import subprocess
 import sys
@@ -25,6 +24,7 @@ from bench.place import Place, cpu_ms
 from bench.raw import PAYLOAD, RawTasks
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket, held
+from tools.environment import clean_environ
 from tools.node import Node
 from tools.steps import ROOT
 
@@ -94,12 +94,7 @@ class Tenant:
         self.credentials = place.credentials(name, ["work", "parents"])
         self.queue_id = self.credentials["queues"]["work"]
         self.connection = place.connect()
-        cursor = self.connection.cursor()
-        cursor.execute(
-            "INSERT INTO orbit_handler (namespace_id, handler, handler_version) VALUES (%s, 'bench.noop', 'v1')",
-            (self.credentials["namespace_id"],),
-        )
-        self.handler_ref = int(cursor.lastrowid)
+        self.handler_ref = self.insert("orbit_handler", "handler, handler_version", "'bench.noop', 'v1'")
         self.raw = RawTasks(self.connection, self.credentials, self.queue_id, self.handler_ref)
 
     def task(self, payload: Any) -> dict[str, Any]:
@@ -113,10 +108,21 @@ class Tenant:
     def fill(self, count: int, *, handler_ref: int = 0, **how: Any) -> None:
         backlog.fill(self.connection, self.credentials, self.queue_id, handler_ref or self.handler_ref, count, **how)
 
-    def unfinished(self) -> int:
+    def insert(self, table: str, columns: str, values: str) -> int:
+        """Add one row to the namespace; its number."""
         cursor = self.connection.cursor()
-        cursor.execute("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", (self.queue_id,))
-        return int(cursor.fetchone()[0])
+        cursor.execute(
+            f"INSERT INTO {table} (namespace_id, {columns}) VALUES (%s, {values})", [self.credentials["namespace_id"]]
+        )
+        return int(cursor.lastrowid)
+
+    def number(self, sql: str, *values: Any) -> int:
+        cursor = self.connection.cursor()
+        cursor.execute(sql, values)
+        return int(cursor.fetchone()[0] or 0)
+
+    def unfinished(self) -> int:
+        return self.number("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", self.queue_id)
 
 
 class Client:
@@ -199,17 +205,16 @@ def _ms(call: Callable[..., object], *arguments: Any) -> float:
 def _worker(
     tenant: Tenant, record: Path, *, concurrency: int, prefetch: int, queue: str = "work"
 ) -> Iterator[subprocess.Popen[bytes]]:
-    environ = tenant.place.environ(ORBIT_URL=str(tenant.url), ORBIT_CREDENTIALS_FILE=tenant.credentials["path"])
-    environ = {name: value for name, value in environ.items() if name not in ("ORBIT_DATABASE_URL", "ORBIT_SECRET_KEY")}
+    environ = clean_environ(
+        ORBIT_URL=str(tenant.url), ORBIT_CREDENTIALS_FILE=tenant.credentials["path"], PYTHONPATH=str(ROOT / "sdk")
+    )
     with (tenant.place.directory / "worker.log").open("ab") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "bench.worker", queue, str(concurrency), str(record), str(prefetch)],
-            cwd=ROOT, env={**environ, "PYTHONPATH": str(ROOT / "sdk")}, stdout=log, stderr=log,
-        )  # fmt: skip
+        command = [sys.executable, "-m", "bench.worker", queue, str(concurrency), str(record), str(prefetch)]
+        process = subprocess.Popen(command, cwd=ROOT, env=environ, stdout=log, stderr=log)
     try:
         yield process
     finally:
-        process.send_signal(signal.SIGTERM)
+        process.terminate()
         process.wait(60)
 
 
@@ -270,11 +275,6 @@ def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """One task that waits for its children: what each of them costs beside a task without a parent, and how soon the
     parent goes on after the last one. Two workers: one has the parent, the other one runs the children."""
     tenant = Tenant(place, "children", url=node.url)
-    cursor = tenant.connection.cursor()
-
-    def asked(sql: str, *values: Any) -> int:
-        cursor.execute(sql, values)
-        return int(cursor.fetchone()[0] or 0)
 
     def run() -> dict[str, float]:
         """What it takes to run what waits in the queue, a task."""
@@ -292,18 +292,18 @@ def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
         answer = tenant.client().post("/v1/tasks", json.dumps(task).encode(), key="parent", expect=201)
         parent_id = json.loads(answer)["data"]["receipt"]["task_id"]
         begun = "SELECT COUNT(*) FROM orbit_wait WHERE task_id = %s"
-        eventually(lambda: asked(begun, parent_id) == 1, timeout=600)
+        eventually(lambda: tenant.number(begun, parent_id) == 1, timeout=600)
         assert tenant.unfinished() == scale.drain
         with_parent = run()
         ended = "SELECT finished_at FROM orbit_task WHERE task_id = %s"
-        eventually(lambda: asked(ended, parent_id), timeout=60)
+        eventually(lambda: tenant.number(ended, parent_id), timeout=60)
     for what, mine in with_parent.items():
         yield Figure("children of one parent", f"{what} a task", [mine], [alone[what]], "raw: tasks without a parent")
-    last = asked("SELECT MAX(finished_at) FROM orbit_task WHERE parent_task_id = %s", parent_id)
-    back = asked("SELECT started_at FROM orbit_attempt WHERE task_id = %s AND number = 2", parent_id)
-    assert asked("SELECT attempts FROM orbit_task WHERE task_id = %s", parent_id) == 2, "it comes back once"
+    last = tenant.number("SELECT MAX(finished_at) FROM orbit_task WHERE parent_task_id = %s", parent_id)
+    back = tenant.number("SELECT started_at FROM orbit_attempt WHERE task_id = %s AND number = 2", parent_id)
+    assert tenant.number("SELECT attempts FROM orbit_task WHERE task_id = %s", parent_id) == 2, "it comes back once"
     yield Figure(f"parent goes on after the last of {scale.drain:,} children", "ms", [(back - last) / 1000])
-    took = asked(ended, parent_id) - back
+    took = tenant.number(ended, parent_id) - back
     yield Figure("and has read their results and ended", "ms", [took / 1000])
 
 
@@ -366,12 +366,7 @@ def claim(place: Place, scale: Scale) -> Iterator[Figure]:
     later, others = scale.backlogs[0], scale.backlogs[0] // 10
     large.fill(later, state="SCHEDULED", priority="9")
     yield measured(large, f"the same and {later:,} not due, priority 9")
-    cursor = keyed.connection.cursor()
-    cursor.execute(
-        "INSERT INTO orbit_resource_key (namespace_id, resource_key, held) VALUES (%s, 'busy', 1)",
-        (keyed.credentials["namespace_id"],),
-    )
-    keyed.fill(others, lane=2, resource_ref=int(cursor.lastrowid))
+    keyed.fill(others, lane=2, resource_ref=keyed.insert("orbit_resource_key", "resource_key, held", "'busy', 1"))
     keyed.fill(1_000)
     yield measured(keyed, f"1,000 ready behind {others:,} of a busy key")
     foreign.fill(others, handler_ref=foreign.handler_ref + 1_000_000)
@@ -380,20 +375,9 @@ def claim(place: Place, scale: Scale) -> Iterator[Figure]:
 
 
 def _claim_ms(tenant: Tenant, scale: Scale) -> float:
-    order = {
-        "application_id": tenant.credentials["application_id"],
-        "namespace_id": tenant.credentials["namespace_id"],
-        "queue_id": tenant.queue_id,
-        "handler_refs": [tenant.handler_ref],
-        "samples": scale.claim_samples,
-    }
-    done = subprocess.run(
-        [sys.executable, "-m", "bench.claims", json.dumps(order)],
-        cwd=ROOT, env=tenant.place.environ(), check=True, capture_output=True, text=True,
-    )  # fmt: skip
-    answer = json.loads(done.stdout)
-    assert answer["claimed"] == 8 * scale.claim_samples, answer["claimed"]
-    return float(statistics.median(answer["ms"]))
+    ids = (tenant.credentials["application_id"], tenant.credentials["namespace_id"], tenant.queue_id)
+    command = [sys.executable, "-m", "bench.claims", *ids, str(tenant.handler_ref), str(scale.claim_samples)]
+    return float(subprocess.check_output(command, cwd=ROOT, env=clean_environ(**tenant.place.settings)))
 
 
 def cores() -> int:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+
+from tests.support.python import run_python
+from tests.support.server import ROOT
 
 ASK = """
 import resource, sys
@@ -32,5 +32,5 @@ def test_a_door_has_what_it_wants_or_its_share(
     soft: int, hard: int, wanted: int, beside: int, allowed: int, raised_to: int
 ):
     asked = [str(number) for number in (soft, hard, wanted, beside)]
-    done = subprocess.run([sys.executable, "-c", ASK, *asked], capture_output=True, text=True, check=True)
+    done = run_python("-c", ASK, *asked, env={}, cwd=ROOT, timeout=60)
     assert done.stdout.split() == [str(allowed), str(raised_to)]

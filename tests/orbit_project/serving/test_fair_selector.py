@@ -10,7 +10,7 @@ import pytest
 
 from orbit_project.serving.fair_selector import FairSelector
 from orbit_project.serving.server_limits import SOCKETS_PER_TURN
-from tests.orbit_project.serving.conftest import TinyNode
+from tests.orbit_project.serving.conftest import TinyNode, head
 from tests.orbit_project.serving.test_websockets import handshake
 from tests.support.waiting import eventually
 
@@ -70,12 +70,8 @@ def test_a_socket_that_is_always_ready_hides_no_other(selector: FairSelector, re
 
 
 def test_a_connection_takes_the_turns_of_its_application(node: TinyNode) -> None:
-    request, socket_ = node.connect(), node.connect()
-    request.send(b"GET /v1/echo HTTP/1.1\r\nHost: tiny\r\nAuthorization: Bearer tenant-http\r\n\r\n")
-    request.read_reply()
-    socket_.send(handshake("/v1/socket", "Authorization: Bearer tenant-socket"))
-    socket_.read_reply()
-    eventually(lambda: {"tenant-http", "tenant-socket"} <= set(node.state()["callers"]))
-    request.close()
-    socket_.close()
-    eventually(lambda: node.state()["callers"] == ["127.0.0.1"])  # whoever asks for the state
+    node.connect(head("GET /v1/echo", token="tenant-http")).read_reply()
+    node.connect(handshake("/v1/socket", "Authorization: Bearer tenant-socket")).read_reply()
+    eventually(lambda: {"tenant-http", "tenant-socket"} <= set(node.state("callers")))
+    node.disconnect()
+    eventually(lambda: node.state("callers") == ["127.0.0.1"])  # whoever asks for the state

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
@@ -12,110 +10,74 @@ from django.db import OperationalError
 
 from orbit_project.serving.long_polls import LongPolls, parse_wait
 from tasks_app.threads import BoundedPool
-from tests.orbit_project.serving.conftest import TinyNode, seconds_of
+from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, answered, head
 from tests.support.waiting import eventually
 
 
-@pytest.fixture
-def node(start_node: Callable[..., TinyNode]) -> TinyNode:
-    """A node of its own for each test, at revision 1."""
-    return start_node()
-
-
-def wait_request(wait_ms: int, revision: int = 1, *, token: str | None = None) -> bytes:
-    credential = "" if token is None else f"Authorization: Bearer {token}\r\n"
-    return f"GET /v1/wait?wait_ms={wait_ms}&revision={revision} HTTP/1.1\r\nHost: tiny\r\n{credential}\r\n".encode()
+def poll(node: TinyNode, token: str | None = None, *, wait_ms: int = 25_000, revision: int = 1) -> RawConnection:
+    """A long poll. A new node is at revision 1, and a connection gives up reading before 25 s are over."""
+    return node.connect(head(f"GET /v1/wait?wait_ms={wait_ms}&revision={revision}", token=token))
 
 
 def test_newer_state_is_answered_at_once(node: TinyNode) -> None:
-    assert seconds_of(lambda: node.get("/v1/wait?wait_ms=20000&revision=0")) < 5
+    assert poll(node, revision=0).read_reply().json["final"] is False
 
 
 def test_wait_ends_with_its_time_and_the_current_state(node: TinyNode) -> None:
-    begin = time.monotonic()
-    reply = node.get("/v1/wait?wait_ms=600&revision=1")
+    revision, begin = node.state("revision"), time.monotonic()
+    reply = poll(node, wait_ms=600, revision=revision).read_reply()
     assert time.monotonic() - begin >= 0.6
-    assert reply.json == {"revision": 1, "final": True}
+    assert reply.json == {"revision": revision, "final": True}
     assert reply.header("X-Orbit-Wait") is None
 
 
-def test_hint_of_this_node_ends_the_wait(node: TinyNode) -> None:
-    connection = node.connect()
-    connection.send(wait_request(20_000))
-    eventually(lambda: node.state()["calls"] == 1)
-    node.get("/change?hint=1")
+@pytest.mark.parametrize("change", ["/change?hint=1", "/change"], ids=["on this node", "on another node"])
+def test_change_ends_the_wait(node: TinyNode, change: str) -> None:
+    revision, calls = node.state("revision"), node.state("calls")
+    connection = poll(node, revision=revision)
+    node.await_calls(calls + 1)
+    node.get(change)
     reply = connection.read_reply()
-    assert reply.json == {"revision": 2, "final": False}
+    assert reply.json == {"revision": revision + 1, "final": False}
     assert reply.header("X-Orbit-Wait") is None
 
 
-def test_change_on_another_node_is_seen_without_a_hint(node: TinyNode) -> None:
-    connection = node.connect()
-    connection.send(wait_request(20_000))
-    eventually(lambda: node.state()["calls"] == 1)
-    node.get("/change")
-    assert connection.read_reply().json["revision"] == 2
-
-
-def test_a_hundred_waiters_hold_no_thread(start_node: Callable[..., TinyNode]) -> None:
+def test_a_hundred_waiters_hold_no_thread(start_node: StartNode) -> None:
     node = start_node(threads=2, API_WAITING_PER_THREAD=100)
-    waiters = [node.connect() for _ in range(100)]
-    for waiter in waiters:
-        waiter.send(wait_request(25_000))
-    eventually(lambda: node.state()["calls"] == 100)
+    waiters = [poll(node) for _ in range(100)]
+    node.await_calls(100)
     assert node.get("/v1/echo").status == 200
     node.get("/change?hint=1")
     assert {waiter.read_reply().json["revision"] for waiter in waiters} == {2}
 
 
-def test_past_the_bound_a_wait_is_answered_at_once(start_node: Callable[..., TinyNode]) -> None:
-    node = start_node(LONG_POLLS_MAX=1)
-    first = node.connect()
-    first.send(wait_request(20_000))
-    eventually(lambda: node.state()["calls"] == 1)
-    assert seconds_of(lambda: node.get("/v1/wait?wait_ms=20000&revision=1")) < 5
-
-
-def test_one_tenant_cannot_take_all_the_room_for_waiting(start_node: Callable[..., TinyNode]) -> None:
+def test_one_tenant_cannot_take_all_the_room_for_waiting(start_node: StartNode) -> None:
     node = start_node(LONG_POLLS_MAX=4)
-    path = "/v1/wait?wait_ms=20000&revision=1"
-    greedy = [node.connect() for _ in range(3)]
-    for connection in greedy:
-        connection.send(wait_request(20_000, token="tenant-a"))
-    eventually(lambda: node.state()["calls"] == 3)
-    assert seconds_of(lambda: node.get(path, Authorization="Bearer tenant-a")) < 10
-    other = node.connect()
-    other.send(wait_request(20_000, token="tenant-b"))
-    eventually(lambda: node.state()["calls"] == 5)
+    for _ in range(3):
+        poll(node, "tenant-a")
+    node.await_calls(3)
+    assert poll(node, "tenant-a").read_reply().json["revision"] == 1
+    other = poll(node, "tenant-b")
+    node.await_calls(5)
     node.get("/change?hint=1")
     assert other.read_reply().json["revision"] == 2  # it waited for that
 
 
-def test_client_that_leaves_is_forgotten(start_node: Callable[..., TinyNode]) -> None:
+def test_past_the_bound_a_wait_is_answered_at_once_until_a_client_leaves(start_node: StartNode) -> None:
     node = start_node(LONG_POLLS_MAX=1)
-    first = node.connect()
-    first.send(wait_request(20_000))
-    eventually(lambda: node.state()["calls"] == 1)
+    first = poll(node)
+    node.await_calls(1)
+    reply = poll(node, "tenant-a").read_reply()
+    assert (reply.json, reply.header("X-Orbit-Wait")) == ({"revision": 1, "final": False}, None)
     first.close()
-    second = node.connect()
-
-    def waits() -> bool:
-        second.send(wait_request(20_000))
-        second.socket.settimeout(0.3)
-        try:
-            second.read_reply()
-        except TimeoutError:
-            return True
-        return False
-
-    eventually(waits)
+    eventually(lambda: poll(node, wait_ms=300).read_reply().json["final"], 20)
 
 
-def test_drain_answers_the_waiters_at_once(node: TinyNode) -> None:
-    waiters = [node.connect() for _ in range(5)]
-    for waiter in waiters:
-        waiter.send(wait_request(25_000))
-    eventually(lambda: node.state()["calls"] == 5)
+def test_drain_answers_the_waiters_at_once(start_node: StartNode) -> None:
+    node = start_node()
+    waiters = [poll(node) for _ in range(5)]
+    node.await_calls(5)
+    node.get("/state")  # by now the last one is held too
     node.terminate()
     for waiter in waiters:
         reply = waiter.read_reply()
@@ -124,24 +86,13 @@ def test_drain_answers_the_waiters_at_once(node: TinyNode) -> None:
     assert node.process.wait(20) == 0
 
 
-def test_busy_subject_does_not_run_the_request_for_every_change(node: TinyNode) -> None:
+def test_busy_subject_does_not_run_the_request_for_every_change(start_node: StartNode) -> None:
     """A waiter whose view sees nothing new is run again at most every tenth of a second."""
-    connection = node.connect()
-    connection.send(wait_request(1500, revision=10_000))
-    eventually(lambda: node.state()["calls"] == 1)
-    stop = threading.Event()
-
-    def change() -> None:
-        while not stop.is_set():
-            node.get("/change?hint=1")
-
-    changer = threading.Thread(target=change)
-    changer.start()
-    connection.read_reply()
-    stop.set()
-    changer.join()
-    state = node.state()
-    assert state["calls"] <= 20 < state["revision"]
+    node = start_node()
+    connection = poll(node, wait_ms=1500, revision=10_000)
+    while not answered([connection]):
+        node.get("/change?hint=1")
+    assert 2 < node.state("calls") <= 20 < node.state("revision")
 
 
 async def test_outage_is_logged_when_it_begins_and_when_it_ends_however_often_is_polled(monkeypatch, caplog) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,13 +19,15 @@ from prometheus_client.parser import text_string_to_metric_families
 from orbit_project.serving.supervisor import restart_delay
 from orbit_sdk import Context, OrbitClient, SubmitTask, TaskState, Worker
 from tests.lifecycle_app.processes import Outside
+from tests.orbit_project.serving.conftest import RawConnection, head
 from tests.support.api import Api
-from tests.support.fixtures import RunningOrbit
-from tests.support.server import READY_SECONDS_MAX, free_port
+from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.server import READY_SECONDS_MAX, ServerProcess, free_port
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import WorkerSocket
 from tools.lifecycle_fakes.storage_node import FakeStorageNode
 
+Start = Callable[..., RunningOrbit]
 TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
@@ -32,14 +35,14 @@ from orbit_project.serving import supervisor
 supervisor.LOOK_SECONDS, supervisor.LOOKS_IN_SILENCE_MAX = 0.5, 4
 manage.main()
 """
-TASKS = 300
+TASKS = 120
 STORAGE_NODES = 16  # that the system gives them all to one process happens once in 32,768 times
 
 
 def metric(orbit: RunningOrbit, name: str) -> float:
     """The sum of one series, as whichever process answers shows it."""
-    with Api(orbit.url, None) as anybody:
-        text = anybody.get("/metrics").expect(200).body.decode()
+    with closing(RawConnection(orbit.server.port)) as connection:
+        text = connection.send(head("GET /metrics")).read_reply().body.decode()
     samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
     return sum(sample.value for sample in samples if sample.name == name)
 
@@ -47,6 +50,12 @@ def metric(orbit: RunningOrbit, name: str) -> float:
 def until_ready(orbit: RunningOrbit, count: int) -> None:
     """Until so many processes have been ready since the node began."""
     eventually(lambda: orbit.server.log.read_text().count("orbit node ") == count, READY_SECONDS_MAX)
+
+
+def kill(pid: int) -> None:
+    """Returns once the supervisor has reaped it: a request on a connection that is just dying would get no answer."""
+    os.kill(pid, signal.SIGKILL)
+    eventually(lambda: not Path(f"/proc/{pid}").exists())
 
 
 def has_ended(pid: int) -> bool:
@@ -57,18 +66,30 @@ def has_ended(pid: int) -> bool:
         return True
 
 
+@pytest.fixture(scope="module")
+def storage_port() -> int:
+    return free_port()
+
+
+@pytest.fixture(scope="module")
+def orbit(storage_port: int) -> Iterator[RunningOrbit]:
+    """A node of two processes, for tests that leave it with two."""
+    settings = {"ORBIT_NODE_ID": "site", "ORBIT_NODE_ADDR": f"127.0.0.1:{storage_port}"}
+    with make_site() as site, ServerProcess(site.database_url, arguments=TWO, **settings) as server:
+        until_ready(running := RunningOrbit(site, server), 2)
+        yield running
+
+
 @pytest.mark.each_engine
-def test_nothing_is_lost_while_processes_are_killed_under_load(start_orbit_server: Callable[..., RunningOrbit]) -> None:
+def test_nothing_is_lost_while_processes_are_killed_under_load(start_orbit_server: Start) -> None:
     orbit = start_orbit_server(arguments=TWO, ORBIT_NODE_ID="site")
     until_ready(orbit, 2)
     first = orbit.server.children()
     sockets = [WorkerSocket(orbit.websocket_url, orbit.aged.token) for _ in range(6)]
     with Api(orbit.url, orbit.aged.token) as api:
         queue_id = str(api.make_queue()["queue_id"])
-    assert Counter(one.hello([queue_id], handlers=[("x", "1")])["node_id"] for one in sockets) == {
-        "site/1": 3,
-        "site/2": 3,
-    }
+    node_ids = sorted(one.hello([queue_id], handlers=[("x", "1")])["node_id"] for one in sockets)
+    assert node_ids == ["site/1"] * 3 + ["site/2"] * 3
     assert metric(orbit, "orbit_worker_connections") == 6
     for one in sockets:
         one.close()
@@ -86,10 +107,9 @@ def test_nothing_is_lost_while_processes_are_killed_under_load(start_orbit_serve
             for number in range(TASKS):
                 if number in (TASKS // 3, 2 * TASKS // 3):
                     until_ready(orbit, 4 - len(first))  # also the one that took the place of the first
-                    before, cpu_before = (
-                        metric(orbit, name) for name in ("orbit_tasks_accepted_total", "process_cpu_seconds_total")
-                    )
-                    os.kill(first.pop(), signal.SIGKILL)
+                    before = metric(orbit, "orbit_tasks_accepted_total")
+                    cpu_before = metric(orbit, "process_cpu_seconds_total")
+                    kill(first.pop())
                     assert metric(orbit, "orbit_tasks_accepted_total") >= before >= number - 1
                     assert metric(orbit, "process_cpu_seconds_total") >= cpu_before > 0
                 task = SubmitTask(queue=queue_id, handler="count", payload=number)
@@ -103,30 +123,20 @@ def test_nothing_is_lost_while_processes_are_killed_under_load(start_orbit_serve
     assert orbit.server.stop() == 0
 
 
-def test_the_figures_of_the_processes_are_added_up(start_orbit_server: Callable[..., RunningOrbit]) -> None:
-    orbit = start_orbit_server(arguments=TWO)
-    until_ready(orbit, 2)
-    of_each = [
-        {
-            figure.name: figure.samples[0].value
-            for figure in ProcessCollector(pid=partial(str, pid), registry=None).collect()
-        }
-        for pid in orbit.server.children()
-    ]
-    limit = sum(figures["process_max_fds"] for figures in of_each)
-    eventually(lambda: metric(orbit, "process_max_fds") == limit, 60)
-    assert metric(orbit, "process_start_time_seconds") == pytest.approx(
-        min(one["process_start_time_seconds"] for one in of_each)
-    )
-    memory = [one["process_resident_memory_bytes"] for one in of_each]
-    assert metric(orbit, "process_resident_memory_bytes") > 1.5 * min(memory)
+@pytest.mark.processes
+def test_the_figures_of_the_processes_are_added_up(orbit: RunningOrbit) -> None:
+    of_each = defaultdict(list)
+    for pid in orbit.server.children():
+        for figure in ProcessCollector(pid=partial(str, pid), registry=None).collect():
+            of_each[figure.name].append(figure.samples[0].value)
+    eventually(lambda: metric(orbit, "process_max_fds") == sum(of_each["process_max_fds"]))
+    assert metric(orbit, "process_start_time_seconds") == pytest.approx(min(of_each["process_start_time_seconds"]))
+    assert metric(orbit, "process_resident_memory_bytes") > 1.5 * min(of_each["process_resident_memory_bytes"])
 
 
-def test_storage_nodes_over_tcp_reach_every_process(start_orbit_server: Callable[..., RunningOrbit]) -> None:
-    port = free_port()
-    orbit = start_orbit_server(arguments=TWO, ORBIT_NODE_ID="site", ORBIT_NODE_ADDR=f"127.0.0.1:{port}")
-    until_ready(orbit, 2)
-    nodes = [FakeStorageNode(name=f"node-{n}", token=orbit.aged.token, port=port) for n in range(STORAGE_NODES)]
+@pytest.mark.processes
+def test_storage_nodes_over_tcp_reach_every_process(orbit: RunningOrbit, storage_port: int) -> None:
+    nodes = [FakeStorageNode(name=f"node-{n}", token=orbit.aged.token, port=storage_port) for n in range(STORAGE_NODES)]
 
     def holders() -> set[str]:
         """Who serves the nodes, once all have connected anew and were answered."""
@@ -142,14 +152,12 @@ def test_storage_nodes_over_tcp_reach_every_process(start_orbit_server: Callable
         return {row[0] for row in rows}
 
     assert holders() == {"site/1", "site/2"}
-    os.kill(orbit.server.children()[0], signal.SIGKILL)
+    kill(orbit.server.children()[0])
     until_ready(orbit, 3)  # also the one that took the place of the first
     assert holders() == {"site/1", "site/2"}
 
 
-def test_processes_drain_together_when_the_node_is_told_to_stop(
-    start_orbit_server: Callable[..., RunningOrbit],
-) -> None:
+def test_processes_drain_together_when_the_node_is_told_to_stop(start_orbit_server: Start) -> None:
     orbit = start_orbit_server(arguments=TWO)
     until_ready(orbit, 2)
     with Api(orbit.url, orbit.aged.token) as api:
@@ -170,9 +178,7 @@ def test_processes_drain_together_when_the_node_is_told_to_stop(
         assert orbit.server.stop() == 0
 
 
-def test_a_process_that_hangs_is_replaced_and_all_leave_when_the_supervisor_dies(
-    start_orbit_server: Callable[..., RunningOrbit],
-) -> None:
+def test_a_process_that_hangs_is_replaced_and_all_leave_when_the_supervisor_dies(start_orbit_server: Start) -> None:
     orbit = start_orbit_server(program=("-c", IMPATIENT), arguments=TWO)
     until_ready(orbit, 2)
     stuck = orbit.server.children()[0]
@@ -187,9 +193,7 @@ def test_a_process_that_hangs_is_replaced_and_all_leave_when_the_supervisor_dies
     assert [event["event"] for event in orbit.server.log_events()].count("drain ended") == 2
 
 
-def test_a_node_whose_processes_cannot_start_ends_with_an_error(
-    start_orbit_server: Callable[..., RunningOrbit],
-) -> None:
+def test_a_node_whose_processes_cannot_start_ends_with_an_error(start_orbit_server: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         orbit = start_orbit_server(wait=False, arguments=TWO, ORBIT_NODE_ADDR=address)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -16,8 +17,7 @@ from orbit_project.serving.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind,
 from tasks_app import overload
 from tasks_app.overload import Use, processor_times
 from tasks_app.threads import PoolSaturated
-from tests.orbit_project.serving.conftest import TinyNode
-from tests.support.waiting import eventually
+from tests.orbit_project.serving.conftest import StartNode, head
 
 LATE = LOOK_SECONDS + 0.02
 
@@ -156,27 +156,22 @@ async def test_work_that_was_taken_back_is_never_done(throttle: Throttle) -> Non
     assert done == []
 
 
-def test_beside_a_flood_that_makes_the_loop_late_everybody_is_served(start_node: Callable[..., TinyNode]) -> None:
+def test_beside_a_flood_that_makes_the_loop_late_everybody_is_served(start_node: StartNode) -> None:
     """Also the flooding tenant's own worker, at once, and all of its requests when the node drains."""
     node = start_node(LATE_SECONDS=-1)  # always late, however fast the machine is
     busy = {"Authorization": "Bearer tenant-busy"}
     with connect(f"{node.ws_url}/v1/socket", additional_headers=busy, proxy=None) as socket:
         for number in range(9):
-            node.get("/v1/echo", Authorization=f"Bearer tenant-{number}")
+            node.get("/v1/echo", token=f"tenant-{number}")
         for _ in range(4):
-            node.get("/v1/compute", **busy)
-        calls = node.state()["calls"]
-        waiting = [node.connect() for _ in range(90)]
-        for connection in waiting:
-            connection.send(b"GET /v1/echo HTTP/1.1\r\nHost: tiny\r\nAuthorization: Bearer tenant-busy\r\n\r\n")
+            node.get("/v1/compute", token="tenant-busy")
+        calls = node.state("calls")
+        waiting = [node.connect(head("GET /v1/echo", token="tenant-busy")) for _ in range(90)]
         for _ in waiting:
             socket.send("step")
             assert socket.recv(20) == "step"
-    assert node.get("/v1/echo", Authorization="Bearer tenant-0").status == 200
-    assert node.state()["calls"] - calls < len(waiting), "they came before, and still wait"
-    told = eventually(lambda: [line for line in node.lines if "slowed down" in line])
-    assert all("tenant-busy" in line for line in told)
+    assert node.get("/v1/echo", token="tenant-0").status == 200
+    assert node.state("calls") - calls < len(waiting), "they came before, and still wait"
+    assert set(re.findall(r"slowed down .*caller=(\S+)", node.log)) == {"tenant-busy"}
     node.terminate()
-    for connection in waiting:
-        assert connection.read_reply().status == 200
-        connection.close()
+    assert {connection.read_reply().status for connection in waiting} == {200}

@@ -3,69 +3,46 @@
 from __future__ import annotations
 
 import base64
-import json
 import os
 import socket
 import struct
 import time
-from collections.abc import Callable
 
 import pytest
-from websockets.exceptions import InvalidStatus
+from websockets.frames import Close, Frame, Opcode
 from websockets.sync.client import connect
 
-from tasks_app import limits
-from tests.orbit_project.serving.conftest import RawConnection, TinyNode, trickling
+from tasks_app.limits import FRAME_BYTES_MAX
+from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head, trickling
 from tests.support.waiting import eventually
 
 
 def handshake(path: str, *lines: str) -> bytes:
     key = base64.b64encode(os.urandom(16)).decode()
-    head = [
-        f"GET {path} HTTP/1.1",
-        "Host: tiny",
-        "Upgrade: websocket",
-        "Connection: Upgrade",
-        f"Sec-WebSocket-Key: {key}",
-        "Sec-WebSocket-Version: 13",
-        *lines,
-    ]
-    return "\r\n".join(head).encode() + b"\r\n\r\n"
+    upgrade = ("Upgrade: websocket", "Connection: Upgrade", f"Sec-WebSocket-Key: {key}", "Sec-WebSocket-Version: 13")
+    return head(f"GET {path}", *upgrade, *lines)
 
 
 def frame(payload: bytes, opcode: int = 1, *, final: bool = True, length: int | None = None) -> bytes:
-    """A masked frame (with a mask of zeros); `length` lets its header lie."""
-    announced = len(payload) if length is None else length
-    first = (0x80 if final else 0) | opcode
-    if announced < 126:
-        head = struct.pack("!BB", first, 0x80 | announced)
-    elif announced < 65536:
-        head = struct.pack("!BBH", first, 0x80 | 126, announced)
-    else:
-        head = struct.pack("!BBQ", first, 0x80 | 127, announced)
-    return head + b"\0\0\0\0" + payload
+    """A masked frame (with a mask of zeros). With `length` its header announces more than there is."""
+    data = Frame(Opcode(opcode), payload.ljust(length or 0), fin=final).serialize(mask=False)
+    header = data[: len(data) - (length or len(payload))]
+    return bytes([header[0], header[1] | 0x80]) + header[2:] + b"\0\0\0\0" + payload
 
 
 def opened(node: TinyNode, path: str, **options: int) -> RawConnection:
-    connection = node.connect(**options)
-    connection.send(handshake(path))
+    connection = node.connect(handshake(path), **options)
     assert connection.read_reply().status == 101
     return connection
 
 
-def read_close(connection: RawConnection) -> tuple[int, str]:
-    """The code and reason of the close frame, past whatever was sent before it."""
-    data = connection.read_until_closed()
-    while data:
-        opcode, length, start = data[0] & 15, data[1] & 127, 2
-        if length == 126:
-            length, start = struct.unpack("!H", data[2:4])[0], 4
-        elif length == 127:
-            length, start = struct.unpack("!Q", data[2:10])[0], 10
-        body, data = data[start : start + length], data[start + length :]
-        if opcode == 8:
-            return struct.unpack("!H", body[:2])[0], body[2:].decode()
-    raise AssertionError("the connection ended without a close frame")
+def read_close(connection: RawConnection) -> Close:
+    """The close frame, past the pings that may have come before it."""
+    while True:
+        first, length = connection.read(2)
+        payload = connection.read(length)
+        if first == 0x80 | Opcode.CLOSE:
+            return Close.parse(payload)
 
 
 # -- Handshakes
@@ -86,16 +63,9 @@ def read_close(connection: RawConnection) -> tuple[int, str]:
 def test_close_before_accept_is_a_status_with_the_envelope(
     node: TinyNode, close_code: int, status: int, code: str
 ) -> None:
-    with pytest.raises(InvalidStatus) as refusal:
-        connect(f"{node.ws_url}/v1/deny/{close_code}")
-    response = refusal.value.response
-    assert response.status_code == status
-    assert json.loads(response.body)["error"]["code"] == code
-    assert response.headers["Content-Type"] == "application/json"
-    if status == 401:
-        assert response.headers["WWW-Authenticate"].startswith("Bearer")
-    if status == 503:
-        assert response.headers["Retry-After"] == "1"
+    reply = node.ask(handshake(f"/v1/deny/{close_code}"))
+    reply.assert_refusal(status, code)
+    assert (reply.header("WWW-Authenticate") or "").startswith("Bearer") == (status == 401)
 
 
 @pytest.mark.parametrize(
@@ -109,24 +79,16 @@ def test_close_before_accept_is_a_status_with_the_envelope(
     ],
 )
 def test_handshake_that_is_not_valid_is_refused_with_the_envelope(node: TinyNode, data: bytes, status: int) -> None:
-    connection = node.connect()
-    connection.send(data)
-    reply = connection.read_reply()
-    assert reply.status == status
-    assert reply.json["error"]["code"] == "INVALID_ARGUMENT"
+    node.ask(data).assert_refusal(status, "INVALID_ARGUMENT")
 
 
-def test_application_that_does_not_decide_is_503_after_the_handshake_time(start_node: Callable[..., TinyNode]) -> None:
+def test_application_that_does_not_decide_is_503_after_the_handshake_time(start_node: StartNode) -> None:
     node = start_node(HANDSHAKE_SECONDS=1)
-    connection = node.connect()
-    connection.send(handshake("/v1/stuck"))
-    assert connection.read_reply().status == 503
+    assert node.ask(handshake("/v1/stuck")).status == 503
 
 
 def test_application_that_fails_in_the_handshake_is_500(node: TinyNode) -> None:
-    connection = node.connect()
-    connection.send(handshake("/v1/fail"))
-    assert connection.read_reply().status == 500
+    assert node.ask(handshake("/v1/fail")).status == 500
 
 
 def test_subprotocol_is_agreed_on_and_compression_is_not(node: TinyNode) -> None:
@@ -138,84 +100,64 @@ def test_subprotocol_is_agreed_on_and_compression_is_not(node: TinyNode) -> None
 
 
 def test_daphne_header_does_not_reach_the_application(node: TinyNode) -> None:
-    with connect(f"{node.ws_url}/v1/echo", additional_headers={"Daphne-Root-Path": "/x", "X-Good": "1"}) as websocket:
-        websocket.send("address?")
-        answer = json.loads(websocket.recv())
-    assert "x-good" in answer["headers"]
-    assert "daphne-root-path" not in answer["headers"]
+    headers = {"Daphne-Root-Path": "/x", "X-Good": "1"}
+    with connect(f"{node.ws_url}/v1/headers", additional_headers=headers) as websocket:
+        websocket.send("?")
+        names = websocket.recv().split()
+    assert "x-good" in names
+    assert "daphne-root-path" not in names
 
 
 # -- Frames
 
 
-def test_message_at_the_limit_passes(node: TinyNode) -> None:
-    with connect(f"{node.ws_url}/v1/echo", max_size=None) as websocket:
-        websocket.send("x" * limits.FRAME_BYTES_MAX)
-        assert len(websocket.recv()) == limits.FRAME_BYTES_MAX
+@pytest.mark.parametrize(("path", "limit"), [("/v1/echo", FRAME_BYTES_MAX), ("/v1/echo/wide", FRAME_BYTES_MAX + 5)])
+def test_message_at_the_limit_of_its_path_passes_and_a_longer_one_is_1009_before_it_arrives(
+    node: TinyNode, path: str, limit: int
+) -> None:
+    with connect(node.ws_url + path, max_size=None) as websocket:
+        for message in ("x" * limit, b"x" * limit):
+            websocket.send(message)
+            assert websocket.recv() == message
+    assert read_close(opened(node, path).send(frame(b"x", length=limit + 1))).code == 1009
 
 
-def test_frame_beyond_the_limit_is_1009_before_it_arrives(node: TinyNode) -> None:
-    connection = opened(node, "/v1/echo")
-    connection.send(frame(b"x", length=limits.FRAME_BYTES_MAX + 1))
-    assert read_close(connection)[0] == 1009
-
-
-def test_a_path_may_have_a_limit_of_its_own(node: TinyNode) -> None:
-    at_most = limits.FRAME_BYTES_MAX + 5
-    with connect(f"{node.ws_url}/v1/echo/wide", max_size=None) as websocket:
-        websocket.send(b"x" * at_most)
-        assert len(websocket.recv()) == at_most
-    connection = opened(node, "/v1/echo/wide")
-    connection.send(frame(b"x", opcode=2, length=at_most + 1))
-    assert read_close(connection)[0] == 1009
-
-
-def test_message_beyond_the_limit_in_fragments_is_1009(node: TinyNode) -> None:
-    connection = opened(node, "/v1/echo")
-    connection.send(frame(b"x" * 1024, final=False))
-    for _ in range(1023):
-        connection.send(frame(b"x" * 1024, opcode=0, final=False))
-    connection.send(frame(b"x", opcode=0, final=True))
-    assert read_close(connection)[0] == 1009
-
-
-def test_text_that_is_not_utf8_is_1007(node: TinyNode) -> None:
-    connection = opened(node, "/v1/echo")
-    connection.send(frame(b"\xff\xfe"))
-    assert read_close(connection)[0] == 1007
-
-
-def test_unmasked_frame_is_a_protocol_error(node: TinyNode) -> None:
-    connection = opened(node, "/v1/echo")
-    connection.send(b"\x81\x01x")
-    assert read_close(connection)[0] == 1002
+@pytest.mark.parametrize(
+    ("data", "code"),
+    [
+        (frame(b"x" * 1024, final=False) + frame(b"x" * 1024, 0, final=False) * 1023 + frame(b"x", 0), 1009),
+        (frame(b"\xff\xfe"), 1007),
+        (b"\x81\x01x", 1002),
+    ],
+    ids=["too long in fragments", "text that is not UTF-8", "not masked"],
+)
+def test_message_that_breaks_the_protocol_ends_the_connection(node: TinyNode, data: bytes, code: int) -> None:
+    assert read_close(opened(node, "/v1/echo").send(data)).code == code
 
 
 @pytest.mark.parametrize("code", [1000, 1012, 4400, 4409, 4429])
 def test_application_closes_with_any_code_and_reason(node: TinyNode, code: int) -> None:
-    connection = opened(node, f"/v1/close/{code}")
-    connection.send(frame(b"go"))
-    assert read_close(connection) == (code, "asked")
+    assert read_close(opened(node, f"/v1/close/{code}").send(frame(b"go"))) == Close(code, "asked")
 
 
 # -- Silence and pings (monotonic, by whole frames)
 
 
-def test_silent_connection_is_closed_with_4408(start_node: Callable[..., TinyNode]) -> None:
+def test_silent_connection_is_closed_with_4408(start_node: StartNode) -> None:
     node = start_node(silence=1, TICK_SECONDS=0.1)
     connection = opened(node, "/v1/echo")
-    assert read_close(connection)[0] == 4408
+    assert read_close(connection).code == 4408
+    assert connection.read_until_closed() == b""  # although it does not answer the close frame
 
 
-def test_frame_that_trickles_in_is_no_sign_of_life(start_node: Callable[..., TinyNode]) -> None:
+def test_frame_that_trickles_in_is_no_sign_of_life(start_node: StartNode) -> None:
     node = start_node(silence=1, TICK_SECONDS=0.1)
-    connection = opened(node, "/v1/echo")
-    connection.send(frame(b"x", length=100_000))
+    connection = opened(node, "/v1/echo").send(frame(b"x", length=100_000))
     with trickling(connection, b"x"):
-        assert read_close(connection)[0] == 4408
+        assert read_close(connection).code == 4408
 
 
-def test_pongs_alone_keep_a_connection_open(start_node: Callable[..., TinyNode]) -> None:
+def test_pongs_alone_keep_a_connection_open(start_node: StartNode) -> None:
     """The client library answers pings by itself; nothing else is sent for three silences."""
     node = start_node(silence=1, PING_SECONDS=0.3, TICK_SECONDS=0.1)
     with connect(f"{node.ws_url}/v1/echo") as websocket:
@@ -229,28 +171,25 @@ def test_pongs_alone_keep_a_connection_open(start_node: Callable[..., TinyNode])
 
 
 def test_sender_waits_for_a_slow_reader_and_memory_stays_flat(node: TinyNode) -> None:
-    before = node.state()["rss_kib"]
-    connection = opened(node, "/v1/flood/1000", receive_buffer=4096)  # 64 MiB
-    eventually(lambda: node.state()["rss_kib"] > 0)
-    assert node.state()["rss_kib"] - before < 10_000
-    connection.close()
+    before = node.state("rss_kib")
+    opened(node, "/v1/flood/1000", receive_buffer=4096)  # 64 MiB
+    eventually(lambda: node.state("rss_kib") > 0)
+    assert node.state("rss_kib") - before < 10_000
 
 
-def test_reader_that_stops_is_cut_after_the_time_for_unsent_data(start_node: Callable[..., TinyNode]) -> None:
+def test_reader_that_stops_is_cut_after_the_time_for_unsent_data(start_node: StartNode) -> None:
     node = start_node(UNSENT_SECONDS_MAX=1, TICK_SECONDS=0.1)
     connection = opened(node, "/v1/flood/1000", receive_buffer=4096)
     begin = time.monotonic()
-    eventually(lambda: any("unsent data for too long" in line for line in node.lines))
+    node.await_line("unsent data for too long")
     assert time.monotonic() - begin < 10
-    data = connection.read_until_closed()
-    assert len(data) < 64 * 1024 * 1024
+    assert len(connection.read_until_closed()) < 64 * 1024 * 1024
 
 
-def test_reader_that_stops_is_cut_at_the_limit_of_unsent_bytes(start_node: Callable[..., TinyNode]) -> None:
+def test_reader_that_stops_is_cut_at_the_limit_of_unsent_bytes(start_node: StartNode) -> None:
     node = start_node(UNSENT_SECONDS_MAX=600)
-    connection = opened(node, "/v1/pour/200", receive_buffer=4096)  # 12.5 MiB from senders that do not wait
-    eventually(lambda: any("too much unsent data" in line for line in node.lines))
-    connection.close()
+    opened(node, "/v1/pour/200", receive_buffer=4096)  # 12.5 MiB from senders that do not wait
+    node.await_line("too much unsent data")
 
 
 def test_steady_reader_gets_everything_however_much_it_is(node: TinyNode) -> None:
@@ -258,31 +197,16 @@ def test_steady_reader_gets_everything_however_much_it_is(node: TinyNode) -> Non
         assert sum(len(websocket.recv()) for _ in range(300)) == 300 * 65536
 
 
-def test_flood_of_frames_to_an_application_that_does_not_read_stays_bounded(node: TinyNode) -> None:
-    """The queue to the application has no bound of its own; reading stops instead."""
-    before = node.state()["rss_kib"]
-    connection = opened(node, "/v1/lazy/30")
-    connection.socket.settimeout(1)
-    sent = 0
-    with pytest.raises(TimeoutError):
-        for _ in range(1000):
-            connection.send(frame(b"x" * 65536))
-            sent += 1
-    assert sent < 300
-    assert node.state()["rss_kib"] - before < 20_000
-    connection.close()
-
-
-def test_a_few_large_frames_that_the_application_does_not_take_stop_the_reading_too(node: TinyNode) -> None:
-    """64 frames of 1 MiB would be 64 MiB for one connection: bytes count as well as frames."""
-    before = node.state()["rss_kib"]
-    connection = opened(node, "/v1/lazy/30")
+@pytest.mark.parametrize(("count", "size"), [(300, 65536), (64, FRAME_BYTES_MAX)])
+def test_reading_stops_while_the_application_does_not_take_the_frames(node: TinyNode, count: int, size: int) -> None:
+    """The queue to the application has no bound of its own. Bytes count as well as frames: 64 could be 64 MiB."""
+    before = node.state("rss_kib")
+    connection, data = opened(node, "/v1/lazy/30"), frame(b"x" * size)
     connection.socket.settimeout(1)
     with pytest.raises(TimeoutError):
-        for _ in range(64):
-            connection.send(frame(b"x" * limits.FRAME_BYTES_MAX))
-    assert node.state()["rss_kib"] - before < 20_000
-    connection.close()
+        for _ in range(count):
+            connection.send(data)
+    assert node.state("rss_kib") - before < 20_000
 
 
 def test_reading_goes_on_when_the_application_has_caught_up(node: TinyNode) -> None:
@@ -293,19 +217,16 @@ def test_reading_goes_on_when_the_application_has_caught_up(node: TinyNode) -> N
 
 
 def test_closed_socket_ends_its_application_quietly(node: TinyNode) -> None:
-    before = len(node.lines)
-    connection = opened(node, "/v1/flood/1000", receive_buffer=4096)
-    connection.close()
+    before = len(node.log)
+    opened(node, "/v1/flood/1000", receive_buffer=4096).close()
     assert node.get("/v1/echo").status == 200
-    assert not any("failed" in line for line in node.lines[before:])
+    assert "failed" not in node.log[before:]
 
 
 def test_peer_that_vanishes_while_written_to_does_not_fail_the_application(node: TinyNode) -> None:
-    before = len(node.lines)
-    connection = opened(node, "/v1/echo")
-    for _ in range(50):
-        connection.send(frame(b"x" * 60_000))
+    before = len(node.log)
+    connection = opened(node, "/v1/echo").send(frame(b"x" * 60_000) * 50)
     connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset, no goodbye
     connection.close()
     assert node.get("/v1/echo").status == 200
-    assert not any("failed" in line for line in node.lines[before:])
+    assert "failed" not in node.log[before:]

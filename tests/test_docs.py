@@ -24,7 +24,6 @@ DOCS = ROOT / "docs"
 DEPLOY = DOCS / "deploy"
 HTTP_API = (DOCS / "http-api.md").read_text()
 WORKER_PROTOCOL = (DOCS / "worker-protocol.md").read_text()
-WAIT_SECONDS = 60
 
 
 def _rows(text: str, heading: str) -> list[list[str]]:
@@ -73,15 +72,7 @@ def test_the_commands_of_the_guide_to_the_api_work(orbit_server: RunningOrbit, t
         "ORBIT_CREDENTIALS_FILE": str(credentials.path),
     }
 
-    run = subprocess.run(
-        ["bash", "-c", script],
-        env=environ,
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=WAIT_SECONDS,
-        check=False,
-    )
+    run = subprocess.run(["bash", "-c", script], env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=60)
 
     assert run.returncode == 0, run.stdout + run.stderr
     answers = list(_documents(run.stdout))
@@ -193,9 +184,7 @@ def test_each_thing_that_tenants_share_has_a_test():
 
 def test_code_and_documents_cite_only_what_a_reader_of_this_repository_can_open():
     """`docs/…` that is not there, or the chapter of a text that lives elsewhere, leads a reader nowhere."""
-    listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout.split(
-        "\n"
-    )
+    listed = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
     texts = {
         name: (ROOT / name).read_text() for name in listed if Path(name).suffix in {".py", ".md", ".toml", ".html"}
     }

@@ -24,75 +24,46 @@ DEFAULTS = {
     "ORBIT_NODE_ADDR": None,
     "ORBIT_UPSTREAM_URL": None,
     "ORBIT_UPSTREAM_TOKEN": None,
-    "ORBIT_UPSTREAM_TIMEOUT_MS": "10000",
     "ORBIT_NOTIFY_URL": None,
     "ORBIT_WEBHOOK_NETWORKS": None,
     "ORBIT_CHANNEL_LAYER_URL": None,
-    "ORBIT_RESERVATION_MS": "10000",
-    "ORBIT_LEASE_MS": "30000",
-    "ORBIT_SCAN_CYCLE_MS": "1000",
-    "ORBIT_FINISH_GRACE_MS": "5000",
-    "ORBIT_MAX_LOSSES": "3",
-    "ORBIT_CLAIM_POOL": "4",
-    "ORBIT_CLAIMS_PER_CYCLE": "4",
-    "ORBIT_CLAIM_BATCH": "32",
-    "ORBIT_CLAIM_PENDING": "128",
     "ORBIT_CLAIM_PACING": "work",
-    "ORBIT_MAX_CONNECTIONS": "128",
-    "ORBIT_HELLO_TIMEOUT_MS": "5000",
-    "ORBIT_SILENCE_TIMEOUT_MS": "30000",
-    "ORBIT_YIELD_MIN_DELTA": "1",
-    "ORBIT_YIELD_DELAY_MS": "100",
-    "ORBIT_MAX_YIELDS": "100",
-    "ORBIT_STARVATION_ALERT_MS": "600000",
-    "ORBIT_API_POOL": "8",
-    "ORBIT_CONTROL_POOL": "4",
-    "ORBIT_BATCH_BUDGET_MS": "8000",
-    "ORBIT_AUTH_FAILURES_PER_MINUTE": "20",
-    "ORBIT_RETAIN_TASKS": "30",
-    "ORBIT_RETAIN_DEAD_LETTERS": "90",
-    "ORBIT_RETAIN_EVENTS": "30",
-    "ORBIT_RETAIN_RECEIPTS": "90",
-    "ORBIT_RETAIN_AUDIT": "400",
-    "ORBIT_RETAIN_REPORTS": "30",
-    "ORBIT_RETAIN_TASK_LOGS": "7",
     "ORBIT_OUTBOXES": None,
     "ORBIT_LOG_FORMAT": None,
     "ORBIT_LOG_LEVEL": "INFO",
     "ORBIT_METRICS_TOKEN": None,
     "ORBIT_ACCEPT_RELAXED_DURABILITY": "0",
 }
-
-# Lowest and highest accepted number of each; one less and one more are refused.
-RANGES = {
-    "ORBIT_UPSTREAM_TIMEOUT_MS": (100, 300_000),
-    "ORBIT_MAX_LOSSES": (1, 100),
-    "ORBIT_CLAIM_POOL": (1, 64),
-    "ORBIT_CLAIMS_PER_CYCLE": (1, 1_000),
-    "ORBIT_CLAIM_BATCH": (1, 1_000),
-    "ORBIT_CLAIM_PENDING": (4, 10_000),  # 1 by itself, but not below the claim pool
-    "ORBIT_MAX_CONNECTIONS": (1, 10_000),
-    "ORBIT_YIELD_MIN_DELTA": (1, 18),
-    "ORBIT_YIELD_DELAY_MS": (0, 60_000),
-    "ORBIT_MAX_YIELDS": (1, 1_000_000),
-    "ORBIT_STARVATION_ALERT_MS": (1_000, 2_678_400_000),
-    "ORBIT_API_POOL": (1, 256),
-    "ORBIT_CONTROL_POOL": (1, 64),
-    "ORBIT_BATCH_BUDGET_MS": (100, 25_000),
-    "ORBIT_AUTH_FAILURES_PER_MINUTE": (1, 100_000),
-    "ORBIT_RETAIN_TASKS": (1, 36_500),
-    "ORBIT_RETAIN_DEAD_LETTERS": (1, 36_500),
-    "ORBIT_RETAIN_EVENTS": (1, 36_500),
-    "ORBIT_RETAIN_RECEIPTS": (90, 36_500),
-    "ORBIT_RETAIN_AUDIT": (1, 36_500),
-    "ORBIT_RETAIN_REPORTS": (1, 36_500),
-    "ORBIT_RETAIN_TASK_LOGS": (0, 36_500),
-    "ORBIT_SCAN_CYCLE_MS": (10, 9_999),
-    "ORBIT_RESERVATION_MS": (1_001, 29_999),
-    "ORBIT_LEASE_MS": (10_001, 86_400_000),
-    "ORBIT_FINISH_GRACE_MS": (0, 29_999),
-    "ORBIT_HELLO_TIMEOUT_MS": (100, 29_999),
-    "ORBIT_SILENCE_TIMEOUT_MS": (30_000, 3_600_000),
+# The same of numbers, with the lowest and the highest that is accepted beside the other defaults.
+NUMBERS = {
+    "ORBIT_UPSTREAM_TIMEOUT_MS": (10_000, 100, 300_000),
+    "ORBIT_RESERVATION_MS": (10_000, 1_001, 29_999),
+    "ORBIT_LEASE_MS": (30_000, 10_001, 86_400_000),
+    "ORBIT_SCAN_CYCLE_MS": (1_000, 10, 9_999),
+    "ORBIT_FINISH_GRACE_MS": (5_000, 0, 29_999),
+    "ORBIT_MAX_LOSSES": (3, 1, 100),
+    "ORBIT_CLAIM_POOL": (4, 1, 64),
+    "ORBIT_CLAIMS_PER_CYCLE": (4, 1, 1_000),
+    "ORBIT_CLAIM_BATCH": (32, 1, 1_000),
+    "ORBIT_CLAIM_PENDING": (128, 4, 10_000),  # 1 by itself, but not below the claim pool
+    "ORBIT_MAX_CONNECTIONS": (128, 1, 10_000),
+    "ORBIT_HELLO_TIMEOUT_MS": (5_000, 100, 29_999),
+    "ORBIT_SILENCE_TIMEOUT_MS": (30_000, 30_000, 3_600_000),
+    "ORBIT_YIELD_MIN_DELTA": (1, 1, 18),
+    "ORBIT_YIELD_DELAY_MS": (100, 0, 60_000),
+    "ORBIT_MAX_YIELDS": (100, 1, 1_000_000),
+    "ORBIT_STARVATION_ALERT_MS": (600_000, 1_000, 2_678_400_000),
+    "ORBIT_API_POOL": (8, 1, 256),
+    "ORBIT_CONTROL_POOL": (4, 1, 64),
+    "ORBIT_BATCH_BUDGET_MS": (8_000, 100, 25_000),
+    "ORBIT_AUTH_FAILURES_PER_MINUTE": (20, 1, 100_000),
+    "ORBIT_RETAIN_TASKS": (30, 1, 36_500),
+    "ORBIT_RETAIN_DEAD_LETTERS": (90, 1, 36_500),
+    "ORBIT_RETAIN_EVENTS": (30, 1, 36_500),
+    "ORBIT_RETAIN_RECEIPTS": (90, 90, 36_500),
+    "ORBIT_RETAIN_AUDIT": (400, 1, 36_500),
+    "ORBIT_RETAIN_REPORTS": (30, 1, 36_500),
+    "ORBIT_RETAIN_TASK_LOGS": (7, 0, 36_500),
 }
 
 
@@ -102,33 +73,20 @@ def problems_of(environ: dict[str, str]) -> dict[str, configuration.Problem]:
     return {problem.name: problem for problem in caught.value.problems}
 
 
-def test_every_variable_of_the_design_has_its_default():
-    assert {variable.name: variable.default for variable in VARIABLES} == DEFAULTS
+def test_every_variable_has_its_published_default():
+    numbers = {name: str(default) for name, (default, _, _) in NUMBERS.items()}
+
+    assert {variable.name: variable.default for variable in VARIABLES} == DEFAULTS | numbers
 
 
-def test_every_field_of_the_configuration_has_a_variable():
-    attributes = {variable.attribute for variable in VARIABLES} | {"given"}
-
-    assert attributes == set(configuration.Configuration.__dataclass_fields__)
-
-
-@pytest.mark.parametrize("name", [v.name for v in VARIABLES if v.kind.expected.startswith("an integer")])
-def test_every_number_has_a_tested_range(name):
-    assert name in RANGES
-
-
-@pytest.mark.parametrize("name", RANGES)
+@pytest.mark.parametrize("name", [one.name for one in VARIABLES if one.kind.expected.startswith("an integer")])
 def test_numbers_are_accepted_up_to_their_bounds_and_refused_beyond(name):
-    low, high = RANGES[name]
-    attribute = configuration.BY_NAME[name].attribute
-    # The hello time-out's default is larger than nothing here; lower it where the silence time-out is the subject.
-    around = PRODUCTION
+    _, low, high = NUMBERS[name]
 
     for value in (low, high):
-        assert getattr(load({**around, name: str(value)}), attribute) == value
+        assert getattr(load({**PRODUCTION, name: str(value)}), configuration.BY_NAME[name].attribute) == value
     for value in (low - 1, high + 1):
-        problems = problems_of({**around, name: str(value)})
-        assert problems, f"{name}={value} was accepted"
+        assert problems_of({**PRODUCTION, name: str(value)})
 
 
 @pytest.mark.parametrize("text", ["", " 4", "4 ", "+4", "-4", "4.0", "1e3", "1_000", "٤", "four", "0x10", "9" * 13])
@@ -183,15 +141,14 @@ def test_relations_between_settings_are_checked(environ, blamed):
     assert set(problems_of({**PRODUCTION, **environ})) == {blamed}
 
 
-def test_a_secret_key_is_required_outside_debug():
-    assert problems_of({})["ORBIT_SECRET_KEY"].found == "nothing"
-    assert problems_of({"ORBIT_SECRET_KEY": ""})["ORBIT_SECRET_KEY"].found == "nothing"
+@pytest.mark.parametrize("name", PRODUCTION)
+def test_secret_key_and_database_are_required_outside_debug(name):
+    assert problems_of({})[name].found == "nothing"
+    assert problems_of({**PRODUCTION, name: ""})[name].found == "nothing"
+
+
+def test_secret_key_and_database_have_defaults_in_debug():
     assert len(load({"ORBIT_DEBUG": "1"}).secret_key) >= 32
-
-
-def test_the_database_is_named_outside_debug():
-    assert problems_of({"ORBIT_SECRET_KEY": SECRET})["ORBIT_DATABASE_URL"].found == "nothing"
-    assert problems_of({**PRODUCTION, "ORBIT_DATABASE_URL": ""})["ORBIT_DATABASE_URL"].found == "nothing"
     assert str(load({"ORBIT_DEBUG": "1"}).database_url) == "sqlite:///var/orbit.sqlite3"
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.server import ROOT
+
 APPS = ("orbit_project", "tasks_app", "workers_app", "lifecycle_app")
 
 # Decide on values that they are given: no rows, requests, sockets, clocks or threads.
@@ -81,27 +83,16 @@ def test_pure_modules_import_nothing_that_reads_or_writes_the_world(path):
 
 
 def test_no_code_uses_the_one_thread_that_asgiref_shares_among_all_connections():
-    adapters = {"sync_to_async", "database_sync_to_async", "SyncToAsync", "async_to_sync"}
+    adapters = re.compile("sync_to_async|SyncToAsync|async_to_sync")
 
-    found = {
-        str(path.relative_to(ROOT)): name
-        for path in python_files(*APPS)
-        for name in imported(path)
-        if name.rsplit(".", 1)[-1] in adapters
-    }
+    found = [path for path in python_files(*APPS) if adapters.search(path.read_text())]
 
-    assert found == {}, "database work of sockets runs in tasks_app.threads"
+    assert found == [], "database work of sockets runs in tasks_app.threads"
 
 
 def test_settings_are_read_from_the_environment_in_one_place():
-    readers = {
-        str(path.relative_to(ROOT))
-        for path in python_files(*APPS)
-        if any(
-            isinstance(node, ast.Attribute) and node.attr in ("environ", "getenv") and ast.unparse(node.value) == "os"
-            for node in ast.walk(ast.parse(path.read_text()))
-        )
-    }
+    reads = re.compile(r"(?<!`)\bos\.(environ|getenv)\b")
+    readers = {str(path.relative_to(ROOT)) for path in python_files(*APPS) if reads.search(path.read_text())}
 
     # The settings hand the environment to the configuration; the entry points name the settings; the supervisor hands
     # its environment on; crash points are armed before anything is imported.

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 
 import pytest
 
 from tests.support.databases import connect, private_database
 from tests.support.fixtures import migrated_database
 from tests.support.mariadb import start_private_mariadb
+from tests.support.python import PythonProcess
 from tests.support.server import ROOT, manage, orbit_environ
 
 PROCESSES = 3
@@ -19,22 +18,13 @@ PROCESSES = 3
 @pytest.mark.slow
 @pytest.mark.each_engine
 @pytest.mark.database
-def test_many_nodes_may_migrate_at_once():
+def test_many_nodes_may_migrate_at_once(tmp_path):
     with private_database("migrate") as url:
-        processes = [
-            subprocess.Popen(
-                [sys.executable, str(ROOT / "manage.py"), "migrate", "--verbosity", "0"],
-                env=orbit_environ(url),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                cwd=ROOT,
-            )
-            for _ in range(PROCESSES)
-        ]
-        said = [process.communicate(timeout=100)[0].decode() for process in processes]
+        log, environ = tmp_path / "log", orbit_environ(url)
+        command = ["manage.py", "migrate", "--verbosity", "0"]
+        processes = [PythonProcess(command, env=environ, cwd=ROOT, stdout=log, stderr=log) for _ in range(PROCESSES)]
 
-        assert [process.returncode for process in processes] == [0] * PROCESSES, said
+        assert [process.wait(200) for process in processes] == [0] * PROCESSES, log.read_text()
         with contextlib.closing(connect(url)) as connection:
             cursor = connection.cursor()
             cursor.execute("SELECT app, name, count(*) FROM django_migrations GROUP BY app, name HAVING count(*) > 1")

@@ -44,7 +44,7 @@ def test_what_a_project_committed_becomes_one_task_and_what_cannot_be_is_refused
 
 def test_the_setting_names_a_namespace_and_a_database() -> None:
     environ = {"ORBIT_DEBUG": "1", "ORBIT_OUTBOXES": f"shop/live={PLACE}"}
-    (place,) = load(environ).outboxes or ()
+    (place,) = load(environ).outboxes
 
     assert (place.namespace, place.database.password) == ("shop/live", "hunter2")
     assert "hunter2" not in str(load(environ).describe())

@@ -18,19 +18,13 @@ DOCUMENTS = {
 
 
 @pytest.mark.parametrize("path", DOCUMENTS)
-def test_documents_are_served_without_a_credential(path):
+def test_documents_are_served_without_a_credential_and_may_be_cached(path):
     answer = Client().get(path)
 
     assert answer.status_code == 200
     assert "json" in answer["Content-Type"]
     assert json.loads(answer.content) == json.loads(json.dumps(DOCUMENTS[path]()))
-
-
-@pytest.mark.parametrize("path", DOCUMENTS)
-def test_who_has_a_document_is_told_that_it_is_the_same(path):
-    etag = Client().get(path)["ETag"]
-
-    assert Client().get(path, headers={"If-None-Match": etag}).status_code == 304
+    assert Client().get(path, headers={"If-None-Match": answer["ETag"]}).status_code == 304
 
 
 @pytest.mark.parametrize("path", DOCUMENTS)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import tomllib
 from importlib import metadata
-from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.server import ROOT
+
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+SDK = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
 GROUPS = {"server": PROJECT["dependencies"], **PROJECT["optional-dependencies"]}
 
 
@@ -43,8 +45,6 @@ def test_the_environment_of_the_tests_is_the_pinned_one(group):
 
 
 def test_floors_that_close_known_holes():
-    from packaging.version import Version
-
     server = pins("server")
     assert Version(server["daphne"]) >= Version("4.2.3")
     assert Version(server["djangorestframework"]) >= Version("3.17.2")
@@ -52,16 +52,13 @@ def test_floors_that_close_known_holes():
 
 
 def test_the_sdk_asks_for_the_versions_that_are_pinned_here():
-    sdk = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
     pinned = pins("sdk") | pins("cli")
 
-    for requirement in map(Requirement, [*sdk["dependencies"], *sdk["optional-dependencies"]["cli"]]):
+    for requirement in map(Requirement, [*SDK["dependencies"], *SDK["optional-dependencies"]["cli"]]):
         assert requirement.specifier.contains(pinned[canonicalize_name(requirement.name)], prereleases=True)
 
 
 def test_the_sdk_needs_neither_django_nor_a_database():
-    sdk = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
-
-    names = {canonicalize_name(Requirement(line).name) for line in sdk["dependencies"]}
+    names = {canonicalize_name(Requirement(line).name) for line in SDK["dependencies"]}
 
     assert names == {"httpx2", "websockets"}

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from orbit_project.configuration import VARIABLES
 from tests.support.python import run_python
+from tests.support.server import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 SECRET = "the-secret-that-must-not-be-shown-anywhere"
 
 
@@ -83,15 +80,7 @@ for name in get_commands():
     "environ", [{}, {"ORBIT_LEASE_MS": "soon", "ORBIT_DATABASE_URL": "mysql://nobody@127.0.0.1:1/x"}]
 )
 def test_every_command_explains_itself_whatever_the_settings_are(environ):
-    done = subprocess.run(
-        [sys.executable, "-c", HELP_OF_EVERY_COMMAND],
-        env={"PATH": os.environ["PATH"], **environ},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-        cwd=ROOT,
-    )
+    done = run_python("-c", HELP_OF_EVERY_COMMAND, env=environ, cwd=ROOT, timeout=60)
     assert done.returncode == 0, done.stderr
     assert {"orbit_serve", "orbit_check", "orbit_operator", "migrate"} <= set(done.stdout.split())
 

@@ -352,3 +352,8 @@ def _backoff_seconds(attempt: int) -> float:
 def reading() -> Iterator[Tx]:
     """A cursor for reads that need no transaction; each statement sees what is committed."""
     yield Tx()
+
+
+def database_now_us() -> int:
+    """The database's clock, which stamps the rows, for code outside a unit."""
+    return Tx().now_us

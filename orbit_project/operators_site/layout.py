@@ -24,14 +24,66 @@ def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 
 
+_NOW = [
+    {"title": _("What needs a person"), "icon": "notifications_active", "link": reverse_lazy("admin:index")},
+    _page(
+        _("Unknown outcomes"),
+        "help",
+        "tasks_app.task",
+        query="?attention=UNKNOWN&_oldest=1",
+        badge="tasks_app.admin.start_page.unknown_badge",
+    ),
+    _item(
+        _("Dead letters"),
+        "mail_off",
+        "admin:tasks_app_dead_letters",
+        "tasks_app.view_task",
+        badge="tasks_app.admin.start_page.dead_badge",
+    ),
+    _item(_("Backlog"), "grid_on", "admin:tasks_app_queue_backlog", "tasks_app.view_queue"),
+    _item(_("Fairness"), "balance", "admin:tasks_app_fairness", "tasks_app.view_application"),
+    _page(
+        _("Operations"),
+        "cloud_sync",
+        "lifecycle_app.operationintent",
+        badge="lifecycle_app.admin.intents.unknown_badge",
+    ),
+]
+_WORK = [
+    _page(_("Tasks"), "task", "tasks_app.task"),
+    _page(_("Running now"), "play_circle", "tasks_app.task", query="?question=held"),
+    _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
+    _page(_("Events"), "timeline", "tasks_app.event"),
+    _page(_("Queues"), "line_weight", "tasks_app.queue"),
+    _page(_("Plans"), "event_repeat", "tasks_app.plan"),
+    _page(_("Resource keys"), "lock", "tasks_app.resourcekey"),
+]
+_MACHINES = [
+    _page(_("Workers"), "engineering", "workers_app.workersession"),
+    _page(_("Nodes"), "dns", "tasks_app.node"),
+    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
+]
+_TENANTS = [
+    _page(_("Applications"), "apartment", "tasks_app.application"),
+    _page(_("Namespaces"), "folder", "tasks_app.namespace"),
+    _page(_("Credentials"), "key", "tasks_app.credential"),
+    _page(_("Webhooks"), "webhook", "tasks_app.webhook"),
+    _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation"),
+    _page(_("Audit"), "policy", "tasks_app.auditentry"),
+]
+_MENU = [
+    {"title": _("Now"), "items": _NOW},
+    {"title": _("Work"), "separator": True, "items": _WORK},
+    {"title": _("Machines"), "separator": True, "items": _MACHINES},
+    {"title": _("Tenants"), "separator": True, "items": _TENANTS},
+]
+
 UNFOLD: dict[str, Any] = {
     "SITE_TITLE": "Orbit",
     "SITE_HEADER": "Orbit",
     "SITE_SYMBOL": "orbit",
     "SITE_URL": None,
-    "SITE_FAVICONS": [
-        {"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("orbit/icon.svg")},
-    ],
+    "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("orbit/icon.svg")}],
     "SHOW_HISTORY": False,  # nothing is edited here; who did what stands in the audit trail
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
@@ -39,76 +91,5 @@ UNFOLD: dict[str, Any] = {
     "DASHBOARD_CALLBACK": "tasks_app.admin.start_page.dashboard",
     "STYLES": [lambda request: static("orbit/admin.css")],
     "SCRIPTS": [lambda request: static("orbit/admin.js")],
-    "SIDEBAR": {
-        "show_search": False,
-        "show_all_applications": False,
-        "navigation": [
-            {
-                "title": _("Now"),
-                "items": [
-                    {
-                        "title": _("What needs a person"),
-                        "icon": "notifications_active",
-                        "link": reverse_lazy("admin:index"),
-                    },
-                    _page(
-                        _("Unknown outcomes"),
-                        "help",
-                        "tasks_app.task",
-                        query="?attention=UNKNOWN&_oldest=1",
-                        badge="tasks_app.admin.start_page.unknown_badge",
-                    ),
-                    _item(
-                        _("Dead letters"),
-                        "mail_off",
-                        "admin:tasks_app_dead_letters",
-                        "tasks_app.view_task",
-                        badge="tasks_app.admin.start_page.dead_badge",
-                    ),
-                    _item(_("Backlog"), "grid_on", "admin:tasks_app_queue_backlog", "tasks_app.view_queue"),
-                    _item(_("Fairness"), "balance", "admin:tasks_app_fairness", "tasks_app.view_application"),
-                    _page(
-                        _("Operations"),
-                        "cloud_sync",
-                        "lifecycle_app.operationintent",
-                        badge="lifecycle_app.admin.intents.unknown_badge",
-                    ),
-                ],
-            },
-            {
-                "title": _("Work"),
-                "separator": True,
-                "items": [
-                    _page(_("Tasks"), "task", "tasks_app.task"),
-                    _page(_("Running now"), "play_circle", "tasks_app.task", query="?question=held"),
-                    _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
-                    _page(_("Events"), "timeline", "tasks_app.event"),
-                    _page(_("Queues"), "line_weight", "tasks_app.queue"),
-                    _page(_("Plans"), "event_repeat", "tasks_app.plan"),
-                    _page(_("Resource keys"), "lock", "tasks_app.resourcekey"),
-                ],
-            },
-            {
-                "title": _("Machines"),
-                "separator": True,
-                "items": [
-                    _page(_("Workers"), "engineering", "workers_app.workersession"),
-                    _page(_("Nodes"), "dns", "tasks_app.node"),
-                    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
-                ],
-            },
-            {
-                "title": _("Tenants"),
-                "separator": True,
-                "items": [
-                    _page(_("Applications"), "apartment", "tasks_app.application"),
-                    _page(_("Namespaces"), "folder", "tasks_app.namespace"),
-                    _page(_("Credentials"), "key", "tasks_app.credential"),
-                    _page(_("Webhooks"), "webhook", "tasks_app.webhook"),
-                    _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation"),
-                    _page(_("Audit"), "policy", "tasks_app.auditentry"),
-                ],
-            },
-        ],
-    },
+    "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},
 }

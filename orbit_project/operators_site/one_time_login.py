@@ -57,12 +57,12 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
     if not is_allowed() or not Address(request.META.get("REMOTE_ADDR", ""), 0).is_loopback:
         raise Http404
     try:
-        said = signing.loads(request.GET.get("token", ""), salt=SALT, max_age=SECONDS_MAX)
+        signed = signing.loads(request.GET.get("token", ""), salt=SALT, max_age=SECONDS_MAX)
     except signing.BadSignature:
         raise Http404 from None
     users: Any = get_user_model()._default_manager
-    user = users.filter(pk=said["user"], is_superuser=True, is_active=True).first()
-    if user is None or _seen(user) != said["last_login"]:
+    user = users.filter(pk=signed["user"], is_superuser=True, is_active=True).first()
+    if user is None or _seen(user) != signed["last_login"]:
         raise Http404
     # Two clicks at once: the row decides which of them found the link unused.
     if users.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:

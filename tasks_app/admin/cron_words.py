@@ -1,7 +1,7 @@
 """Describes a cron expression in words, in the reader's language.
 
-What people write is said as people say it; for anything else the fields are told one by one, which is longer and never
-wrong. cronsim's own `explain` speaks English alone.
+Common patterns get a natural phrase; anything else is described field by field, which is longer but never wrong.
+cronsim's own `explain` speaks only English.
 """
 
 from __future__ import annotations
@@ -9,39 +9,34 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from django.utils.dates import MONTHS, WEEKDAYS
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext
+from django.utils.translation import ngettext
 
-_DAYS: Final = (
-    *(gettext_lazy("Sunday"), gettext_lazy("Monday"), gettext_lazy("Tuesday"), gettext_lazy("Wednesday")),
-    *(gettext_lazy("Thursday"), gettext_lazy("Friday"), gettext_lazy("Saturday")),
-)
-_MONTHS: Final = (
-    *(gettext_lazy("January"), gettext_lazy("February"), gettext_lazy("March"), gettext_lazy("April")),
-    *(gettext_lazy("May"), gettext_lazy("June"), gettext_lazy("July"), gettext_lazy("August")),
-    *(gettext_lazy("September"), gettext_lazy("October"), gettext_lazy("November"), gettext_lazy("December")),
-)
-HOURS_MAX: Final = 9  # more than that are told as they were written
+_DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
+HOURS_MAX: Final = 9  # more hours than that are shown as they were written
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 
 
 def in_words(expression: str) -> str:
-    """`expression` has five fields and was judged before (`plan_schedule.Cron`)."""
+    """`expression` has five fields and is valid."""
     minute, hour, day, month, weekday = expression.upper().split()
-    hour = _written_out(hour) if _is_number(minute) else hour
+    hour = _written_out(hour) if minute.isdecimal() else hour
     parts = [_time(minute, hour)]
-    on = _weekdays(weekday)
-    if day != "*" and weekday != "*" and not (day.startswith("*") or weekday.startswith("*")):
+    on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
+    if not (day.startswith("*") or weekday.startswith("*")):
         # Cron's own rule: where both are given, either of them is enough.
         parts.append(_("on day %(days)s of the month or on %(weekdays)s") % {"days": _joined(day), "weekdays": on})
     else:
-        if day != "*":
-            parts.append(_days(day))
+        if day == "L":
+            parts.append(_("on the last day of the month"))
+        elif day != "*":
+            parts.append(_("on day %(days)s of the month") % {"days": _joined(day)})
         if weekday != "*":
             parts.append(_("on %(weekdays)s") % {"weekdays": on})
     if month != "*":
-        parts.append(_("in %(months)s") % {"months": _named(month, _MONTH_NAMES, _MONTHS, first=1)})
+        parts.append(_("in %(months)s") % {"months": _named(month, _MONTH_NAMES, list(MONTHS.values()), first=1)})
     elif day == weekday == "*" and _are_times(minute, hour):
         parts.append(_("every day"))
     return _(", ").join(parts)
@@ -57,10 +52,10 @@ def _time(minute: str, hour: str) -> str:
         step = _step(minute)
         if step is not None:
             return ngettext("every minute", "every %(step)s minutes", step) % {"step": step}
-        if _is_number(minute):
+        if minute.isdecimal():
             return _("every hour at minute %(minute)s") % {"minute": int(minute)}
     step = _step(hour)
-    if step is not None and _is_number(minute):
+    if step is not None and minute.isdecimal():
         return _("every %(step)s hours at minute %(minute)s") % {"step": step, "minute": int(minute)}
     minutes = _("each minute") if minute == "*" else _("at minutes %(minutes)s") % {"minutes": _joined(minute)}
     return (
@@ -74,34 +69,22 @@ def _written_out(hour: str) -> str:
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")
         first, dash, last = ends.partition("-")
-        is_range = _is_number(last) if dash else not step
-        if not (is_range and _is_number(first) and _is_number(step or "1")):
+        is_range = last.isdecimal() if dash else not step
+        if not (is_range and first.isdecimal() and (step or "1").isdecimal()):
             return hour
         hours += range(int(first), int(last or first) + 1, int(step or 1))
     return ",".join(map(str, hours)) if len(hours) <= HOURS_MAX else hour
 
 
 def _are_times(minute: str, hour: str) -> bool:
-    return _is_number(minute) and all(_is_number(one) for one in hour.split(","))
+    return minute.isdecimal() and all(one.isdecimal() for one in hour.split(","))
 
 
-def _days(day: str) -> str:
-    if day == "L":
-        return _("on the last day of the month")
-    return _("on day %(days)s of the month") % {"days": _joined(day)}
-
-
-def _weekdays(weekday: str) -> str:
-    if weekday in ("1-5", "MON-FRI"):
-        return _("weekdays (Monday to Friday)")
-    return _named(weekday, _DAY_NAMES, _DAYS, first=0)
-
-
-def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int) -> str:
+def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int = 0) -> str:
     """Names for lists and ranges of numbers or codes; the field itself where it says more than that."""
 
     def name(code: str) -> str | None:
-        index = codes.index(code) if code in codes else int(code) - first if _is_number(code) else -1
+        index = codes.index(code) if code in codes else int(code) - first if code.isdecimal() else -1
         return str(names[index % len(names)]) if 0 <= index <= len(names) else None
 
     found: list[str] = []
@@ -119,8 +102,4 @@ def _joined(field: str) -> str:
 
 def _step(field: str) -> int | None:
     base, slash, step = field.partition("/")
-    return int(step) if base == "*" and slash and _is_number(step) else None
-
-
-def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdigit()
+    return int(step) if base == "*" and slash and step.isdecimal() else None

@@ -5,34 +5,54 @@ Every filter stands in the address, so that a list can be sent to somebody else.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Final
 
 from django.contrib import admin
-from django.db.models import BigIntegerField, QuerySet, Value
+from django.db.models import BigIntegerField, Q, QuerySet, Value
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 from unfold.contrib.filters.admin import DropdownFilter, TextFilter
 
 from tasks_app import limits
+from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.tenants import application_ids, namespace_ids
-from tasks_app.domain.operations.attention import LATE_SECONDS, SILENT_NODE_SECONDS
+from tasks_app.domain.operations.attention import LATE_SECONDS, SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_SECOND, duration_text, from_datetime, to_datetime
 from tasks_app.models import Application, Handler, Queue, Task
 from tasks_app.states import LEASED, TaskState
-from tasks_app.transactions import reading
+from tasks_app.transactions import database_now_us
 
 LONG_SECONDS: Final = 600
-_MADE_SECONDS: Final = {"15m": 900, "1h": 3600, "1d": 86_400, "7d": 604_800}
 
 
-def now_us() -> int:
-    """By the database's clock, which is the one that rows are stamped with."""
-    with reading() as tx:
-        return tx.now_us
+class ConditionFilter(DropdownFilter):
+    """A drop-down in which each value has a title and gives a condition. Other values filter nothing."""
+
+    options: dict[str, tuple[Any, Callable[[HttpRequest], Q]]]
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
+        return [(value, title) for value, (title, _condition) in self.options.items()]
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if self.value() not in self.options:
+            return queryset
+        _title, condition = self.options[self.value()]
+        return queryset.filter(condition(request))
+
+
+class NameFilter(TextFilter):
+    """A text field whose content gives a condition."""
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        name = (self.value() or "").strip()
+        return queryset.filter(self.condition(request, name)) if name else queryset
+
+    @abstractmethod
+    def condition(self, request: HttpRequest, name: str) -> Q: ...
 
 
 class AttentionFilter(admin.SimpleListFilter):
@@ -47,61 +67,79 @@ class AttentionFilter(admin.SimpleListFilter):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Task]) -> QuerySet[Task]:
         if self.value() is None:
             return queryset
-        request.orbit_is_indexed = True  # type: ignore[attr-defined]
-        # The index begins with the namespace.
+        mark_indexed(request)  # the index begins with the namespace
         return queryset.filter(namespace_id__in=namespace_ids(request), attention=self.value())
 
 
-class QuestionFilter(DropdownFilter):
-    """What an operator asks of tasks that nobody complains about yet."""
+def _leased(request: HttpRequest) -> Q:
+    mark_indexed(request)  # the claim index begins with queue and state
+    own = Queue.objects.filter(namespace_id__in=namespace_ids(request))
+    return Q(queue_id__in=list(own.values_list("queue_id", flat=True)), state__in=sorted(LEASED))
 
+
+def _slow(request: HttpRequest) -> Q:
+    return _leased(request) & Q(state=TaskState.RUNNING, started_at__lt=seconds_ago(LONG_SECONDS))
+
+
+def _late(request: HttpRequest) -> Q:
+    return Q(state=TaskState.READY, available_at__lt=seconds_ago(LONG_SECONDS))
+
+
+def _overdue(request: HttpRequest) -> Q:
+    mark_indexed(request)  # the index begins with the application
+    applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
+    return Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
+
+
+def _stopping(request: HttpRequest) -> Q:
+    return _leased(request) & Q(cancel_requested_at__isnull=False)
+
+
+class QuestionFilter(ConditionFilter):
     title = _("question")
     parameter_name = "question"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [
-            ("held", _("Held by a worker now")),
-            ("slow", _("Running for more than 10 minutes")),
-            ("late", _("Due for more than 10 minutes, not started")),
-            ("overdue", _("Past its time, and nothing happened")),
-            ("retried", _("Started more than once")),
-            ("lost", _("Lost a lease")),
-            ("yielded", _("Gave way")),
-            ("stopping", _("Asked to stop, still running")),
-        ]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Task]) -> QuerySet[Task]:
-        match self.value():
-            case "held":
-                return _leased(request, queryset)
-            case "slow":
-                return _leased(request, queryset).filter(state=TaskState.RUNNING, started_at__lt=_long_ago())
-            case "stopping":
-                return _leased(request, queryset).filter(cancel_requested_at__isnull=False)
-            case "late":
-                return queryset.filter(state=TaskState.READY, available_at__lt=_long_ago())
-            case "overdue":
-                request.orbit_is_indexed = True  # type: ignore[attr-defined]
-                past = to_datetime(now_us() - LATE_SECONDS * US_PER_SECOND)
-                # The index begins with the application.
-                return queryset.filter(application_id__in=_applications(request), wake_at__lt=past)
-            case "retried":
-                return queryset.filter(attempts__gt=1)
-            case "lost":
-                return queryset.filter(losses__gt=0)
-            case "yielded":
-                return queryset.filter(yields__gt=0)
-        return queryset
+    options = {
+        "held": (_("Held by a worker now"), _leased),
+        "slow": (_("Running for more than 10 minutes"), _slow),
+        "late": (_("Due for more than 10 minutes, not started"), _late),
+        "overdue": (_("Past its time, and nothing happened"), _overdue),
+        "retried": (_("Started more than once"), lambda request: Q(attempts__gt=1)),
+        "lost": (_("Lost a lease"), lambda request: Q(losses__gt=0)),
+        "yielded": (_("Gave way"), lambda request: Q(yields__gt=0)),
+        "stopping": (_("Asked to stop, still running"), _stopping),
+    }
 
 
-def _leased(request: HttpRequest, queryset: QuerySet[Task]) -> QuerySet[Task]:
-    """By queue and state: the claim index holds exactly these."""
-    request.orbit_is_indexed = True  # type: ignore[attr-defined]
-    own = Queue.objects.filter(namespace_id__in=namespace_ids(request))
-    return queryset.filter(queue_id__in=list(own.values_list("queue_id", flat=True)), state__in=sorted(LEASED))
+def _made_within(seconds: int) -> Callable[[HttpRequest], Q]:
+    """A range of a time-ordered primary key."""
+    return lambda request: Q(pk__gte=id_floor(seconds_ago(seconds)))
 
 
-# Who knows which sessions a worker's name stands for; an app above this one says so.
+class MadeFilter(ConditionFilter):
+    title = _("made")
+    parameter_name = "made"
+    options = {
+        "15m": (_("In the last 15 minutes"), _made_within(900)),
+        "1h": (_("In the last hour"), _made_within(3600)),
+        "1d": (_("In the last day"), _made_within(86_400)),
+        "7d": (_("In the last 7 days"), _made_within(604_800)),
+    }
+
+
+def _with_priority(priority: int) -> Callable[[HttpRequest], Q]:
+    return lambda request: Q(priority=priority)
+
+
+class PriorityFilter(ConditionFilter):
+    title = _("priority")
+    parameter_name = "urgency"
+    options = {
+        str(priority): (str(priority), _with_priority(priority))
+        for priority in range(limits.STRICT_PRIORITY_MAX, limits.STRICT_PRIORITY_MIN - 1, -1)
+    }
+
+
+# An app above this one knows which sessions a worker's name stands for.
 _sessions_of: Callable[[str, list[str]], list[str]] | None = None
 
 
@@ -111,52 +149,41 @@ def know_sessions_by(look_up: Callable[[str, list[str]], list[str]]) -> None:
     _sessions_of = look_up
 
 
-class WorkerFilter(TextFilter):
-    """What a worker of that name holds now."""
-
+class WorkerFilter(NameFilter):
     title = _("held by the worker")
     parameter_name = "worker"
 
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Task]) -> QuerySet[Task]:
-        name = (self.value() or "").strip()
-        if not name:
-            return queryset
+    def condition(self, request: HttpRequest, name: str) -> Q:
         session_ids = [] if _sessions_of is None else _sessions_of(name, namespace_ids(request))
-        return _leased(request, queryset).filter(session_id__in=session_ids)
+        return _leased(request) & Q(session_id__in=session_ids)
 
 
-def _applications(request: HttpRequest) -> list[str]:
-    tied = application_ids(request)
-    return sorted(Application.objects.values_list("application_id", flat=True) if tied is None else tied)
+def handlers_named(request: HttpRequest, name: str) -> list[int]:
+    """Every version of a handler, in every namespace that the user may see."""
+    handlers = Handler.objects.filter(namespace_id__in=namespace_ids(request), handler=name)
+    return list(handlers.values_list("handler_ref", flat=True))
 
 
-def _long_ago() -> Any:
-    return to_datetime(now_us() - LONG_SECONDS * US_PER_SECOND)
+class HandlerFilter(NameFilter):
+    title = _("handler")
+    parameter_name = "handler_name"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return Q(handler__in=handlers_named(request, name))
 
 
-class MadeFilter(DropdownFilter):
-    """Of rows with a time-ordered key: those of the last so long, a range of the primary key."""
+class ErrorCodeFilter(NameFilter):
+    title = _("error code")
+    parameter_name = "code"
 
-    title = _("made")
-    parameter_name = "made"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [
-            ("15m", _("In the last 15 minutes")),
-            ("1h", _("In the last hour")),
-            ("1d", _("In the last day")),
-            ("7d", _("In the last 7 days")),
-        ]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        seconds = _MADE_SECONDS.get(self.value() or "")
-        if seconds is None:
-            return queryset
-        return queryset.filter(pk__gte=id_floor(now_us() - seconds * US_PER_SECOND))
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return Q(error_code=name)
 
 
-class OnlyFilter(admin.SimpleListFilter, ABC):
-    """A filter with one choice: only the rows that `only` keeps."""
+class OnlyFilter(admin.SimpleListFilter):
+    """A filter with one choice: only the rows that meet `condition`, or that an overridden `only` keeps."""
+
+    condition: Q
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         return [("1", _("Yes"))]
@@ -164,72 +191,32 @@ class OnlyFilter(admin.SimpleListFilter, ABC):
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         return self.only(queryset) if self.value() == "1" else queryset
 
-    @abstractmethod
-    def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]: ...
+    def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        return queryset.filter(self.condition)
 
 
 class SilentFilter(OnlyFilter):
-    """Machines that ought to give signs of life and do not, as the start page counts them."""
+    """Machines whose heartbeat is overdue, as the start page counts them."""
 
     title = _("silent")
     parameter_name = "silent"
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        return self.silent(queryset, to_datetime(now_us() - SILENT_NODE_SECONDS * US_PER_SECOND))
+        return self.silent(queryset, to_datetime(seconds_ago(SILENT_NODE_SECONDS)))
 
     @abstractmethod
     def silent(self, queryset: QuerySet[Any], before: datetime) -> QuerySet[Any]:
-        """Those whose last sign came before that moment."""
+        """The rows whose last heartbeat came before that moment."""
 
 
 def looked_at(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """The rows, each with the moment (`looked_at_us`) that `last_sign` counts from: one question for all of them."""
-    return rows.annotate(looked_at_us=Value(now_us(), output_field=BigIntegerField()))
+    """Annotates the rows with the present (`looked_at_us`) for `last_sign`, so that the clock is read once."""
+    return rows.annotate(looked_at_us=Value(database_now_us(), output_field=BigIntegerField()))
 
 
 def last_sign(at: datetime, looked_at_us: int, *, is_expected: bool) -> str:
-    """How long ago it came; said aloud where another one is overdue."""
+    """The age of a heartbeat, marked as silence if the next one is overdue."""
     ago_us = max(0, looked_at_us - from_datetime(at))
     is_silent = is_expected and ago_us > SILENT_NODE_SECONDS * US_PER_SECOND
     words = _("silent for %(time)s") if is_silent else _("%(time)s ago")
     return words % {"time": duration_text(ago_us)}
-
-
-class HandlerFilter(TextFilter):
-    """Every version of a handler, of every tenant that has one of that name."""
-
-    title = _("handler")
-    parameter_name = "handler_name"
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        name = (self.value() or "").strip()
-        if not name:
-            return queryset
-        refs = Handler.objects.filter(namespace_id__in=namespace_ids(request), handler=name).values_list(
-            "handler_ref", flat=True
-        )
-        return queryset.filter(handler__in=list(refs))
-
-
-class ErrorCodeFilter(TextFilter):
-    title = _("error code")
-    parameter_name = "code"
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        code = (self.value() or "").strip()
-        return queryset.filter(error_code=code) if code else queryset
-
-
-class PriorityFilter(DropdownFilter):
-    title = _("priority")
-    parameter_name = "urgency"
-
-    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        highest_first = range(limits.STRICT_PRIORITY_MAX, limits.STRICT_PRIORITY_MIN - 1, -1)
-        return [(str(priority), str(priority)) for priority in highest_first]
-
-    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        value = self.value()
-        if value not in {known for known, _words in self.lookup_choices}:
-            return queryset
-        return queryset.filter(priority=int(value or 0))

@@ -7,6 +7,7 @@ The text is cut into tokens and only white space between them is chosen anew; no
 from __future__ import annotations
 
 import re
+from itertools import pairwise
 from typing import Final
 
 from django.utils.html import format_html
@@ -19,43 +20,25 @@ _INDENT: Final = "  "
 
 def laid_out(text: str) -> str:
     """The same tokens, one member a line."""
-    lines: list[str] = []
+    parts: list[str] = []
     depth = 0
-    tokens = _TOKEN.findall(text)
-    for index, piece in enumerate(tokens):
-        following = tokens[index + 1] if index + 1 < len(tokens) else ""
-        if piece in "{[":
-            lines.append(piece)
-            if following not in ("}", "]"):
-                depth += 1
-                lines.append("\n" + _INDENT * depth)
-        elif piece in "}]":
-            if index and tokens[index - 1] not in ("{", "["):
-                depth -= 1
-                lines.append("\n" + _INDENT * depth)
-            lines.append(piece)
-        elif piece == ",":
-            lines.append(",\n" + _INDENT * depth)
-        else:
-            lines.append(": " if piece == ":" else piece)
-    return "".join(lines)
+    for previous, piece in pairwise(["", *_TOKEN.findall(text), ""]):
+        has_opened, closes = previous in ("{", "["), piece in ("}", "]")
+        depth += has_opened - closes
+        if previous == "," or has_opened != closes:  # an empty object or array stays on its line
+            parts.append("\n" + _INDENT * depth)
+        parts.append(": " if piece == ":" else piece)
+    return "".join(parts)
 
 
 def highlighted(text: str) -> SafeString:
-    """The laid-out text as HTML, each piece in the colour of its kind."""
-    shown = laid_out(text)
-    parts: list[str] = []
-    last = 0
-    for match in _TOKEN.finditer(shown):
-        parts.append(format_html("{}", shown[last : match.start()]))
-        parts.append(_coloured(match.group(), is_key=shown[match.end() : match.end() + 2] == ": "))
-        last = match.end()
-    parts.append(format_html("{}", shown[last:]))
-    return mark_safe("".join(parts))  # noqa: S308 - every part was escaped by format_html
+    """The laid-out text as HTML, each token in the colour of its kind."""
+    return mark_safe(_TOKEN.sub(_coloured, laid_out(text)))  # noqa: S308 - all but white space is escaped
 
 
-def _coloured(piece: str, *, is_key: bool) -> str:
+def _coloured(match: re.Match[str]) -> str:
+    piece = match.group()
     if piece in "{}[],:":
-        return format_html("{}", piece)
-    kind = "key" if is_key else "string" if piece.startswith('"') else "word"
+        return piece
+    kind = "key" if match.string.startswith(": ", match.end()) else "string" if piece.startswith('"') else "word"
     return format_html('<span class="orbit-json-{}">{}</span>', kind, piece)

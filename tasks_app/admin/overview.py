@@ -20,7 +20,7 @@ from tasks_app.states import EventType
 WIDTH: Final = 300
 HEIGHT: Final = 60
 LINES_MAX: Final = 12
-CALM_WAIT_MS: Final = 10_000  # how long tasks wait is no trouble below it, nor a change of it
+CALM_WAIT_MS: Final = 10_000  # shorter waits, and changes among them, are no trouble
 GROUPS: Final = {"application": _("Application"), "queue": _("Queue"), "handler": _("Handler")}
 PERIODS: Final = {"hour": _("Last hour"), "day": _("Last day"), "week": _("Last week")}
 RATES: Final = {
@@ -71,7 +71,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
 def trend(now: Figures, before: Figures, unknown: tuple[int, int] = (0, 0)) -> dict[str, Any]:
     """Whether it gets better, and the figures that say so. `unknown`: the outcomes that became so, now and before.
 
-    More of a change than chance makes counts: one after none does, thirteen after ten do not.
+    Only a change beyond chance counts: one after none does, thirteen after ten does not.
     """
     failed = (now.count_of(EventType.FAILED), before.count_of(EventType.FAILED))
     bad, bad_before = (sum(pair) for pair in zip(failed, unknown, strict=True))
@@ -87,19 +87,18 @@ def trend(now: Figures, before: Figures, unknown: tuple[int, int] = (0, 0)) -> d
         words = _("Yes")
     else:
         words = _("About the same")
-    compared: list[tuple[Any, Any, Any]] = [
-        (_("Failed in %(minutes)s minutes: %(now)s, in those before: %(before)s."), *failed)
-    ]
+    failures = _("Failed in %(minutes)s minutes: %(now)s, in those before: %(before)s.")
+    figures = [failures % {"minutes": round(now.minutes), "now": failed[0], "before": failed[1]}]
     if any(unknown):
-        compared.append((_("Outcomes that became unknown: %(now)s, before: %(before)s."), *unknown))
+        became_unknown = _("Outcomes that became unknown: %(now)s, before: %(before)s.")
+        figures.append(became_unknown % {"now": unknown[0], "before": unknown[1]})
+    waits = {"now": wait_text(waited), "before": wait_text(waited_before)}
     if is_stuck:
-        compared.append((_("Accepted: %(now)s, and none was started."), accepted, 0))
+        figures.append(_("Accepted: %(now)s, and none was started.") % {"now": accepted})
+    elif waited is not None and waited_before is not None:
+        figures.append(_("95 of 100 waited up to %(now)s, before: %(before)s.") % waits)
     elif waited is not None:
-        waits = (wait_text(waited), wait_text(waited_before))
-        more = _("95 of 100 waited up to %(now)s, before: %(before)s.")
-        compared.append((more if waited_before is not None else _("95 of 100 waited up to %(now)s."), *waits))
-    minutes = round(now.minutes)
-    figures = [text % {"minutes": minutes, "now": one, "before": other} for text, one, other in compared]
+        figures.append(_("95 of 100 waited up to %(now)s.") % waits)
     return {"words": words, "figures": figures}
 
 
@@ -123,10 +122,11 @@ def wait_text(waited_ms: int | None) -> str:
 def curve(values: Sequence[float], highest: float) -> str:
     """The points of an SVG polyline from left to right, scaled to `highest`."""
     step = WIDTH / max(1, len(values) - 1)
-    return " ".join(
-        f"{place * step:.1f},{HEIGHT - (HEIGHT - 2) * value / highest if highest else HEIGHT:.1f}"
-        for place, value in enumerate(values)
-    )
+    return " ".join(f"{place * step:.1f},{_y(value, highest)}" for place, value in enumerate(values))
+
+
+def _y(value: float, highest: float) -> str:
+    return f"{HEIGHT - (HEIGHT - 2) * value / highest if highest else HEIGHT:.1f}"
 
 
 def _rate_chart(name: str, title: Any, found: Overview) -> dict[str, Any]:
@@ -134,13 +134,12 @@ def _rate_chart(name: str, title: Any, found: Overview) -> dict[str, Any]:
     before = None if found.total.before is None else found.total.before.per_minute[name]
     highest = max(*values, before or 0.0)
     return {
-        "name": name,
         "title": title,
         "now": rate_text(found.total.now.per_minute[name]),
         "unit": _("a minute"),
         "before": None if before is None else rate_text(before),
         "curves": [(name, curve(values, highest))],
-        "before_at": None if before is None or not highest else f"{HEIGHT - (HEIGHT - 2) * before / highest:.1f}",
+        "before_at": None if before is None or not highest else _y(before, highest),
         "highest": rate_text(highest),
     }
 
@@ -149,10 +148,8 @@ def _wait_chart(found: Overview) -> dict[str, Any]:
     half, most = ([figures.waited_ms(percent) or 0 for _at, figures in found.points] for percent in (50, 95))
     now, before = found.total.now, found.total.before
     return {
-        "name": "waited",
         "title": _("Waited: half, 95 of 100"),
         "now": f"{wait_text(now.waited_ms(50))}, {wait_text(now.waited_ms(95))}",
-        "unit": "",
         "before": None if before is None else f"{wait_text(before.waited_ms(50))}, {wait_text(before.waited_ms(95))}",
         "curves": [("waited", curve(half, max(most))), ("waited-most", curve(most, max(most)))],
         "highest": wait_text(max(most)),

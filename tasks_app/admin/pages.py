@@ -6,13 +6,14 @@ from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
+from tasks_app.admin.verbs import Verbs
 from tasks_app.domain.operations.operators import Operator
 from tasks_app.models import (
     CredentialQueue,
@@ -30,14 +31,14 @@ from tasks_app.models import (
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
+NAMESPACE_VERBS = Verbs()  # the pages of credentials and webhooks add theirs
 
 
 @admin.register(Namespace)
 class NamespaceAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("name", "application", "environment", "policy", "resource_limit", "created_at")
-    list_select_related = ("application",)
     search_fields = ("=name", "=namespace_id")
+    verbs = NAMESPACE_VERBS
 
 
 @admin.register(CredentialQueue)
@@ -49,25 +50,19 @@ class CredentialQueueAdmin(OrbitModelAdmin):
 
 @admin.register(Handler)
 class HandlerAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("handler", "handler_version", "namespace")
-    list_select_related = ("namespace__application",)
     search_fields = ("^handler",)
 
 
 class HeldFilter(filters.OnlyFilter):
     title = _("held")
     parameter_name = "is_held"
-
-    def only(self, queryset: QuerySet[ResourceKey]) -> QuerySet[ResourceKey]:
-        return queryset.filter(held__gt=0)
+    condition = Q(held__gt=0)
 
 
 @admin.register(ResourceKey)
 class ResourceKeyAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("resource_key", "namespace", "held", "recheck_at")
-    list_select_related = ("namespace__application",)
     list_filter = (HeldFilter,)
     search_fields = ("=resource_key",)
     panel_template = "orbit/resource_key.html"
@@ -79,16 +74,13 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
 @admin.register(EventHead)
 class EventHeadAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("namespace", "position")
-    list_select_related = ("namespace__application",)
 
 
 @admin.register(PlanVersion)
 class PlanVersionAdmin(OrbitModelAdmin):
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "version", "created_at")
-    list_select_related = ("plan__namespace__application",)
     payload_fields = ("definition",)
 
 
@@ -96,7 +88,6 @@ class PlanVersionAdmin(OrbitModelAdmin):
 class PlanFiringAdmin(OrbitModelAdmin):
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "fire_time", "status", "version", "task_id")
-    list_select_related = ("plan__namespace__application",)
     list_filter = ("status",)
 
 
@@ -123,4 +114,3 @@ class NodeAdmin(OrbitModelAdmin):
 class OperatorTenantAdmin(OrbitModelAdmin):
     tenant_path = "application_id"
     list_display = ("user_id", "application")
-    list_select_related = ("application",)

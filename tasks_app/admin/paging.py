@@ -1,8 +1,7 @@
 """Pages through lists of any length by primary key, without COUNT or OFFSET, reading at most `LOOKED_MAX` rows.
 
-Primary keys begin with the moment at which a row was made, so that a page is a range of them, its address can be kept
-and sent, and it stays what it is while rows come in before it. Where no index answers a filter, a page looks through
-the next `LOOKED_MAX` rows and says so: it is the reader who goes on, not the database.
+Primary keys are time-ordered, so a page is a range of them: its address can be shared, and it stays the same while new
+rows arrive. Where no index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from typing import Any, Final
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.core.exceptions import ValidationError
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
@@ -20,6 +19,11 @@ AFTER: Final = "_after"  # goes on behind this key
 BEFORE: Final = "_before"  # the page that ends before this key
 OLDEST: Final = "_oldest"  # "1": oldest first
 LOOKED_MAX: Final = 20_000
+
+
+def mark_indexed(request: HttpRequest) -> None:
+    """An index finds the rows of this request's list, so its scan needs no bound."""
+    request.orbit_is_indexed = True  # type: ignore[attr-defined]
 
 
 class KeysetPaginator(InfinitePaginator):
@@ -78,17 +82,14 @@ class KeysetChangeList(ChangeList):
         order = key if rises else f"-{key}"
         beyond, within = (f"{key}__gt", f"{key}__lte") if rises else (f"{key}__lt", f"{key}__gte")
 
-        found = self.queryset.order_by(order)
-        if cursor is not None:
-            found = found.filter(**{beyond: cursor})
+        past_cursor = Q() if cursor is None else Q(**{beyond: cursor})
+        found = self.queryset.order_by(order).filter(past_cursor)
         edge = None
-        walked = self.model_admin.walked(request, self)
-        if walked is not None:
-            if cursor is not None:
-                walked = walked.filter(**{beyond: cursor})
-            edge = walked.order_by(order).values_list(key, flat=True)[LOOKED_MAX - 1 : LOOKED_MAX].first()
-            if edge is not None:
-                found = found.filter(**{within: edge})
+        if not getattr(request, "orbit_is_indexed", False):
+            scanned = self.model_admin.scanned(request, self.root_queryset).filter(past_cursor)
+            edge = scanned.order_by(order).values_list(key, flat=True)[LOOKED_MAX - 1 : LOOKED_MAX].first()
+        if edge is not None:
+            found = found.filter(**{within: edge})
         rows = list(found[: size + 1])
         is_cut = edge is not None and len(rows) <= size
         goes_on = getattr(rows[size - 1], key) if len(rows) > size else edge
@@ -105,11 +106,8 @@ class KeysetChangeList(ChangeList):
 
         self.model_admin.complete(rows)
         self.result_list = rows
-        self.result_count = len(rows)
-        self.full_result_count = len(rows)  # another number makes the theme offer to show all of them
-        self.show_full_result_count = False
-        self.show_admin_actions = False
-        self.can_show_all = False
+        self.result_count = self.full_result_count = len(rows)  # if they differ, the theme offers to show all rows
+        self.show_full_result_count = self.show_admin_actions = self.can_show_all = False
         self.multi_page = True
         self.page_num = 1
         self.paginator = self.model_admin.get_paginator(request, rows, size)
@@ -118,15 +116,11 @@ class KeysetChangeList(ChangeList):
         text = request.GET.get(name)
         if not text:
             return None
+        meta, key = self.model._meta, self.model_admin.keyset
+        field = meta.pk if key == "pk" else meta.get_field(key)
         try:
-            field = self._field
             value = field.to_python(text)
             field.run_validators(value)
         except ValidationError as error:
             raise IncorrectLookupParameters(error) from error
         return value
-
-    @property
-    def _field(self) -> Any:
-        meta = self.model._meta
-        return meta.pk if self.model_admin.keyset == "pk" else meta.get_field(self.model_admin.keyset)

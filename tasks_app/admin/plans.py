@@ -12,76 +12,64 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.cron_words import in_words
 from tasks_app.admin.json_viewer import highlighted
-from tasks_app.admin.verbs import Outcome, Verb, VerbForm
+from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
 from tasks_app.domain.operations.operators import Operator, Right, allowed
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import stored_definition
 from tasks_app.domain.plans.firing import trigger
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.errors import OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.models import Plan, PlanFiring, PlanVersion
 
 VERSIONS_SHOWN_MAX = 10
 FIRINGS_SHOWN_MAX = 20
+VERBS = Verbs(right=Right.OPERATE_PLAN)
 
 
-class TriggerForm(VerbForm):
-    """Nothing to say: one firing, under the key of this page."""
+def _seen(plan: Plan) -> str:
+    return str(_("paused") if plan.paused else _("active"))
 
 
-def _pause(operator: Operator, plan: Plan, said: dict[str, Any]) -> Outcome:
-    plans.pause(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=said["reason"], actor=operator.actor)
+@VERBS.add(
+    "pause",
+    _("Pause"),
+    _("Nothing fires until the plan is resumed. Times that pass meanwhile never count."),
+    fits=lambda plan: not plan.paused,
+    seen=_seen,
+    is_dangerous=True,
+)
+def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    plans.pause(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=data["reason"], actor=operator.actor)
     return Outcome(_("The plan is paused."))
 
 
-def _resume(operator: Operator, plan: Plan, said: dict[str, Any]) -> Outcome:
-    plans.resume(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=said["reason"], actor=operator.actor)
+@VERBS.add(
+    "resume", _("Resume"), _("The plan fires again from its next time on."), fits=lambda plan: plan.paused, seen=_seen
+)
+def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    plans.resume(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=data["reason"], actor=operator.actor)
     return Outcome(_("The plan fires again from its next time on."))
 
 
-def _trigger(operator: Operator, plan: Plan, said: dict[str, Any]) -> Outcome:
-    accepted = trigger(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, key=said["key"], actor=operator.actor)
+@VERBS.add(
+    "trigger",
+    _("Trigger now"),
+    _("The active version fires once, now, also beside an unfinished task of it."),
+    form=VerbForm,
+)
+def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.OPERATE_PLAN, plan)
+    accepted = trigger(principal, plan.plan_id, key=data["key"], actor=operator.actor)
     return Outcome(_("Fired: task %(task)s.") % {"task": accepted.receipt.task_id})
 
 
 @admin.register(Plan)
 class PlanAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("name", "namespace", "active_version", "paused", "next_fire_at", "last_fired_at", "missed")
-    list_select_related = ("namespace__application",)
     list_filter = ("paused",)
     search_fields = ("=name", "=plan_id")
     panel_template = "orbit/plan.html"
-    verbs = (
-        Verb(
-            name="pause",
-            title=_("Pause"),
-            effect=_("Nothing fires until the plan is resumed. Times that pass meanwhile never count."),
-            right=Right.OPERATE_PLAN,
-            run=_pause,
-            fits=lambda plan: not plan.paused,
-            seen=lambda plan: str(_("paused") if plan.paused else _("active")),
-            is_dangerous=True,
-        ),
-        Verb(
-            name="resume",
-            title=_("Resume"),
-            effect=_("The plan fires again from its next time on."),
-            right=Right.OPERATE_PLAN,
-            run=_resume,
-            fits=lambda plan: plan.paused,
-            seen=lambda plan: str(_("paused") if plan.paused else _("active")),
-        ),
-        Verb(
-            name="trigger",
-            title=_("Trigger now"),
-            effect=_("The active version fires once, now, also beside an unfinished task of it."),
-            right=Right.OPERATE_PLAN,
-            form=TriggerForm,
-            run=_trigger,
-        ),
-    )
+    verbs = VERBS
 
     def panel(self, target: Plan, operator: Operator) -> dict[str, Any]:
         view = plans.get(operator_of(target.namespace_id), target.plan_id)
@@ -100,25 +88,13 @@ class PlanAdmin(OrbitModelAdmin):
                 for at in view.next_fire_times
             ],
             "firings": [(one, _refusal(one)) for one in firings],
-            "may_read": may_read,
-            "plan_versions": [(one, _shown(one.definition)) for one in versions] if may_read else [],
+            "plan_versions": [(one, highlighted(one.definition)) for one in versions] if may_read else [],
         }
-
-
-def _shown(definition: str) -> str:
-    """As it stands in the database where it is no JSON."""
-    try:
-        return highlighted(definition)
-    except OrbitError:
-        return definition
 
 
 def _refusal(firing: PlanFiring) -> str | None:
     """The error that a submit would have got, as people read it."""
-    if firing.error is None:
-        return None
-    error = json.loads(firing.error)
-    return f"{error['code']}: {error['message']}"
+    return None if firing.error is None else "{code}: {message}".format_map(json.loads(firing.error))
 
 
 def _zone(name: str | None) -> ZoneInfo | None:

@@ -1,15 +1,12 @@
 """Translates domain errors into the reader's language.
 
-The API speaks English, and so do the errors of the domain. Here, at the edge, their sentences are looked up as they
-stand: those that operators meet are listed below and in the catalogue. Of any other error a reader of another language
-is told the situation by its code, with the English sentence behind it, so that nothing is kept from them.
+Domain errors are in English, like the API. The sentences that operators meet are listed below and in the catalogue. Any
+other error is shown as its translated default message, followed by the English sentence.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from functools import cache
 from typing import Final
 
 from django.utils.translation import gettext, gettext_noop
@@ -17,7 +14,7 @@ from django.utils.translation import gettext, gettext_noop
 from tasks_app.errors import OrbitError
 from tasks_app.states import TaskState
 
-# As the domain says them; a named part takes whatever stands there.
+# Exactly as the domain words them; a placeholder matches any text.
 SENTENCES: Final = (
     gettext_noop("your groups do not allow this"),
     gettext_noop("no such task"),
@@ -46,11 +43,13 @@ SENTENCES: Final = (
     gettext_noop("is not valid JSON (line %(line)s, column %(column)s): %(fault)s"),
     gettext_noop("must be one JSON value, with nothing behind it"),
 )
-_PART: Final = re.compile(r"%\((\w+)\)s")
+_PATTERNS: Final = {
+    sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in SENTENCES
+}
 
 
-def told(error: OrbitError) -> str:
-    """What to tell an operator whose verb was refused."""
+def explain(error: OrbitError) -> str:
+    """The message for an operator whose verb was refused."""
     sentence = in_readers_language(error.message)
     situation = gettext(error.default_message)
     if sentence != error.message or situation == error.default_message:
@@ -63,22 +62,10 @@ def in_readers_language(message: str) -> str:
     whole = gettext(message)
     if whole != message:
         return whole
-    for sentence, pattern in _patterns():
-        found = pattern.fullmatch(message)
-        if found is not None:
+    for sentence, pattern in _PATTERNS.items():
+        if found := pattern.fullmatch(message):
             return gettext(sentence) % {name: _shown(name, part) for name, part in found.groupdict().items()}
     return message
-
-
-@cache
-def _patterns() -> tuple[tuple[str, re.Pattern[str]], ...]:
-    return tuple((sentence, re.compile("".join(_pieces(sentence)))) for sentence in SENTENCES if "%(" in sentence)
-
-
-def _pieces(sentence: str) -> Iterator[str]:
-    """Text and names take turns."""
-    for index, piece in enumerate(_PART.split(sentence)):
-        yield f"(?P<{piece}>.+?)" if index % 2 else re.escape(piece)
 
 
 def _shown(name: str, part: str) -> str:

@@ -7,45 +7,24 @@ from typing import Any, Final, cast
 
 from django import forms
 from django.utils.translation import gettext_lazy as _
-from unfold.widgets import (
-    UnfoldAdminIntegerFieldWidget,
-    UnfoldAdminRadioSelectWidget,
-    UnfoldAdminSelectWidget,
-    UnfoldAdminTextareaWidget,
-    UnfoldAdminTextInputWidget,
-)
+from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminSelectWidget
 
-from tasks_app.admin import refusals
-from tasks_app.admin.verbs import Outcome, ReasonForm, Verb, VerbForm, Words
+from tasks_app.admin import fields
+from tasks_app.admin.verbs import FormData, Outcome, ReasonForm, VerbForm, Verbs
 from tasks_app.domain.operations.operators import Operator, Right, allowed
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.cancellation import cancel
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict, correct_step, reconcile
 from tasks_app.domain.tasks.signals import signal
-from tasks_app.errors import InvalidArgument, OrbitError
+from tasks_app.errors import InvalidArgument
 from tasks_app.limits import SIGNAL_NAME_LENGTH_MAX
 from tasks_app.models import Step, Task, Wait
 from tasks_app.printable import printable_fault
 from tasks_app.states import NOT_STARTED, REPLAYABLE, Policy, RetryMode, Steps, StepState, TaskState
-from tasks_app.strict_json import parse_document
 from tasks_app.submission_request import priority_range
 
 UNDO_SECONDS: Final = 10
-EXAMPLE_STEPS_MAX: Final = 1_000  # the latest ones, among which one of the same name is looked for
-
-
-def json_text(text: str) -> str | None:
-    """What somebody typed, digit for digit; None for nothing."""
-    if not text.strip():
-        return None
-    text = text.strip()
-    try:
-        return parse_document(text).raw
-    except OrbitError as error:
-        if text[0] in '{["':
-            raise forms.ValidationError(refusals.told(error)) from error
-        words = _("Text stands in quotes. Write %(text)s")
-        raise forms.ValidationError(words % {"text": json.dumps(text, ensure_ascii=False)}) from error
+EXAMPLE_STEPS_MAX: Final = 1_000  # how many of the latest steps are searched for an example
 
 
 def open_step(task: Task) -> str | None:
@@ -53,7 +32,7 @@ def open_step(task: Task) -> str | None:
 
 
 def example_result(task: Task, name: str) -> str | None:
-    """What the same step of another such task gave back lately: an example for whoever has to write it by hand."""
+    """A recent result of the same step in another such task, as an example for an operator who must type one."""
     latest = Step.objects.order_by("-step_id").values_list("task_id", "name", "state", "decided_by")[:EXAMPLE_STEPS_MAX]
     found = [one for one, *what in latest if what == [name, StepState.DONE, None]]
     same = Task.objects.filter(task_id__in=found, namespace_id=task.namespace_id, handler__handler=task.handler.handler)
@@ -62,23 +41,24 @@ def example_result(task: Task, name: str) -> str | None:
 
 
 def answered_steps(task: Task) -> list[str]:
-    """Those of which a person said what they gave back, the latest first."""
+    """The steps whose result an operator entered, the latest first."""
     if task.steps < Steps.RECORDED:
         return []
-    said = Step.objects.filter(task_id=task.task_id, state=StepState.DONE, decided_by__isnull=False)
-    return list(said.order_by("-done_at").values_list("name", flat=True))
+    steps = Step.objects.filter(task_id=task.task_id, state=StepState.DONE, decided_by__isnull=False)
+    return list(steps.order_by("-done_at").values_list("name", flat=True))
 
 
-def doubt(task: Task, name: str, result: str | None) -> Words | None:
-    """Why the rest of the task could hardly use this, judged by what the same step gave to another one."""
+def check_result(task: Task, name: str, result: str | None) -> None:
+    """Refuses a step's result that the rest of the task could hardly use, judged by an example from another task."""
     example = example_result(task, name)
-    if example in (None, "null") or result == "null":
-        return None
+    if example is None or "null" in (example, result):
+        return
     if result is None:
-        return _("The rest of the task needs this: other tasks got something back here. If there is nothing: null")
-    if _kind(result) is _kind(str(example)):
-        return None
-    return _("Other tasks got this in another form. Write it like the example, or null if there is nothing.")
+        missing = _("The rest of the task needs this: other tasks got something back here. If there is nothing: null")
+        raise forms.ValidationError({"result": missing})
+    if _kind(result) is not _kind(example):
+        other = _("Other tasks got this in another form. Write it like the example, or null if there is nothing.")
+        raise forms.ValidationError({"result": other})
 
 
 def _kind(document: str) -> type:
@@ -88,6 +68,10 @@ def _kind(document: str) -> type:
 def awaited_signals(task: Task) -> list[str]:
     wait = Wait.objects.filter(task_id=task.task_id, attempt=task.attempts).first()
     return [] if wait is None or task.state != TaskState.SCHEDULED else list(json.loads(wait.signals))
+
+
+def is_dead_letter(task: Task) -> bool:
+    return task.state == TaskState.FAILED and task.replayed_as is None and task.dismissed_at is None
 
 
 class ReconcileForm(ReasonForm):
@@ -103,21 +87,15 @@ class ReconcileForm(ReasonForm):
         ],
         widget=UnfoldAdminSelectWidget,
     )
-    result = forms.CharField(
+    result = fields.Json(
         label=_("Result (JSON)"),
         required=False,
-        widget=UnfoldAdminTextareaWidget(attrs={"rows": 3}),
         help_text=_("For a task that succeeded. It is kept exactly as written here; empty means null."),
     )
 
-    def clean_result(self) -> str | None:
-        return json_text(self.cleaned_data["result"])
-
-    def clean(self) -> dict[str, Any]:
-        said = super().clean() or self.cleaned_data
-        if said.get("result") is not None and said.get("decision") != Decision.SUCCEEDED.value:
+    def clean(self) -> None:
+        if self.cleaned_data.get("result") and self.cleaned_data.get("decision") != Decision.SUCCEEDED.value:
             self.add_error("result", _("Only a task that succeeded has a result."))
-        return said
 
 
 class StepForm(ReasonForm):
@@ -133,308 +111,231 @@ class StepForm(ReasonForm):
         ],
         widget=UnfoldAdminRadioSelectWidget,
     )
-    result = forms.CharField(
+    result = fields.Json(
         label=_("If yes: what did it give back? (JSON)"),
         required=False,
-        widget=UnfoldAdminTextareaWidget(attrs={"rows": 3}),
         help_text=_(
             'Just as the code of this step returns it, such as "R-77" or {"id": "R-77"}. Text stands in quotes.'
         ),
     )
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.step = "?" if self.target is None else open_step(self.target) or "?"
+    def prepare(self) -> None:
+        self.step = open_step(self.target) or "?"
         self.fields["decision"].label = _("Did “%(step)s” happen?") % {"step": self.step}
 
-    clean_result = ReconcileForm.clean_result
-
-    def clean(self) -> dict[str, Any]:
-        said = super().clean() or self.cleaned_data
-        if said.get("result") is not None and said.get("decision") != Decision.CONTINUE.value:
+    def clean(self) -> None:
+        data = self.cleaned_data
+        if data.get("decision") == Decision.CONTINUE.value and "result" in data:
+            check_result(self.target, self.step, data["result"])
+        elif data.get("result"):
             self.add_error("result", _("Only with “yes”: what did not happen gave nothing back."))
-        elif said.get("decision") == Decision.CONTINUE.value and "result" in said:
-            if words := doubt(self.target, self.step, said["result"]):
-                self.add_error("result", str(words))
-        return said
 
 
 class CorrectionForm(ReasonForm):
     field_order = ("step", "result", "reason")
 
     step = forms.ChoiceField(label=_("Step"), widget=UnfoldAdminSelectWidget)
-    result = forms.CharField(
-        label=_("What did it really give back? (JSON)"),
-        widget=UnfoldAdminTextareaWidget(attrs={"rows": 3}),
-        help_text=StepForm.base_fields["result"].help_text,
+    result = fields.Json(
+        label=_("What did it really give back? (JSON)"), help_text=StepForm.base_fields["result"].help_text
     )
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        names = [] if self.target is None else answered_steps(self.target)
-        cast(forms.ChoiceField, self.fields["step"]).choices = [(name, name) for name in names]
+    def prepare(self) -> None:
+        cast(forms.ChoiceField, self.fields["step"]).choices = [(name, name) for name in answered_steps(self.target)]
 
-    clean_result = ReconcileForm.clean_result
-
-    def clean(self) -> dict[str, Any]:
-        said = super().clean() or self.cleaned_data
-        if "step" in said and "result" in said and (words := doubt(self.target, said["step"], said["result"])):
-            self.add_error("result", str(words))
-        return said
+    def clean(self) -> None:
+        if {"step", "result"} <= self.cleaned_data.keys():
+            check_result(self.target, self.cleaned_data["step"], self.cleaned_data["result"])
 
 
 class SignalForm(ReasonForm):
     field_order = ("name", "payload", "reason")
 
-    name = forms.CharField(
-        label=_("Name"),
-        max_length=SIGNAL_NAME_LENGTH_MAX,
-        widget=UnfoldAdminTextInputWidget,
-        help_text=_("What the task waits for, letter by letter."),
+    name = fields.Text(
+        label=_("Name"), max_length=SIGNAL_NAME_LENGTH_MAX, help_text=_("What the task waits for, letter by letter.")
     )
-    payload = forms.CharField(
-        label=_("Payload (JSON)"),
-        required=False,
-        widget=UnfoldAdminTextareaWidget(attrs={"rows": 3}),
-        help_text=_("What the task is told with it. Empty means nothing."),
+    payload = fields.Json(
+        label=_("Payload (JSON)"), required=False, help_text=_("What the task is told with it. Empty means nothing.")
     )
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        if self.target is not None and (names := awaited_signals(self.target)):
+    def prepare(self) -> None:
+        if names := awaited_signals(self.target):
             self.initial.setdefault("name", names[0])
 
     def clean_payload(self) -> str:
-        return json_text(self.cleaned_data["payload"]) or "null"
+        return self.cleaned_data["payload"] or "null"
 
 
 class ReplayForm(VerbForm):
-    priority = forms.IntegerField(
-        label=_("Priority"),
-        required=False,
-        widget=UnfoldAdminIntegerFieldWidget,
-        help_text=_("Empty: the priority that it had."),
-    )
+    priority = fields.Integer(label=_("Priority"), required=False, help_text=_("Empty: the priority that it had."))
 
-    def clean_priority(self) -> int | None:
-        priority: int | None = self.cleaned_data["priority"]
-        if priority is None or self.target is None:
-            return priority
+    def clean(self) -> None:
+        priority = self.cleaned_data.get("priority")
         lowest, highest = priority_range(Policy(self.target.namespace.policy))
-        if not lowest <= priority <= highest:
-            raise forms.ValidationError(
-                _("Must be %(lowest)s to %(highest)s."), params={"lowest": lowest, "highest": highest}
-            )
-        return priority
+        if priority is not None and not lowest <= priority <= highest:
+            self.add_error("priority", _("Must be %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest})
 
 
-def _cancel(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    principal = allowed(operator, Right.CANCEL, task)
-    row = cancel(principal, task.task_id, revision=_revision(said), reason=said["reason"], actor=operator.actor)
-    if row.state is TaskState.CANCELED:
-        return Outcome(_("The task is canceled."))
-    return Outcome(_("The worker is asked to stop. The task ends when it says so, or when its lease does."))
+VERBS = Verbs(seen=lambda task: f"{task.state} · {task.revision}")
 
 
-def _reconcile(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    return _settle(operator, task, said, Verdict(Decision(said["decision"]), said["reason"], result=said["result"]))
+def _guarded(operator: Operator, data: FormData) -> dict[str, Any]:
+    """Arguments of a domain function: the revision that was seen, which it checks on the locked row, and who acts."""
+    return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 
-def _settle_step(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    decision = Decision(said["decision"])
+def _replay_as(operator: Operator, task: Task, **more: Any) -> str:
+    """Returns the id of the new task."""
+    principal = allowed(operator, Right.REPLAY, task)
+    return replays.replay(principal, task.pk, actor=operator.actor, **more).task_id
+
+
+@VERBS.add(
+    "retry",
+    _("Retry"),
+    _(
+        "Its sender says that it is safe to run again. It is accepted again as a new task; steps that are done are "
+        "not repeated."
+    ),
+    right=Right.REPLAY,
+    form=VerbForm,
+    # What may have happened is not done again by a single click.
+    fits=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
+    is_at_once=True,
+)
+def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:
+    new_id = _replay_as(operator, task, key=data["key"], delay_ms=UNDO_SECONDS * 1000)
+    words = _("It runs again in %(seconds)s seconds, as task %(task)s. Until it starts, that can be taken back.")
+    return Outcome(words % {"seconds": UNDO_SECONDS, "task": new_id})
+
+
+def _can_be_undone(task: Task) -> bool:
+    replay = Task.objects.filter(task_id=task.replayed_as, state__in=sorted(NOT_STARTED))
+    return task.state == TaskState.FAILED and task.replayed_as is not None and replay.exists()
+
+
+@VERBS.add(
+    "undo-retry",
+    _("Take the retry back"),
+    _("The new task is canceled before it starts."),
+    right=Right.REPLAY,
+    form=VerbForm,
+    fits=_can_be_undone,
+    seen=lambda task: "",
+    is_at_once=True,
+)
+def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
+    replays.undo(allowed(operator, Right.REPLAY, task), task.pk, actor=operator.actor)
+    return Outcome(_("Taken back: it does not run again, and is a dead letter as before."))
+
+
+@VERBS.add(
+    "decide",
+    _("Decide"),
+    _(
+        "The worker stopped in the middle of one part of this task, and nobody knows whether that part happened. "
+        "Look where it would show (the payment provider, the mailbox, the printer), then answer. If it happened "
+        "and you say no, it happens twice. What was done before it is not done again. If nobody can tell yet, go "
+        "back: the task waits."
+    ),
+    right=Right.RECONCILE,
+    form=StepForm,
+    fits=lambda task: task.state == TaskState.UNKNOWN and task.steps == Steps.OPEN,
+    is_dangerous=True,
+)
+@VERBS.add(
+    "reconcile",
+    _("Reconcile"),
+    _(
+        "Nobody knows whether this task was done. Look at the evidence, ask whoever can know, then say what is "
+        "true. If it was done and you run it again, it is done twice."
+    ),
+    right=Right.RECONCILE,
+    form=ReconcileForm,
+    fits=lambda task: task.state == TaskState.UNKNOWN and task.steps != Steps.OPEN,
+    is_dangerous=True,
+)
+def _reconcile(operator: Operator, task: Task, data: FormData) -> Outcome:
+    decision = Decision(data["decision"])
     step = open_step(task) if decision is Decision.CONTINUE else None
-    return _settle(operator, task, said, Verdict(decision, said["reason"], result=said["result"], step=step))
-
-
-def _settle(operator: Operator, task: Task, said: dict[str, Any], verdict: Verdict) -> Outcome:
-    principal = allowed(operator, Right.RECONCILE, task)
-    row = reconcile(principal, task.task_id, verdict, revision=_revision(said), actor=operator.actor)
+    verdict = Verdict(decision, data["reason"], result=data["result"], step=step)
+    row = reconcile(allowed(operator, Right.RECONCILE, task), task.pk, verdict, **_guarded(operator, data))
     if row.state is TaskState.CANCELED:
         return Outcome(_("Decided. The task was to be canceled, and now it is."))
     return Outcome(_("Decided. The task goes on as you said."))
 
 
-def _correct(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    correct_step(
-        allowed(operator, Right.RECONCILE, task), task.task_id, said["step"], said["result"],
-        revision=_revision(said), reason=said["reason"], actor=operator.actor,
-    )  # fmt: skip
+@VERBS.add(
+    "correct",
+    _("Correct an answer"),
+    _(
+        "Somebody said what a step of this task had given back, and the task failed after it. If that was wrong, "
+        "say it anew, then retry or replay the task. Nothing runs before you do."
+    ),
+    right=Right.RECONCILE,
+    form=CorrectionForm,
+    fits=lambda task: is_dead_letter(task) and bool(answered_steps(task)),
+)
+def _correct(operator: Operator, task: Task, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.RECONCILE, task)
+    correct_step(principal, task.pk, data["step"], data["result"], reason=data["reason"], **_guarded(operator, data))
     return Outcome(_("Corrected. Retry or replay the task now: it goes on with this."))
 
 
-def _signal(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    principal = allowed(operator, Right.RECONCILE, task)
-    if fault := printable_fault(said["name"], length_max=SIGNAL_NAME_LENGTH_MAX):
+@VERBS.add(
+    "signal",
+    _("Send a signal"),
+    _("The task waits to be told something, such as an approval. It goes on as soon as it is."),
+    right=Right.RECONCILE,
+    form=SignalForm,
+    fits=lambda task: bool(awaited_signals(task)),
+)
+def _signal(operator: Operator, task: Task, data: FormData) -> Outcome:
+    principal, name = allowed(operator, Right.RECONCILE, task), data["name"]
+    if fault := printable_fault(name, length_max=SIGNAL_NAME_LENGTH_MAX):
         raise InvalidArgument.field("name", fault)
-    signal(
-        principal, task.task_id, said["name"], said["payload"],
-        key=said["key"], reason=said["reason"], actor=operator.actor,
-    )  # fmt: skip
-    return Outcome(_("The task was told “%(name)s”.") % {"name": said["name"]})
+    signal(principal, task.pk, name, data["payload"], key=data["key"], reason=data["reason"], actor=operator.actor)
+    return Outcome(_("The task was told “%(name)s”.") % {"name": name})
 
 
-def _replay(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    new_id = _replay_as(operator, task, key=said["key"], priority=said["priority"])
+@VERBS.add(
+    "cancel",
+    _("Cancel"),
+    _("A task that has not started never will. A running one is asked to stop and may still finish."),
+    right=Right.CANCEL,
+    fits=lambda task: task.state in NOT_STARTED or (task.state == TaskState.RUNNING and not task.cancel_requested_at),
+    is_dangerous=True,
+)
+def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
+    row = cancel(allowed(operator, Right.CANCEL, task), task.pk, reason=data["reason"], **_guarded(operator, data))
+    if row.state is TaskState.CANCELED:
+        return Outcome(_("The task is canceled."))
+    return Outcome(_("The worker is asked to stop. The task ends when it says so, or when its lease does."))
+
+
+@VERBS.add(
+    "replay",
+    _("Replay"),
+    _(
+        "The same work is accepted again as a new task, in the same queue, and done from the beginning. Only steps "
+        "that are recorded as done are not repeated. This one stays as it is."
+    ),
+    right=Right.REPLAY,
+    form=ReplayForm,
+    fits=lambda task: task.replayed_as is None and task.state in REPLAYABLE,
+)
+def _replay(operator: Operator, task: Task, data: FormData) -> Outcome:
+    new_id = _replay_as(operator, task, key=data["key"], priority=data["priority"])
     return Outcome(_("Accepted again as task %(task)s.") % {"task": new_id})
 
 
-def _replay_as(operator: Operator, task: Task, **more: Any) -> str:
-    """The id of the new task."""
-    principal = allowed(operator, Right.REPLAY, task)
-    return replays.replay(principal, task.task_id, actor=operator.actor, **more).task_id
-
-
-def _dismiss(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    principal = allowed(operator, Right.DISMISS, task)
-    replays.dismiss(principal, task.task_id, revision=_revision(said), reason=said["reason"], actor=operator.actor)
-    return Outcome(_("Dismissed: it is no dead letter any more."))
-
-
-def _retry(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    new_id = _replay_as(operator, task, key=said["key"], delay_ms=UNDO_SECONDS * 1000)
-    words = _("It runs again in %(seconds)s seconds, as task %(task)s. Until it starts, that can be taken back.")
-    return Outcome(words % {"seconds": UNDO_SECONDS, "task": new_id})
-
-
-def _undo_retry(operator: Operator, task: Task, said: dict[str, Any]) -> Outcome:
-    replays.undo(allowed(operator, Right.REPLAY, task), task.task_id, actor=operator.actor)
-    return Outcome(_("Taken back: it does not run again, and is a dead letter as before."))
-
-
-def _can_be_undone(task: Task) -> bool:
-    if task.replayed_as is None or task.state != TaskState.FAILED:
-        return False
-    return Task.objects.filter(task_id=task.replayed_as, state__in=sorted(NOT_STARTED)).exists()
-
-
-def seen(task: Task) -> str:
-    return f"{task.state} · {task.revision}"
-
-
-def _revision(said: dict[str, Any]) -> int:
-    """The revision that the operator saw, judged again by the domain on the locked row."""
-    return int(said["seen"].rpartition(" ")[2])
-
-
-def is_dead_letter(task: Task) -> bool:
-    return task.state == TaskState.FAILED and task.replayed_as is None and task.dismissed_at is None
-
-
-def _can_be_canceled(task: Task) -> bool:
-    running = task.state == TaskState.RUNNING and task.cancel_requested_at is None
-    return running or TaskState(task.state) in NOT_STARTED
-
-
-TASK_VERBS = (
-    Verb(
-        name="retry",
-        title=_("Retry"),
-        effect=_(
-            "Its sender says that it is safe to run again. It is accepted again as a new task; steps that are done are "
-            "not repeated."
-        ),
-        right=Right.REPLAY,
-        form=VerbForm,
-        run=_retry,
-        # What may have happened is not done again by a single click.
-        fits=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
-        seen=seen,
-        is_at_once=True,
-    ),
-    Verb(
-        name="undo-retry",
-        title=_("Take the retry back"),
-        effect=_("The new task is canceled before it starts."),
-        right=Right.REPLAY,
-        form=VerbForm,
-        run=_undo_retry,
-        fits=_can_be_undone,
-        is_at_once=True,
-    ),
-    Verb(
-        name="reconcile",
-        title=_("Reconcile"),
-        effect=_(
-            "Nobody knows whether this task was done. Look at the evidence, ask whoever can know, then say what is "
-            "true. If it was done and you run it again, it is done twice."
-        ),
-        right=Right.RECONCILE,
-        form=ReconcileForm,
-        run=_reconcile,
-        fits=lambda task: task.state == TaskState.UNKNOWN and task.steps != Steps.OPEN,
-        seen=seen,
-        is_dangerous=True,
-    ),
-    Verb(
-        name="decide",
-        title=_("Decide"),
-        effect=_(
-            "The worker stopped in the middle of one part of this task, and nobody knows whether that part happened. "
-            "Look where it would show (the payment provider, the mailbox, the printer), then answer. If it happened "
-            "and you say no, it happens twice. What was done before it is not done again. If nobody can tell yet, go "
-            "back: the task waits."
-        ),
-        right=Right.RECONCILE,
-        form=StepForm,
-        run=_settle_step,
-        fits=lambda task: task.state == TaskState.UNKNOWN and task.steps == Steps.OPEN,
-        seen=seen,
-        is_dangerous=True,
-    ),
-    Verb(
-        name="correct",
-        title=_("Correct an answer"),
-        effect=_(
-            "Somebody said what a step of this task had given back, and the task failed after it. If that was wrong, "
-            "say it anew, then retry or replay the task. Nothing runs before you do."
-        ),
-        right=Right.RECONCILE,
-        form=CorrectionForm,
-        run=_correct,
-        fits=lambda task: is_dead_letter(task) and bool(answered_steps(task)),
-        seen=seen,
-    ),
-    Verb(
-        name="signal",
-        title=_("Send a signal"),
-        effect=_("The task waits to be told something, such as an approval. It goes on as soon as it is."),
-        right=Right.RECONCILE,
-        form=SignalForm,
-        run=_signal,
-        fits=lambda task: bool(awaited_signals(task)),
-        seen=seen,
-    ),
-    Verb(
-        name="cancel",
-        title=_("Cancel"),
-        effect=_("A task that has not started never will. A running one is asked to stop and may still finish."),
-        right=Right.CANCEL,
-        run=_cancel,
-        fits=_can_be_canceled,
-        seen=seen,
-        is_dangerous=True,
-    ),
-    Verb(
-        name="replay",
-        title=_("Replay"),
-        effect=_(
-            "The same work is accepted again as a new task, in the same queue, and done from the beginning. Only steps "
-            "that are recorded as done are not repeated. This one stays as it is."
-        ),
-        right=Right.REPLAY,
-        form=ReplayForm,
-        run=_replay,
-        fits=lambda task: task.replayed_as is None and TaskState(task.state) in REPLAYABLE,
-        seen=seen,
-    ),
-    Verb(
-        name="dismiss",
-        title=_("Dismiss"),
-        effect=_("It leaves the dead letters and will not be run again. The task and its error are kept."),
-        right=Right.DISMISS,
-        run=_dismiss,
-        fits=is_dead_letter,
-        seen=seen,
-        is_dangerous=True,
-    ),
+@VERBS.add(
+    "dismiss",
+    _("Dismiss"),
+    _("It leaves the dead letters and will not be run again. The task and its error are kept."),
+    right=Right.DISMISS,
+    fits=is_dead_letter,
+    is_dangerous=True,
 )
+def _dismiss(operator: Operator, task: Task, data: FormData) -> Outcome:
+    replays.dismiss(allowed(operator, Right.DISMISS, task), task.pk, reason=data["reason"], **_guarded(operator, data))
+    return Outcome(_("Dismissed: it is no dead letter any more."))

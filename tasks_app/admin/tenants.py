@@ -10,7 +10,8 @@ from django.http import HttpRequest
 from unfold.contrib.filters.admin import RelatedDropdownFilter
 
 from tasks_app.domain.operations import operators
-from tasks_app.models import Application, Namespace
+from tasks_app.domain.operations.attention import only_of
+from tasks_app.models import Namespace
 
 NOBODYS: Final = ""  # rows of Orbit itself, such as its nodes: they name no tenant
 _REMEMBERED: Final = "_orbit_application_ids"
@@ -26,11 +27,8 @@ def application_ids(request: HttpRequest) -> frozenset[str] | None:
 
 
 def namespace_ids(request: HttpRequest) -> list[str]:
-    """Those that the user may see, as a list: an index of a large table begins with the namespace."""
-    found = Namespace.objects.all()
-    tied = application_ids(request)
-    if tied is not None:
-        found = found.filter(application_id__in=tied)
+    """The namespaces that the user may see, as a list of values: indexes of large tables begin with the namespace."""
+    found = only_of(Namespace.objects.all(), "application_id", application_ids(request))
     return list(found.values_list("namespace_id", flat=True))
 
 
@@ -48,9 +46,6 @@ class OwnRelatedFilter(RelatedDropdownFilter):
     """A drop-down of related rows, without those of other tenants."""
 
     def field_choices(self, field: Any, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        related = field.remote_field.model
-        page: Any = admin.site._registry[related]
-        rows = page.get_queryset(request)
-        if related is not Application:
-            rows = rows.select_related("application" if related is Namespace else "namespace__application")
+        page: Any = admin.site.get_model_admin(field.related_model)
+        rows = page.get_queryset(request).select_related(*page.get_list_select_related(request))
         return sorted(((row.pk, str(row)) for row in rows), key=lambda choice: choice[1])

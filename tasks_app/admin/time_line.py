@@ -4,19 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import Final
+
+from tasks_app.models import Attempt
 
 WIDTH: Final = 1000  # units of the drawing
 _NARROWEST: Final = 2.0  # a phase of a millisecond can still be seen
-
-
-@dataclass(frozen=True, slots=True)
-class Run:
-    """One attempt; `finished_at` None while it runs. Instants are microseconds."""
-
-    started_at: int
-    finished_at: int | None
-    label: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,32 +24,33 @@ class Phase:
     seconds: float
 
 
-def phases(*, created_at: int, ended_at: int, runs: Sequence[Run], last: str = "waiting") -> list[Phase]:
+def phases(begin: datetime, end: datetime, attempts: Sequence[Attempt], *, last: str = "waiting") -> list[Phase]:
     """Waiting and running, one after the other, from acceptance to the end (or to now, of a task that goes on).
 
-    `last` is what it does since its last attempt: a task with an unknown outcome waits for a person, not for a worker.
+    `last` is the kind of the phase after the last attempt: a task with an unknown outcome waits for a person.
     """
-    whole = max(1, ended_at - created_at)
     found: list[Phase] = []
 
-    def add(kind: str, start: int, end: int, label: str) -> None:
-        width = max(_NARROWEST, (end - start) * WIDTH / whole)
-        x = min((start - created_at) * WIDTH / whole, WIDTH - width)
-        found.append(Phase(kind, round(x, 2), round(width, 2), label, (end - start) / 1_000_000))
+    def add(kind: str, start: datetime, stop: datetime, label: str = "") -> None:
+        width = max(_NARROWEST, _scaled(stop - start, end - begin))
+        x = min(_scaled(start - begin, end - begin), WIDTH - width)
+        found.append(Phase(kind, round(x, 2), round(width, 2), label, (stop - start).total_seconds()))
 
-    at = created_at
-    for run in runs:
-        if run.started_at > at:
-            add("waiting", at, run.started_at, "")
-        end = ended_at if run.finished_at is None else run.finished_at
-        add("running", run.started_at, end, run.label)
-        at = max(at, end)
-    if ended_at > at:
-        add(last, at, ended_at, "")
+    at = begin
+    for attempt in attempts:
+        if attempt.started_at > at:
+            add("waiting", at, attempt.started_at)
+        add("running", attempt.started_at, attempt.finished_at or end, f"#{attempt.number} {attempt.worker_name}")
+        at = max(at, attempt.finished_at or end)
+    if end > at:
+        add(last, at, end)
     return found
 
 
-def places(moments: Sequence[int], *, created_at: int, ended_at: int) -> list[float]:
+def places(begin: datetime, end: datetime, moments: Sequence[datetime]) -> list[float]:
     """Where moments stand on the same line."""
-    whole = max(1, ended_at - created_at)
-    return [round(min(WIDTH, max(0, (moment - created_at) * WIDTH / whole)), 2) for moment in moments]
+    return [round(min(WIDTH, max(0, _scaled(moment - begin, end - begin))), 2) for moment in moments]
+
+
+def _scaled(part: timedelta, whole: timedelta) -> float:
+    return part * WIDTH / max(timedelta.resolution, whole)

@@ -1,8 +1,8 @@
 """Actions of the admin site: a permission, a form, its texts, and the domain function that is called.
 
-A verb has a page of its own. GET draws what would happen beside the evidence and changes nothing; POST acts. What the
-operator saw goes along in `seen`: if the object is different by then, nothing is done and the page is drawn again with
-what changed. `key` is made when the page is drawn, so that a form sent twice acts once.
+A verb has a page of its own. GET shows what would happen and changes nothing; POST acts. The form carries what the
+operator saw in `seen`: if the object has changed by then, nothing is done and the page says what changed. Its `key` is
+made when the page is rendered, so that a form sent twice acts once.
 """
 
 from __future__ import annotations
@@ -15,17 +15,15 @@ from typing import Any, ClassVar
 
 import structlog
 from django import forms
-from django.db.models import Model
 from django.http import HttpRequest
 from django.utils.functional import Promise
-from django.utils.translation import gettext_lazy as _
-from unfold.widgets import UnfoldAdminTextareaWidget
 
+from tasks_app.admin import fields
 from tasks_app.admin.tenants import application_ids
 from tasks_app.domain.operations.operators import Operator
-from tasks_app.limits import REASON_LENGTH_MAX
 
 Words = str | Promise
+FormData = dict[str, Any]
 
 
 def operator_of_request(request: HttpRequest) -> Operator:
@@ -37,30 +35,26 @@ def operator_of_request(request: HttpRequest) -> Operator:
 
 
 class VerbForm(forms.Form):
-    """What every verb's form carries."""
-
-    shown_as_is: ClassVar[tuple[str, ...]] = ()  # fields that begin with what the target has now
+    prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.CharField(widget=forms.HiddenInput, max_length=64)
 
-    def __init__(self, *args: Any, target: Any = None, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.target = target
-        self.initial.setdefault("key", str(uuid.uuid4()))
-        for name in self.shown_as_is:
-            self.initial.setdefault(name, getattr(target, name, None))
+        current = {name: getattr(target, name) for name in self.prefilled}
+        self.initial = {"key": str(uuid.uuid4()), **current, **self.initial}
+        self.prepare()
+
+    def prepare(self) -> None:
+        """Adapts fields and initial values to `self.target`."""
 
 
 class ReasonForm(VerbForm):
-    """For what is not reversible, or what the next person must understand."""
+    """For what cannot be undone, or what the next person must understand."""
 
-    reason = forms.CharField(
-        label=_("Reason"),
-        max_length=REASON_LENGTH_MAX,
-        widget=UnfoldAdminTextareaWidget(attrs={"rows": 3}),
-        help_text=_("Stays in the audit trail, with your name."),
-    )
+    reason = fields.reason(rows=3)
 
 
 @dataclass(frozen=True)
@@ -74,20 +68,36 @@ class Outcome:
     is_gone: bool = False  # the object is not there any more
 
 
+Run = Callable[[Operator, Any, FormData], Outcome]
+
+
 @dataclass(frozen=True)
 class Verb:
-    """`run(operator, object, cleaned form)` calls the domain; `seen` gives what is guarded, as text for people."""
+    """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as readable text."""
 
     name: str
     title: Words
     effect: Words
     right: Enum  # one of `Right`, or of the same enum of another app
-    run: Callable[[Operator, Any, dict[str, Any]], Outcome]
+    run: Run
     form: type[VerbForm] = ReasonForm
     fits: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
     is_dangerous: bool = False
-    is_at_once: bool = False  # one click: nothing to say, and it can be taken back
+    is_at_once: bool = False  # a button without a page: it asks nothing, and can be taken back
 
-    def fits_and_may(self, operator: Operator, target: Model) -> bool:
-        return operator.may(self.right) and self.fits(target)
+
+class Verbs(list[Verb]):
+    """The verbs of one page, in the order of their buttons. `shared` are fields of `Verb` for all of them."""
+
+    def __init__(self, **shared: Any) -> None:
+        self._shared = shared
+
+    def add(self, name: str, title: Words, effect: Words, **options: Any) -> Callable[[Run], Run]:
+        """Decorates the function that a verb runs."""
+
+        def register(run: Run) -> Run:
+            self.append(Verb(name, title, effect, run=run, **self._shared | options))
+            return run
+
+        return register

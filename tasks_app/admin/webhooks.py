@@ -8,68 +8,60 @@ from urllib.parse import urlsplit
 
 from django import forms
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
-from unfold.widgets import (
-    UnfoldAdminCheckboxSelectMultipleWidget,
-    UnfoldAdminRadioSelectWidget,
-    UnfoldAdminTextInputWidget,
-)
+from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminTextInputWidget
 
+from tasks_app.admin import fields
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.filters import OnlyFilter, now_us
-from tasks_app.admin.pages import NamespaceAdmin
-from tasks_app.admin.verbs import Outcome, ReasonForm, Verb, VerbForm
+from tasks_app.admin.filters import OnlyFilter
+from tasks_app.admin.pages import NAMESPACE_VERBS
+from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
 from tasks_app.domain.operations import webhooks
 from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.operations.webhook_deliveries import TOLD_STATES, Delivery
-from tasks_app.domain.operations.webhooks import Wish
+from tasks_app.domain.operations.webhook_deliveries import SENT_STATES, Delivery
+from tasks_app.domain.operations.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX
 from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
+from tasks_app.transactions import database_now_us
+
+VERBS = Verbs(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
+_FAULTS = {
+    "NOT_CONNECTED": _("nobody answers at that address"),
+    "NOT_ALLOWED": _("a private address, which ORBIT_WEBHOOK_NETWORKS does not allow"),
+    "TIMED_OUT": _("no answer in time"),
+    "CONNECTION_BROKEN": _("the connection broke"),
+    "NOT_HTTP": _("the answer is no HTTP"),
+}
 
 
-class WishForm(VerbForm):
+class WebhookForm(VerbForm):
     """For a new webhook (`target` is its namespace) and for one that is there."""
 
-    name = forms.CharField(label=_("Name"), max_length=WEBHOOK_NAME_LENGTH_MAX, widget=UnfoldAdminTextInputWidget)
+    name = fields.Text(label=_("Name"), max_length=WEBHOOK_NAME_LENGTH_MAX)
     url = forms.CharField(
         label=_("Address"),
         max_length=WEBHOOK_URL_LENGTH_MAX,
         widget=UnfoldAdminTextInputWidget(attrs={"placeholder": "https://"}),
         help_text=_("Where each end is sent to, by POST. Private networks must be allowed by ORBIT_WEBHOOK_NETWORKS."),
     )
-    states = forms.MultipleChoiceField(
-        label=_("Ends"),
-        choices=[(state.value, _(str(state.label))) for state in TOLD_STATES],
-        widget=UnfoldAdminCheckboxSelectMultipleWidget,
-    )
-    queues = forms.MultipleChoiceField(
-        label=_("Queues"),
-        required=False,
-        widget=UnfoldAdminCheckboxSelectMultipleWidget,
-        help_text=_("None chosen: every queue of the namespace, also those that are made later."),
-    )
+    states = fields.Checkboxes(label=_("Ends"), choices=[(state.value, _(str(state.label))) for state in SENT_STATES])
 
-    def __init__(self, *args: Any, target: Namespace | Webhook, **kwargs: Any) -> None:
-        initial = kwargs.get("initial") or {}
-        if isinstance(target, Webhook):
-            chosen = {"states": target.states.split(), "queues": target.queue_ids.split()}
-            initial = {"name": target.name, "url": target.url, **chosen, **initial}
+    def prepare(self) -> None:
+        self.fields["queues"] = fields.queues_of(self.target.namespace_id)
+        if isinstance(hook := self.target, Webhook):
+            chosen = {"states": hook.states.split(), "queues": hook.queue_ids.split()}
+            self.initial = {"name": hook.name, "url": hook.url, **chosen, **self.initial}
         else:
-            initial = {"states": ["FAILED", "UNKNOWN"], "key": new_id(now_us()), **initial}  # becomes the webhook's
-        super().__init__(*args, target=target, **{**kwargs, "initial": initial})
-        found = Queue.objects.filter(namespace_id=target.namespace_id).order_by("name")
-        queues: Any = self.fields["queues"]
-        queues.choices = list(found.values_list("queue_id", "name"))
+            self.initial.setdefault("states", ["FAILED", "UNKNOWN"])
+            self.initial["key"] = new_id(database_now_us())  # becomes the webhook's id
 
-    def clean(self) -> dict[str, Any]:
-        said = super().clean() or self.cleaned_data
-        if fault := webhooks.url_fault(said.get("url", "https://none.given")):
+    def clean(self) -> None:
+        if "url" in self.cleaned_data and (fault := webhooks.url_fault(self.cleaned_data["url"])):
             self.add_error("url", fault)
-        return said
 
 
 class ResumeForm(VerbForm):
@@ -81,129 +73,94 @@ class ResumeForm(VerbForm):
     )
 
 
-def _wish(said: dict[str, Any]) -> Wish:
-    return Wish(said["name"], said["url"], said["states"], said["queues"])
+def _subscription(data: FormData) -> Subscription:
+    return Subscription(data["name"], data["url"], data["states"], data["queues"])
 
 
-def _make(operator: Operator, namespace: Namespace, said: dict[str, Any]) -> Outcome:
-    secret = webhooks.make(operator, namespace.namespace_id, _wish(said), key=said["key"])
+def _answer(delivery: Delivery) -> str:
+    """An HTTP status as it is, a fault in words."""
+    return f"{_FAULTS.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
+
+
+@NAMESPACE_VERBS.add(
+    "add-webhook",
+    _("Add a webhook"),
+    _("An address of yours hears when tasks of this namespace end."),
+    right=Right.MANAGE_WEBHOOKS,
+    form=WebhookForm,
+)
+def _make(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
+    secret = webhooks.make(operator, namespace.namespace_id, _subscription(data), key=data["key"])
     return Outcome(_("The webhook is made. Its receiver checks signatures with this secret."), secret)
 
 
-def _change(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
-    webhooks.change(operator, hook, _wish(said))
-    return Outcome(_("The webhook is changed."))
-
-
-def _test(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
+@VERBS.add("test", _("Send a test"), _("One message of the type orbit.test, now."), form=VerbForm, is_at_once=True)
+def _test(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     delivery = webhooks.send_test(operator, hook)
     words = _("The receiver took it.") if delivery.is_taken else _("The receiver did not take it.")
     return Outcome(f"{words} {_answer(delivery)}", is_bad=not delivery.is_taken)
 
 
-def _rotate(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
-    return Outcome(_("For a day both secrets sign: give the receiver the new one."), webhooks.rotate(operator, hook))
+@VERBS.add("change", _("Change"), _("Holds for what is sent from now on."), form=WebhookForm)
+def _change(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
+    webhooks.change(operator, hook, _subscription(data))
+    return Outcome(_("The webhook is changed."))
 
 
-def _pause(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
-    webhooks.pause(operator, hook, reason=said["reason"])
-    return Outcome(_("The webhook is paused."))
-
-
-def _resume(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
-    webhooks.resume(operator, hook, skip=said["skip"] == "1")
+@VERBS.add(
+    "resume",
+    _("Resume"),
+    _("What was not delivered is sent, in order."),
+    form=ResumeForm,
+    fits=lambda hook: hook.paused_at is not None or hook.failures > 0,
+)
+def _resume(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
+    webhooks.resume(operator, hook, skip=data["skip"] == "1")
     return Outcome(_("It is sent again, within seconds."))
 
 
-def _remove(operator: Operator, hook: Webhook, said: dict[str, Any]) -> Outcome:
-    webhooks.remove(operator, hook, reason=said["reason"])
-    return Outcome(_("The webhook is removed."), is_gone=True)
-
-
-def _answer(delivery: Delivery) -> str:
-    """An HTTP status as it is, a fault in words."""
-    faults = {
-        "NOT_CONNECTED": _("nobody answers at that address"),
-        "NOT_ALLOWED": _("a private address, which ORBIT_WEBHOOK_NETWORKS does not allow"),
-        "TIMED_OUT": _("no answer in time"),
-        "CONNECTION_BROKEN": _("the connection broke"),
-        "NOT_HTTP": _("the answer is no HTTP"),
-    }
-    return f"{faults.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
-
-
-def _verb(name: str, title: Any, effect: Any, run: Any, form: type[VerbForm], **more: Any) -> Verb:
-    more.setdefault("seen", lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
-    return Verb(name=name, title=title, effect=effect, right=Right.MANAGE_WEBHOOKS, run=run, form=form, **more)
-
-
-NamespaceAdmin.verbs += (
-    _verb(
-        "add-webhook",
-        _("Add a webhook"),
-        _("An address of yours hears when tasks of this namespace end."),
-        _make,
-        WishForm,
-        seen=lambda namespace: "",
-    ),
+@VERBS.add(
+    "pause",
+    _("Pause"),
+    _("Nothing is sent until it is resumed. What happens meanwhile is kept for it as long as events are."),
+    fits=lambda hook: hook.paused_at is None,
 )
+def _pause(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
+    webhooks.pause(operator, hook, reason=data["reason"])
+    return Outcome(_("The webhook is paused."))
+
+
+@VERBS.add(
+    "rotate",
+    _("Rotate the secret"),
+    _("A new secret signs from now on. For a day the old one signs as well."),
+    form=VerbForm,
+)
+def _rotate(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
+    return Outcome(_("For a day both secrets sign: give the receiver the new one."), webhooks.rotate(operator, hook))
+
+
+@VERBS.add("remove", _("Remove"), _("Its receiver hears no more. This cannot be undone."), is_dangerous=True)
+def _remove(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
+    webhooks.remove(operator, hook, reason=data["reason"])
+    return Outcome(_("The webhook is removed."), is_gone=True)
 
 
 class FailingFilter(OnlyFilter):
     title = _("nobody answers")
     parameter_name = "failing"
-
-    def only(self, queryset: QuerySet[Webhook]) -> QuerySet[Webhook]:
-        return queryset.filter(failing_since__isnull=False)
+    condition = Q(failing_since__isnull=False)
 
 
 @admin.register(Webhook)
 class WebhookAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("name", "namespace", "host", "ends", "status")
-    list_select_related = ("namespace__application",)
     list_filter = (FailingFilter,)
     search_fields = ("=name", "=webhook_id")
     hidden_fields = ("secret", "old_secret", "recent", "states")
     rare_fields = ("webhook_id", "queue_ids", "position", "next_at", "since", "old_secret_until", "failures")
     panel_template = "orbit/webhook.html"
-    verbs = (
-        _verb(
-            "test", _("Send a test"), _("One message of the type orbit.test, now."), _test, VerbForm, is_at_once=True
-        ),
-        _verb("change", _("Change"), _("Holds for what is sent from now on."), _change, WishForm),
-        _verb(
-            "resume",
-            _("Resume"),
-            _("What was not delivered is sent, in order."),
-            _resume,
-            ResumeForm,
-            fits=lambda hook: hook.paused_at is not None or hook.failures > 0,
-        ),
-        _verb(
-            "pause",
-            _("Pause"),
-            _("Nothing is sent until it is resumed. What happens meanwhile is kept for it as long as events are."),
-            _pause,
-            ReasonForm,
-            fits=lambda hook: hook.paused_at is None,
-        ),
-        _verb(
-            "rotate",
-            _("Rotate the secret"),
-            _("A new secret signs from now on. For a day the old one signs as well."),
-            _rotate,
-            VerbForm,
-        ),
-        _verb(
-            "remove",
-            _("Remove"),
-            _("Its receiver hears no more. This cannot be undone."),
-            _remove,
-            ReasonForm,
-            is_dangerous=True,
-        ),
-    )
+    verbs = VERBS
 
     @admin.display(description=_("address"))
     def host(self, hook: Webhook) -> str:
@@ -224,6 +181,6 @@ class WebhookAdmin(OrbitModelAdmin):
         return {
             "status": self.status(target),
             "ends": self.ends(target),
-            "told_queues": Queue.objects.filter(queue_id__in=target.queue_ids.split()).order_by("name"),
+            "queues": Queue.objects.filter(queue_id__in=target.queue_ids.split()).order_by("name"),
             "deliveries": [(to_datetime(one.at), one, _answer(one)) for one in recent],
         }

@@ -12,24 +12,18 @@ from django.db import models
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy
 
-_PLURALS = {"audit entrys": "audit entries"}
-
 
 def name_model(model: type[models.Model]) -> None:
     """Let the catalogue translate a model's names, its columns' and its choices'. Repeatable."""
     meta = model._meta
     meta.verbose_name = _lazy(meta.verbose_name)
-    if "verbose_name_plural" not in meta.original_attrs:
-        # Django's own is the singular with an s behind it, in every language.
-        plural = f"{meta.verbose_name_raw}s"
-        meta.verbose_name_plural = gettext_lazy(_PLURALS.get(plural, plural))
-    else:
-        meta.verbose_name_plural = _lazy(meta.verbose_name_plural)
+    # Django's own plural is the singular and an s, in every language.
+    plural = meta.original_attrs.get("verbose_name_plural") or f"{meta.verbose_name_raw}s".replace("entrys", "entries")
+    meta.verbose_name_plural = _lazy(plural)
     for field in meta.fields:
         field.verbose_name = _lazy(field.verbose_name)
-        choices = getattr(field, "choices", None)
-        if choices and field.remote_field is None:
-            field.choices = [(value, _lazy(label)) for value, label in choices]
+        if field.choices and field.remote_field is None:
+            field.choices = [(value, _lazy(label)) for value, label in field.choices]
 
 
 def _lazy(words: object) -> Any:

@@ -11,17 +11,21 @@ from django.test import Client
 from django.urls import reverse
 
 from tasks_app.admin import dead_letters
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import bulk
-from tasks_app.domain.operations.bulk import Seen
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound
 from tasks_app.models import BulkOperation, BulkVerb, Task
-from tests.admin.world import World, task
+from tests.admin.world import BOSS, World, task
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
 
-NEVER_OVER = {"is_over": lambda: False}
+
+def confirm(verb: BulkVerb, *seen: Task) -> str:
+    return bulk.confirm(BOSS, verb, {one.task_id: one.revision for one in seen}, key="k", reason="r")
+
+
+def run(bulk_id: str) -> BulkOperation:
+    return bulk.run(BOSS, bulk_id, is_over=lambda: False)
 
 
 def confirmation(verb: str = "replay", query: str = "?attention=DEAD") -> str:
@@ -89,8 +93,8 @@ class TestTheConfirmation:
         assert (entry.actor, entry.action, entry.reason) == (client.user.username, "tasks.bulk_replay", "mended")
 
     def test_sent_twice_at_once_it_is_one_operation(self, world: World):
-        seen = [Seen(world.failed().task_id, 1)]
-        found = together([lambda: bulk.confirm(SYSTEM, BulkVerb.REPLAY, seen, key="k", reason="r", priority=None)] * 4)
+        seen = world.failed()
+        found = together([lambda: confirm(BulkVerb.REPLAY, seen)] * 4)
         assert found == [str(BulkOperation.objects.get().bulk_id)] * 4
 
     @pytest.mark.parametrize("lacking", [{"reason": " "}, {"reason": "x" * 1001}, {"priority": "10"}])
@@ -185,38 +189,31 @@ class TestTheRun:
 
     def test_a_dismissal_names_the_revision_that_was_seen(self, world: World):
         changed, same = world.failed(), world.failed()
-        seen = [Seen(changed.task_id, changed.revision - 1), Seen(same.task_id, same.revision)]
-        bulk_id = bulk.confirm(SYSTEM, BulkVerb.DISMISS, seen, key="k", reason="r", priority=None)
-        operation = bulk.run(SYSTEM, bulk_id, **NEVER_OVER)
+        changed.revision -= 1
+        operation = run(confirm(BulkVerb.DISMISS, changed, same))
         assert (operation.done, operation.refused) == (1, 1)
         assert task(same.task_id).dismissed_at and not task(changed.task_id).dismissed_at
 
     def test_a_task_done_but_not_noted_is_noted_by_the_next_run(self, world: World, monkeypatch: pytest.MonkeyPatch):
         seen = world.failed()
-        bulk_id = bulk.confirm(
-            SYSTEM, BulkVerb.REPLAY, [Seen(seen.task_id, seen.revision)], key="k", reason="r", priority=None
-        )
+        bulk_id = confirm(BulkVerb.REPLAY, seen)
 
         def dies(bulk_id: str, batch: Any) -> Any:
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patched:
-            patched.setattr(bulk, "_note", dies)
+            patched.setattr(bulk, "_store", dies)
             with pytest.raises(KeyboardInterrupt):
-                bulk.run(SYSTEM, bulk_id, **NEVER_OVER)
-        assert bulk.look(bulk_id).results == {} and len(rows_of("orbit_task")) == 2
-        operation = bulk.run(SYSTEM, bulk_id, **NEVER_OVER)
-        assert operation.results[seen.task_id].text == task(seen.task_id).replayed_as
+                run(bulk_id)
+        assert bulk.get(BOSS, bulk_id).results == "{}" and len(rows_of("orbit_task")) == 2
+        assert bulk.results_of(run(bulk_id)) == {seen.task_id: (True, task(seen.task_id).replayed_as)}
         assert len(rows_of("orbit_task")) == 2
 
     def test_a_task_whose_row_stays_locked_stops_the_run_and_is_tried_again(
         self, world: World, monkeypatch: pytest.MonkeyPatch
     ):
         seen = [world.failed() for _ in range(3)]
-        bulk_id = bulk.confirm(
-            SYSTEM, BulkVerb.DISMISS, [Seen(one.task_id, one.revision) for one in seen], key="k", reason="r",
-            priority=None,
-        )  # fmt: skip
+        bulk_id = confirm(BulkVerb.DISMISS, *seen)
         dismiss = replays.dismiss
 
         def busy(principal: Any, task_id: str, **more: Any) -> Any:
@@ -226,37 +223,34 @@ class TestTheRun:
 
         with monkeypatch.context() as patched:
             patched.setattr(replays, "dismiss", busy)
-            assert list(bulk.run(SYSTEM, bulk_id, **NEVER_OVER).results) == [seen[0].task_id]
-        assert bulk.run(SYSTEM, bulk_id, **NEVER_OVER).done == 3
+            assert list(bulk.results_of(run(bulk_id)).values()) == [(True, ""), None, None]
+        assert run(bulk_id).done == 3
 
     def test_results_are_noted_by_batch(self, world: World, monkeypatch: pytest.MonkeyPatch):
         seen = [world.failed() for _ in range(3)]
         monkeypatch.setattr(bulk, "BATCH_MAX", 1)
-        bulk_id = bulk.confirm(
-            SYSTEM, BulkVerb.DISMISS, [Seen(one.task_id, one.revision) for one in seen], key="k", reason="r",
-            priority=None,
-        )  # fmt: skip
+        bulk_id = confirm(BulkVerb.DISMISS, *seen)
         steps = iter([False, True])
-        assert bulk.run(SYSTEM, bulk_id, is_over=lambda: next(steps)).done == 1
-        assert bulk.run(SYSTEM, bulk_id, **NEVER_OVER).is_over
+        assert bulk.run(BOSS, bulk_id, is_over=lambda: next(steps)).done == 1
+        assert run(bulk_id).done == 3
 
 
 class TestWhatIsRefused:
     def test_nothing_and_too_much(self, database: None, monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setattr(bulk, "SELECTED_MAX", 1)
-        for seen in ([], [Seen("a" * 32, 1)], [Seen("a" * 32, 1), Seen("b" * 32, 1)]):
+        for seen in ({}, {"a" * 32: 1}, {"a" * 32: 1, "b" * 32: 1}):
             with pytest.raises(InvalidArgument):
-                bulk.confirm(SYSTEM, BulkVerb.REPLAY, seen, key="k", reason="r", priority=None)
+                bulk.confirm(BOSS, BulkVerb.REPLAY, seen, key="k", reason="r")
 
     def test_a_key_that_means_something_else(self, world: World):
-        seen = [Seen(world.failed().task_id, 1)]
-        bulk.confirm(SYSTEM, BulkVerb.REPLAY, seen, key="k", reason="r", priority=None)
+        seen = world.failed()
+        confirm(BulkVerb.REPLAY, seen)
         with pytest.raises(IdempotencyConflict):
-            bulk.confirm(SYSTEM, BulkVerb.DISMISS, seen, key="k", reason="r", priority=None)
+            confirm(BulkVerb.DISMISS, seen)
 
     def test_an_operation_that_is_none(self, database: None, client_of):
         with pytest.raises(NotFound):
-            bulk.run(SYSTEM, "f" * 32, **NEVER_OVER)
+            run("f" * 32)
         address = reverse("admin:tasks_app_bulk_operation", args=["f" * 32])
         assert client_of("admin").post(address).status_code == 404
 

@@ -27,7 +27,9 @@ from tasks_app.domain.operations.checks import record_run
 from tasks_app.domain.operations.throughput import Figures
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.instants import to_datetime
 from tasks_app.models import (
+    Attempt,
     Child,
     Credential,
     Observation,
@@ -319,7 +321,7 @@ class TestStartPage:
         monkeypatch.setattr("tasks_app.domain.operations.attention.COUNTED_MAX", 1)
         world.failed(), world.failed(), world.failed()
         need = start_page.attention.tasks_needing("DEAD")
-        assert need.count == 2 and need.has_more
+        assert need.count == 2 and need.count_text == "1+"
 
 
 def make_session(world: World, **fields: Any) -> WorkerSession:
@@ -466,9 +468,9 @@ class TestFairness:
         world.started(), world.failed(), world.unknown()
         throughput.store()
         a_minute_ago()
-        found = {share.application_id: share for share, *_waits in self.shares(client_of)}
+        found = {share.application.pk: share for share, *_waits in self.shares(client_of)}
         mine, theirs = found[world.tenant.application_id], found[other.tenant.application_id]
-        assert (mine.starts, mine.start_share, mine.running, mine.running_share) == (3, 75, 1, 50)
+        assert (mine.starts, mine.start_share, mine.application.running, mine.running_share) == (3, 75, 1, 50)
         assert (theirs.starts, theirs.start_share, theirs.running_share) == (1, 25, 50)
         assert mine.hour.waited_ms(95) >= mine.hour.waited_ms(50) >= 0
 
@@ -564,22 +566,21 @@ class TestJsonViewer:
 
 
 class TestTimeLine:
+    def phases(self, end: int, started: int, finished: int | None, **more: Any) -> list[time_line.Phase]:
+        attempt = Attempt(started_at=to_datetime(started), finished_at=finished and to_datetime(finished))
+        return time_line.phases(to_datetime(0), to_datetime(end), [attempt], **more)
+
     def test_waiting_and_running_are_to_scale(self):
-        run = time_line.Run(25, 50, "#1")
-        found = time_line.phases(created_at=0, ended_at=100, runs=[run])
-        assert [(phase.kind, phase.x, phase.width) for phase in found] == [
-            ("waiting", 0, 250), ("running", 250, 250), ("waiting", 500, 500),
-        ]  # fmt: skip
+        found = [(phase.kind, phase.x, phase.width) for phase in self.phases(100, 25, 50)]
+        assert found == [("waiting", 0, 250), ("running", 250, 250), ("waiting", 500, 500)]
 
     def test_what_nobody_knows_is_not_drawn_as_waiting(self):
-        run = time_line.Run(25, 50, "#1")
-        found = time_line.phases(created_at=0, ended_at=100, runs=[run], last="undecided")
-        assert [phase.kind for phase in found] == ["waiting", "running", "undecided"]
+        assert [one.kind for one in self.phases(100, 25, 50, last="undecided")] == ["waiting", "running", "undecided"]
 
     def test_a_running_attempt_goes_on_to_the_end_and_nothing_leaves_the_drawing(self):
-        found = time_line.phases(created_at=0, ended_at=10_000_000, runs=[time_line.Run(9_999_999, None, "#1")])
-        assert all(phase.x + phase.width <= time_line.WIDTH for phase in found)
-        assert time_line.places([-5, 20_000_000], created_at=0, ended_at=10_000_000) == [0, time_line.WIDTH]
+        assert all(phase.x + phase.width <= time_line.WIDTH for phase in self.phases(10_000_000, 9_999_999, None))
+        begin, end, *moments = map(to_datetime, (0, 10_000_000, -5, 20_000_000))
+        assert time_line.places(begin, end, moments) == [0, time_line.WIDTH]
 
 
 def test_a_queue_page_says_what_its_head_waits_for(world: World, client_of):

@@ -28,7 +28,7 @@ def restored_language() -> Iterator[None]:
 
 def in_chinese(error: OrbitError) -> str:
     with translation.override("zh-hans"):
-        return refusals.told(error)
+        return refusals.explain(error)
 
 
 def refused(world: World, client_of: Any, language: str) -> str:
@@ -69,13 +69,13 @@ def test_a_missing_right_is_told_in_the_readers_language(world: World, client_of
 def test_states_in_a_sentence_are_those_of_the_site():
     error = FailedPrecondition("a task that is RUNNING cannot be replayed")
     assert in_chinese(error) == "任务处于“运行中”状态，不能重放"
-    assert refusals.told(error) == error.message
+    assert refusals.explain(error) == error.message
 
 
 def test_a_sentence_that_nobody_translated_follows_its_situation():
     error = InvalidArgument("the moon is full")
     assert in_chinese(error) == "请求无效 (the moon is full)"
-    assert refusals.told(error) == "the moon is full"
+    assert refusals.explain(error) == "the moon is full"
 
 
 def test_every_situation_is_translated():

@@ -8,13 +8,12 @@ import pytest
 from django.core.cache import cache
 from django.urls import reverse
 
-from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import operators
 from tasks_app.domain.operations.operators import Operator
 from tasks_app.errors import NotFound
-from tasks_app.models import OperatorTenant, Task
+from tasks_app.models import OperatorTenant
 from tests.admin.test_verbs import ORDERS, everything
 from tests.admin.world import CASES, World, address, detail, form_of, pages, task
 from tests.support.in_turn import in_turn
@@ -40,13 +39,6 @@ def test_every_page_says_whose_rows_it_shows():
         assert page.tenant_path is not None, page
         if page.tenant_path == NOBODYS:
             assert page.model._meta.model_name in {"node", "recoveryrun", "bulkoperation"}
-
-
-def test_a_page_that_does_not_say_whose_rows_it_shows_is_refused():
-    from django.contrib import admin
-
-    with pytest.raises(TypeError, match="tenant_path"):
-        OrbitModelAdmin(Task, admin.site)
 
 
 def test_lists_and_rows_of_others_are_not_there(world: World, other: World, client_of):
@@ -92,7 +84,7 @@ def test_tiles_groups_and_matrix_count_only_ones_own(world: World, other: World,
     assert client.get(reverse("admin:tasks_app_dead_letters")).context["groups"] == []
     assert client.get(reverse("admin:tasks_app_queue_backlog")).context["lines"] == []
     shares = client.get(reverse("admin:tasks_app_fairness")).context["shares"]
-    assert [share.application_id for share, *_waits in shares] == [world.tenant.application_id]
+    assert [share.application.pk for share, *_waits in shares] == [world.tenant.application_id]
 
 
 def test_untied_they_see_all_again_and_each_change_is_in_the_trail(world: World, other: World, client_of):

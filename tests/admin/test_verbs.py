@@ -12,15 +12,13 @@ from django.contrib.auth.models import User
 
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.verbs import ReasonForm
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import bulk, operators
-from tasks_app.domain.operations.bulk import Seen
 from tasks_app.domain.operations.operators import Operator, Right
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.ids import new_id
 from tasks_app.models import BulkVerb, Credential, Task
-from tests.admin.world import CASES, GROUPS, World, address, detail, form_of, task, verbs
+from tests.admin.world import BOSS, CASES, GROUPS, World, address, detail, form_of, task, verbs
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, reconcile, rows_of, snapshot
 from workers_app.operators import Right as WorkersRight
@@ -216,18 +214,14 @@ def order_of(name: str) -> Callable[[Operator, World], Any]:
     return order
 
 
+def confirm_bulk(who: Operator, world: World, verb: BulkVerb = BulkVerb.REPLAY) -> str:
+    return bulk.confirm(who, verb, {world.failed().task_id: 1}, key=new_id(1), reason="r")
+
+
 ORDERS = {name: order_of(name) for name in CASES} | {
-    "confirm bulk replay": lambda who, w: operators.confirm_bulk(
-        who, BulkVerb.REPLAY, [Seen(w.failed().task_id, 1)], key="k", reason="r"
-    ),
-    "confirm bulk dismissal": lambda who, w: operators.confirm_bulk(
-        who, BulkVerb.DISMISS, [Seen(w.failed().task_id, 1)], key="k", reason="r"
-    ),
-    "run bulk": lambda who, w: operators.run_bulk(
-        who,
-        bulk.confirm(SYSTEM, BulkVerb.REPLAY, [Seen(w.failed().task_id, 1)], key="k", reason="r", priority=None),
-        is_over=lambda: False,
-    ),
+    "confirm bulk replay": confirm_bulk,
+    "confirm bulk dismissal": lambda who, world: confirm_bulk(who, world, BulkVerb.DISMISS),
+    "run bulk": lambda who, world: bulk.run(who, confirm_bulk(BOSS, world), is_over=lambda: False),
 }
 
 

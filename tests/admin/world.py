@@ -19,7 +19,7 @@ from tasks_app.attempt_items import StepEvent
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import webhooks
 from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.operations.webhooks import Wish
+from tasks_app.domain.operations.webhooks import Subscription
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.tasks import replays
@@ -46,8 +46,10 @@ from tests.tasks_app.factories import (
     wait,
 )
 from workers_app.models import WorkerSession
+from workers_app.operators import Right as WorkersRight
 
 GROUPS = ("viewer", "operator", "admin")
+BOSS = Operator("boss", frozenset(right.value for right in (*Right, *WorkersRight)))
 
 
 class World:
@@ -145,9 +147,8 @@ class World:
 
     def webhook(self, **columns: Any) -> Webhook:
         """At an address that no node may call."""
-        key, wish = new_id(now()), Wish("shop", "http://127.0.0.1:9/orbit", ("FAILED",))
-        boss = Operator("boss", frozenset({Right.MANAGE_WEBHOOKS.value}))
-        webhooks.make(boss, self.tenant.namespace_id, wish, key=key)
+        key, wish = new_id(now()), Subscription("shop", "http://127.0.0.1:9/orbit", ("FAILED",))
+        webhooks.make(BOSS, self.tenant.namespace_id, wish, key=key)
         Webhook.objects.filter(webhook_id=key).update(**columns)
         return Webhook.objects.get(webhook_id=key)
 

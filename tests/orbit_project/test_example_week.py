@@ -59,7 +59,7 @@ def test_a_week_holds_together_and_has_what_an_operator_meets(database: None):
     assert "everything holds" in checked.getvalue()
     assert Task.objects.count() == 2000
     assert attention.tasks_needing("UNKNOWN").count and attention.tasks_needing("DEAD").count
-    assert attention.starving(attention.backlog()).count
+    assert attention.starving().count
     assert attention.full_queues().count and attention.paused_queues().count and attention.silent_nodes().count
     assert set(Task.objects.values_list("state", flat=True)) == set(TaskState)
     assert set(PlanFiring.objects.values_list("status", flat=True)) == {"ACCEPTED", "MISSED", "REFUSED", "SKIPPED"}

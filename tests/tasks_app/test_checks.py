@@ -308,7 +308,7 @@ def test_a_fault_is_told_of_the_row_that_has_it() -> None:
 
 
 def test_tables_are_walked_to_their_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(row_checks, "CHUNK", 3)
+    monkeypatch.setattr(checks, "CHUNK", 3)
     tenant = make_tenant()
     made = [submit(tenant) for _ in range(7)]
     for task_id in made:
@@ -319,8 +319,7 @@ def test_tables_are_walked_to_their_ends(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_keys_are_walked_to_their_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (checks, row_checks):
-        monkeypatch.setattr(module, "KEYS_PER_LOOK", 2)
+    monkeypatch.setattr(checks, "KEYS_PER_CHUNK", 2)
     tenant = make_tenant()
     for number in range(5):
         submit(tenant, resource_key=f"k{number}")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 import pytest
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from django.test import Client
+from django.test.utils import CaptureQueriesContext
 from prometheus_client.parser import text_string_to_metric_families
 
 from tasks_app import telemetry
@@ -17,7 +17,7 @@ from tasks_app.api.metrics import ObservationCollector
 from tasks_app.domain.operations import observation, statistics
 from tasks_app.domain.operations.observation import Observation
 from tasks_app.endings import Report
-from tasks_app.transactions import Tx, unit
+from tasks_app.transactions import unit
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 from tests.tasks_app.test_plans import come_due, make
@@ -71,20 +71,20 @@ def test_a_look_is_taken_once_however_many_nodes_ask():
 
 def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch: pytest.MonkeyPatch):
     """Its look took so long that another node began one of its own."""
-    real = observation._look
+    real = observation._observe
 
-    def overtaken(before: Observation | None) -> Observation:
-        monkeypatch.setattr(observation, "_look", real)
+    def overtaken(before: Observation) -> Observation:
+        monkeypatch.setattr(observation, "_observe", real)
         look_again()
         return real(before)
 
-    monkeypatch.setattr(observation, "_look", overtaken)
+    monkeypatch.setattr(observation, "_observe", overtaken)
     assert not observation.observe_if_due()
 
 
 def test_a_long_look_is_followed_by_a_long_rest(monkeypatch: pytest.MonkeyPatch):
-    real = observation._look
-    monkeypatch.setattr(observation, "_look", lambda before: replace(real(before), seconds=7.0))
+    real = observation._observe
+    monkeypatch.setattr(observation, "_observe", lambda before: replace(real(before), seconds=7.0))
     observation.observe_if_due()
     (row,) = factories.rows_of("orbit_observation")
     assert row.due_at - factories.now() > (7 * observation.REST_FACTOR - 10) * factories.SECOND
@@ -186,7 +186,7 @@ def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(
     urgent, starving = factories.submit(tenant, priority=9), factories.submit(tenant, priority=1)
     factories.due(starving, seconds_ago=5000)
     look_again()
-    monkeypatch.setattr(observation, "ROWS_PER_LOOK", 1)
+    monkeypatch.setattr(observation, "ROWS_MAX", 1)
     assert [tier.priority for tier in look_again().tiers] == [9], urgent
     monkeypatch.undo()
     assert [what for what, _ in starving_lines(lines)] == ["a priority starves"]
@@ -198,7 +198,7 @@ def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(
 def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(observation, "ROWS_PER_LOOK", 4)
+    monkeypatch.setattr(observation, "ROWS_MAX", 4)
     short, long = tenant.queue(), tenant.queue()
     for queue, size in ((short, 2), (long, 10)):
         for _ in range(size):
@@ -206,7 +206,7 @@ def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(
     found = look_again()
     assert {tier.queue_id: tier.waiting for tier in found.tiers} == {short: 2, long: 2}
     assert found.cut == 8
-    monkeypatch.setattr(observation, "QUEUES_PER_LOOK", 1)
+    monkeypatch.setattr(observation, "QUEUES_MAX", 1)
     assert look_again().left_out == 1
 
 
@@ -289,20 +289,12 @@ def test_what_waits_for_a_person_is_counted_by_kind(tenant: Tenant):
     assert sum(found.values()) == 2
 
 
-def test_a_scrape_reads_one_row_of_the_database_and_no_task(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_a_scrape_reads_one_row_of_the_database_and_no_task(tenant: Tenant):
     factories.submit(tenant)
     look_again()
-    asked: list[str] = []
-    real = Tx._one
-
-    def ask(self: Tx, sql: str, *rest: Any) -> Any:
-        asked.append(sql)
-        return real(self, sql, *rest)
-
-    monkeypatch.setattr(Tx, "_one", ask)
-    scrape()
-    assert len(asked) == 1
-    assert "orbit_observation" in asked[0]
+    with CaptureQueriesContext(connection) as asked:
+        scrape()
+    assert ["orbit_observation" in query["sql"] for query in asked] == [True]
 
 
 def test_a_database_that_is_away_takes_only_its_own_series_away(monkeypatch: pytest.MonkeyPatch):

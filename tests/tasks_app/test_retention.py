@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from tasks_app import ids
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import checks, retention, row_checks
-from tasks_app.domain.operations.retention import Batch, Pace, Retention
+from tasks_app.domain.operations.retention import Batch, Retention, next_batch_size
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.event_feed import read_feed
@@ -325,6 +325,11 @@ def old_tasks(tenant: Tenant, number: int, *, attempts: int = 1) -> list[str]:
     return made
 
 
+def batch_size(monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
+    monkeypatch.setattr(retention, "ROWS_AT_FIRST", rows)
+    monkeypatch.setattr(retention, "next_batch_size", lambda before, took: rows)
+
+
 def batches(name: str) -> list[Batch]:
     (kind,) = [kind for kind in retention.kinds() if kind.name == name]
     return list(retention.run(kind))
@@ -342,7 +347,7 @@ def test_statements_delete_at_most_500_rows(tenant: Tenant, monkeypatch: pytest.
         return rows
 
     monkeypatch.setattr(Tx, "execute", watched)
-    monkeypatch.setattr(Pace, "after", lambda self, seconds: Pace(retention.ROWS_MAX))
+    batch_size(monkeypatch, retention.ROWS_MAX)
     done = batches("tasks")
     assert sum(batch.rows for batch in done) == 1300
     assert max(deleted) <= 500
@@ -369,7 +374,7 @@ def test_attempts_count_too(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.parametrize("rows", [1, 499, 500])
 def test_a_batch_smaller_than_asked_for_is_the_last(tenant: Tenant, rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "Pace", lambda rows=500: Pace(500))
+    batch_size(monkeypatch, 500)
     old_tasks(tenant, rows)
     assert sum(batch.rows for batch in batches("tasks")) == rows
 
@@ -384,17 +389,15 @@ def test_what_may_not_go_is_walked_over(tenant: Tenant, in_days: Callable[[float
     after: Any = kind.start
     with connection.cursor():
         while after is not None:
-            looked = unit(lambda tx, after=after: kind.look(tx, after, tx.now_us - 30 * DAY, 2))
-            seen += looked.doomed
-            after = looked.after
+            expired, after = unit(lambda tx, after=after: kind.find(tx, after, tx.now_us - 30 * DAY, 2))
+            seen += expired
     assert seen == gone
     prune("tasks")
     assert [task.task_id for task in rows_of("orbit_task", "1 = 1 ORDER BY task_id")] == kept
 
 
 def test_stopped_at_any_batch_it_goes_on_at_the_next_run(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pace, "after", lambda self, seconds: Pace(20))
-    monkeypatch.setattr(retention, "Pace", lambda rows=20: Pace(20))
+    batch_size(monkeypatch, 20)
     monkeypatch.setattr(retention, "BATCH_SECONDS_MAX", 3600.0)
     old_tasks(tenant, 100)
     (kind,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
@@ -403,8 +406,7 @@ def test_stopped_at_any_batch_it_goes_on_at_the_next_run(tenant: Tenant, monkeyp
 
 
 def test_two_nodes_at_once_delete_each_row_once(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pace, "after", lambda self, seconds: Pace(20))
-    monkeypatch.setattr(retention, "Pace", lambda rows=20: Pace(20))
+    batch_size(monkeypatch, 20)
     old_tasks(tenant, 100)
     (kind,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
     rows = 0
@@ -453,11 +455,11 @@ def test_dry_run_counts_and_deletes_nothing(tenant: Tenant, in_days: Callable[[f
 
 
 def test_a_slow_batch_makes_the_next_one_smaller_and_a_quick_one_larger() -> None:
-    assert Pace(100).after(0.2).rows == 50
-    assert Pace(100).after(0.001).rows == 200
-    assert Pace(100).after(0.02).rows == 100
-    assert Pace(400).after(0.001).rows == retention.ROWS_MAX == 500
-    assert Pace(30).after(1).rows == retention.ROWS_MIN
+    assert next_batch_size(100, took=0.2) == 50
+    assert next_batch_size(100, took=0.001) == 200
+    assert next_batch_size(100, took=0.02) == 100
+    assert next_batch_size(400, took=0.001) == retention.ROWS_MAX == 500
+    assert next_batch_size(30, took=1) == retention.ROWS_MIN
 
 
 class Slow:
@@ -483,7 +485,7 @@ def test_a_batch_ends_in_time_however_slow_the_disk_is(
     tenant: Tenant, monkeypatch: pytest.MonkeyPatch, ms_a_row: float
 ) -> None:
     old_tasks(tenant, 300)
-    monkeypatch.setattr(retention, "Pace", lambda rows=500: Pace(500))
+    batch_size(monkeypatch, 500)
     slow = Slow(monkeypatch, seconds_a_row=ms_a_row / 1000)
     done = list(retention.run(slow.kind))
     assert sum(batch.rows for batch in done) == 300

@@ -54,7 +54,7 @@ def test_several_nodes_add_to_the_same_row(tenant: Tenant):
 def test_what_could_not_be_stored_is_stored_the_next_time(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     submit(tenant)
     with monkeypatch.context() as patched:
-        patched.setattr(throughput, "add", lambda tx, some: tx.execute("no such statement"))
+        patched.setattr(throughput, "add", lambda tx, counted: tx.execute("no such statement"))
         with pytest.raises(Exception, match="(?i)syntax"):
             throughput.store()
     throughput.store()

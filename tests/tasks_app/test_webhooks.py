@@ -14,7 +14,7 @@ from examples.webhook_receiver import is_genuine
 from tasks_app.domain.operations import attention, webhook_deliveries, webhooks
 from tasks_app.domain.operations.operators import Operator, Right
 from tasks_app.domain.operations.webhook_deliveries import Deliveries, deliver, due, may_reach, signature
-from tasks_app.domain.operations.webhooks import Wish
+from tasks_app.domain.operations.webhooks import Subscription
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.endings import Report
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
@@ -56,7 +56,7 @@ def receiver() -> Iterator[Receiver]:
 
 def make(tenant: Tenant, url: str, *, states: Any = ALL, queue_ids: Any = ()) -> Webhook:
     key = new_id(now())
-    webhooks.make(ANNA, tenant.namespace_id, Wish("shop", url, states, queue_ids), key=key)
+    webhooks.make(ANNA, tenant.namespace_id, Subscription("shop", url, states, queue_ids), key=key)
     return Webhook.objects.get(webhook_id=key)
 
 
@@ -226,7 +226,7 @@ def test_a_killed_node_loses_nothing(start_orbit_server: Any, receiver: Receiver
         "from tasks_app.domain.operations import webhooks; from tasks_app.domain.operations.operators import *;"
         "from tasks_app.models import Namespace;"
         "webhooks.make(Operator('anna', frozenset({Right.MANAGE_WEBHOOKS.value})), Namespace.objects.get(name='aged')"
-        f".namespace_id, webhooks.Wish('shop', '{receiver.url}', ['CANCELED']), key='{'a' * 32}')"
+        f".namespace_id, webhooks.Subscription('shop', '{receiver.url}', ['CANCELED']), key='{'a' * 32}')"
     )
     orbit.command("shell", "-c", code)
     with Api(orbit.url, orbit.aged.token) as api:
@@ -318,7 +318,7 @@ def test_a_rotated_secret_signs_beside_the_old_one_for_a_day(tenant: Tenant, rec
     ],
 )
 def test_what_cannot_be_a_webhook_is_refused(tenant: Tenant, change: dict[str, Any], field: str):
-    wish = dataclasses.replace(Wish("shop", "https://example.com/", ("FAILED",)), **change)
+    wish = dataclasses.replace(Subscription("shop", "https://example.com/", ("FAILED",)), **change)
     with pytest.raises(InvalidArgument) as refused:
         webhooks.make(ANNA, tenant.namespace_id, wish, key=new_id(now()))
     assert refused.value.details[0]["field"] == field

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from django.conf import settings
@@ -19,45 +20,46 @@ from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.fields import as_ascii
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, duration_text, from_datetime
 from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
-from tasks_app.transactions import reading
+from tasks_app.transactions import Tx, database_now_us, reading
 
 COUNTED_MAX: Final = 1000
 FOUND_MAX: Final = 1000
-AGED_MAX: Final = 100  # of a namespace, whose rows are read to find the oldest
+AGED_MAX: Final = 100  # rows of a namespace that are read to find the oldest
 GROUPED_MAX: Final = 5000  # dead letters that are looked at to group them
 SILENT_NODE_SECONDS: Final = 30
 LATE_SECONDS: Final = 15
-FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is started anew needs nobody
-IN_FULL: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
+FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
+FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
+QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
 
 M = TypeVar("M", bound=Model)
+Tenants = frozenset[str] | None  # application ids; None: all
 
 
 @dataclass(frozen=True, slots=True)
 class Need:
     """One kind of thing that waits for a person. `count` is at most one more than `COUNTED_MAX`.
 
-    `oldest_at` None: nobody can say since when. `newest_at`, where it is known, says whether it still happens. `names`
-    say whom or what it hurts, the most hurt first.
+    `oldest_at` is None where unknown. `names` lists what is affected, the worst first.
     """
 
     count: int
     oldest_at: int | None
     names: tuple[str, ...] = ()
-    newest_at: int | None = None
-    latest: tuple[int, ...] = ()  # when the newest came, `AGED_MAX` at most
+    latest: Sequence[int] = ()  # when the newest `AGED_MAX` came, in order; empty where unknown
 
     @property
-    def has_more(self) -> bool:
-        return self.count > COUNTED_MAX
-
-
-Tenants = frozenset[str] | None  # application ids that are looked at; None: all
+    def count_text(self) -> str:
+        return f"{COUNTED_MAX}+" if self.count > COUNTED_MAX else str(self.count)
 
 
 def only_of(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
-    """Those whose `application` (a field) is one of the tenants."""
+    """The rows whose field `application` names one of the tenants."""
     return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
+
+
+def seconds_ago(seconds: int) -> int:
+    return database_now_us() - seconds * US_PER_SECOND
 
 
 def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
@@ -80,15 +82,17 @@ def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
             rows = needing.order_by(order).values_list("updated_at", flat=True)
             times += [from_datetime(at) for at in rows[:AGED_MAX]]
     names = tuple(name for name, _count in found.most_common())
-    latest = sorted(latest)[-AGED_MAX:]
-    count = min(found.total(), COUNTED_MAX + 1)
-    return Need(count, min(oldest, default=None), names, max(latest, default=None), tuple(latest))
+    return Need(min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:])
+
+
+unknown_tasks = partial(tasks_needing, "UNKNOWN")
+dead_letters = partial(tasks_needing, "DEAD")
 
 
 def full_queues(tenants: Tenants = None) -> Need:
-    """Queues that refuse, or whose every running permit is taken. Since when is kept nowhere."""
-    full = Queue.objects.filter(Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running")))
-    return replace(_need(only_of(full, "application_id", tenants), "updated_at"), oldest_at=None)
+    """Queues that refuse new tasks or run as many as they may. Since when is not recorded."""
+    full = only_of(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
+    return replace(_need(full, "updated_at"), oldest_at=None)
 
 
 def paused_queues(tenants: Tenants = None) -> Need:
@@ -96,9 +100,7 @@ def paused_queues(tenants: Tenants = None) -> Need:
 
 
 def late(tenants: Tenants = None) -> Need:
-    """Applications in which something should have happened by now, and since when, whatever the cause: a task came due,
-    a deadline or a lease ended, a plan had to fire. Maintenance looks every second.
-    """
+    """Applications with a due task, deadline, lease or plan that maintenance, which runs every second, has missed."""
     with reading() as tx:
         before = tx.now_us - LATE_SECONDS * US_PER_SECOND
         since = dict(due_by_application(tx, before))
@@ -111,20 +113,18 @@ def late(tenants: Tenants = None) -> Need:
 
 
 def failing_webhooks(tenants: Tenants = None) -> Need:
-    """Webhooks that nobody has answered for `FAILING_WEBHOOK_SECONDS`, those among them that were paused for it too."""
-    with reading() as tx:
-        failing = Webhook.objects.filter(failing_since__lt=tx.now_us - FAILING_WEBHOOK_SECONDS * US_PER_SECOND)
+    """Webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
+    failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
     return _need(only_of(failing, "namespace__application_id", tenants), "failing_since")
 
 
-def silent_nodes() -> Need:
-    """Nodes that neither said good-bye nor gave a sign for `SILENT_NODE_SECONDS`."""
-    with reading() as tx:
-        silent = Node.objects.filter(heartbeat_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
-    return _need(silent.exclude(state="STOPPED"), "heartbeat_at", names=("node_id",))
+def silent_nodes(tenants: Tenants = None) -> Need:
+    """Nodes that have not stopped and sent no heartbeat for `SILENT_NODE_SECONDS`. They serve every tenant."""
+    silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
+    return _need(silent, "heartbeat_at", names=("node_id",))
 
 
-def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = IN_FULL) -> Need:
+def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
     """`since` is the column that says since when; the oldest are named first."""
     found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
     oldest_at = from_datetime(found[0][0]) if found else None
@@ -135,61 +135,71 @@ def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = IN_FULL) ->
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class NamedQueue:
+    queue_id: str
+    application: str
+    namespace: str
+    queue: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.application} / {self.namespace} / {self.queue}"
+
+
+@dataclass(frozen=True, slots=True)
+class QueueLoad(NamedQueue):
+    unfinished: int
+    running: int
+    paused: bool
+    delayed: int = 0
+    backing_off: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Tier(NamedQueue):
+    """The due tasks of one priority of a queue that no worker holds."""
+
     priority: int
     waiting: int
-    oldest_seconds: int
+    oldest_seconds: float
     is_starving: bool
 
     @property
     def waited(self) -> str:
-        return duration_text(self.oldest_seconds * US_PER_SECOND)
+        return duration_text(int(self.oldest_seconds) * US_PER_SECOND)
 
 
-@dataclass(frozen=True, slots=True)
-class Line:
-    """A queue with something waiting in it."""
-
-    queue_id: str
-    name: str
-    paused: bool
-    cells: tuple[Cell, ...]
+def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
+    return [QueueLoad(*row) for row in queues.values_list("queue_id", *FULL_NAME, "unfinished", "running", "paused")]
 
 
-def backlog(tenants: Tenants = None) -> list[Line]:
-    """Every queue with due work that nobody holds, by application, namespace and name; priorities highest first."""
-    alert_ms = settings.ORBIT.starvation_alert_ms
-    lines = []
-    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*IN_FULL)
+def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
+    """Highest priority first."""
+    alert_us = settings.ORBIT.starvation_alert_ms * US_PER_MS
+    names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
+    found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
+    return [
+        Tier(*names, priority, waiting, max(0, tx.now_us - at) / US_PER_SECOND, is_starving=tx.now_us - at >= alert_us)
+        for priority, (waiting, at) in found.items()
+    ]
+
+
+def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
+    """Every queue in which due tasks wait, by full name."""
+    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
     with reading() as tx:
-        now_us = tx.now_us
-        # Not `of_queue`: that counts what has ended as well, which is nearly everything.
-        found = [
-            (row, statistics.backlog(tx, row[0], now_us)) for row in queues.values_list("queue_id", "paused", *IN_FULL)
-        ]
-    for (queue_id, paused, *names), (waiting, oldest) in found:
-        waited_ms = {priority: max(0, now_us - at) // US_PER_MS for priority, at in oldest.items()}
-        cells = tuple(
-            Cell(priority, count, waited_ms[priority] // 1000, is_starving=waited_ms[priority] >= alert_ms)
-            for priority, count in waiting.items()
-        )
-        if cells:
-            lines.append(Line(queue_id, " / ".join(names), paused, cells))
-    return lines
+        return [(queue, tiers) for queue in loads_of(queues) if (tiers := tiers_of(tx, queue))]
 
 
-def starving(lines: list[Line]) -> Need:
-    """Tiers whose oldest task has waited longer than the alert says."""
-    with reading() as tx:
-        now_us = tx.now_us
-    waits = sorted(
-        ((cell.oldest_seconds, line.name) for line in lines for cell in line.cells if cell.is_starving), reverse=True
-    )
+def starving(tenants: Tenants = None) -> Need:
+    """Tiers whose oldest task has waited for longer than the starvation alert."""
+    found = [tier for _queue, tiers in backlog(tenants) for tier in tiers if tier.is_starving]
+    waits = sorted(((int(tier.oldest_seconds), tier.name) for tier in found), reverse=True)
     names = tuple(dict.fromkeys(name for _seconds, name in waits))
-    return Need(len(waits), now_us - waits[0][0] * US_PER_SECOND if waits else None, names)
+    return Need(len(waits), seconds_ago(waits[0][0]) if waits else None, names)
 
 
-# -- looked up for lists: by the index that finds them, whatever the optimiser would make of an ORDER BY and a LIMIT
+# -- for lists: plain SQL, because with ORDER BY and LIMIT the optimiser may choose the wrong index
 
 
 def done_by_people(term: str) -> list[str]:
@@ -204,14 +214,10 @@ def done_by_people(term: str) -> list[str]:
     return [audit_id for (audit_id,) in rows]
 
 
-# -- dead letters
-
-
 @dataclass(frozen=True, slots=True)
 class DeadGroup:
     """Dead letters of one queue, handler and error code; `first_at` and `last_at` say when they became such."""
 
-    namespace_id: str
     queue_id: str
     queue: str
     handler: str
@@ -240,9 +246,7 @@ def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
             )
             is_cut = is_cut or sum(int(row[4]) for row in rows) == GROUPED_MAX
             groups += [
-                DeadGroup(
-                    namespace_id, queue_id, f"{application} / {namespace} / {queue}", handler, code or "", *figures
-                )
+                DeadGroup(queue_id, f"{application} / {namespace} / {queue}", handler, code or "", *figures)
                 for queue_id, queue, handler, code, *figures in rows
             ]
     return sorted(groups, key=lambda group: (-group.count, group.queue, group.handler)), is_cut

@@ -1,35 +1,24 @@
-"""Operators: users of the admin site, what they may do, and what only they do.
+"""Defines operators (users of the admin site), their rights, and the operations that only they have.
 
-An operator has no credential. What they may do are rights, given by groups. `allowed` gives whoever has the right the
-principal that the functions of the domain ask for, so that a page which forgot to check cannot do harm: each verb runs
-the same function as the API and leaves the same audit entry, with the user's name.
+An operator has no credential; their groups give them rights. `allowed` checks a right and returns the principal that
+domain functions ask for, so a page cannot forget the check. Each verb runs the same function as the API and leaves the
+same audit entry, with the user's name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
 from django.db import IntegrityError
-from django.db.models import Model
 
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.operations import bulk
-from tasks_app.domain.operations.bulk import Seen
-from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import set_application_quotas
-from tasks_app.domain.tenants.credentials import (
-    Expiry,
-    IssuedCredential,
-    Principal,
-    issue_credential,
-    operator_of,
-    revoke_credential,
-    rotate_credential,
-)
+from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
 from tasks_app.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -37,13 +26,11 @@ from tasks_app.errors import (
     NotFound,
     PermissionDenied,
     RevisionConflict,
-    first_or_not_found,
     require_length,
-    require_range,
 )
 from tasks_app.ids import is_id
-from tasks_app.limits import QUOTA_MAX, REASON_LENGTH_MAX
-from tasks_app.models import ActorKind, Application, BulkVerb, Credential, Namespace, OperatorTenant, Queue
+from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.models import ActorKind, Application, Credential, Namespace, OperatorTenant
 from tasks_app.transactions import Tx, unit
 
 
@@ -66,18 +53,12 @@ class Right(Enum):
     EXPORT_AUDIT = "tasks_app.export_audit"
 
 
-BULK_RIGHTS = {BulkVerb.REPLAY: Right.REPLAY_MANY, BulkVerb.DISMISS: Right.DISMISS_MANY}
-
-
 @dataclass(frozen=True, slots=True)
 class Operator:
-    """A user of the operators' site at one moment. `rights` holds Django permissions, `app.codename`.
-
-    Who is tied to some applications sees and touches nothing of the others: what is not theirs does not exist for them.
-    """
+    """A user of the admin site at one moment. For one who is tied to applications, the others do not exist."""
 
     name: str
-    rights: frozenset[str]
+    rights: frozenset[str]  # Django permissions, `app.codename`
     request_id: str | None = None
     application_ids: frozenset[str] | None = None  # the tenants that they are tied to; None: every tenant
 
@@ -92,18 +73,29 @@ class Operator:
     def require(self, right: Enum) -> None:
         """Raises PermissionDenied."""
         if not self.may(right):
-            raise PermissionDenied(
-                "your groups do not allow this",
-                details=[{"field": "", "reason": "missing right", "right": right.value}],
-            )
+            details = [{"field": "", "reason": "missing right", "right": right.value}]
+            raise PermissionDenied("your groups do not allow this", details=details)
 
-    def is_of(self, application_id: str) -> bool:
-        return self.application_ids is None or application_id in self.application_ids
 
-    def require_tenant(self, application_id: str, absent: str) -> None:
-        """Raises NotFound in the words of something that is not there."""
-        if not self.is_of(application_id):
-            raise NotFound(absent)
+def allowed(operator: Operator, right: Right, target: Any) -> Principal:
+    """The principal for the namespace of a row. Raises PermissionDenied, and NotFound for another tenant's row."""
+    operator.require(right)
+    require_own_namespace(operator, target.namespace_id, f"no such {target._meta.model_name}")
+    return credentials.operator_of(target.namespace_id)
+
+
+def require_own_namespace(operator: Operator, namespace_id: str, absent: str) -> None:
+    """Raises NotFound with the message `absent`, as if another tenant's namespace did not exist."""
+    tenants = operator.application_ids
+    if tenants is not None and not Namespace.objects.filter(pk=namespace_id, application_id__in=tenants).exists():
+        raise NotFound(absent)
+
+
+def given_reason(reason: str) -> str:
+    """Raises InvalidArgument."""
+    reason = reason.strip()
+    require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    return reason
 
 
 def application_ids_of(user_id: int) -> frozenset[str] | None:
@@ -129,115 +121,32 @@ def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor:
     unit(run)
 
 
-# -- many tasks
-
-
-def confirm_bulk(
-    operator: Operator, verb: BulkVerb, seen: Sequence[Seen], *, key: str, reason: str, priority: int | None = None
-) -> str:
-    """Keeps a selection that the operator was shown; one audit entry. Raises what `bulk.confirm` raises."""
-    operator.require(BULK_RIGHTS[verb])
-    _require_own_namespaces(operator, bulk.namespaces_of([one.task_id for one in seen]))
-    return bulk.confirm(operator.actor, verb, seen, key=key, reason=given_reason(reason), priority=priority)
-
-
-def look_at_bulk(operator: Operator, bulk_id: str) -> bulk.Operation:
-    """For who may do its verb. Raises PermissionDenied, and NotFound (for tasks of other tenants as well)."""
-    operation = bulk.look(bulk_id)
-    operator.require(BULK_RIGHTS[operation.verb])
-    _require_own_namespaces(operator, {namespace_id for _, namespace_id, _ in operation.items})
-    return operation
-
-
-def run_bulk(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> bulk.Operation:
-    """Goes on with a bulk operation until it is through or `is_over`. Raises PermissionDenied and NotFound."""
-    look_at_bulk(operator, bulk_id)
-    return bulk.run(operator.actor, bulk_id, is_over=is_over)
-
-
-# -- queues and applications
-
-
-def pause_application(operator: Operator, application_id: str, *, reason: str) -> int:
-    """Pauses every queue of an application that is not paused; how many. One after the other, each with its entry."""
-    found = _queues_of(operator, application_id, paused=False)
-    for queue in found:
-        principal = allowed(operator, Right.PAUSE_QUEUE, queue)
-        queues.pause(principal, queue.queue_id, reason=reason, actor=operator.actor)
-    return len(found)
-
-
-def resume_application(operator: Operator, application_id: str) -> int:
-    found = _queues_of(operator, application_id, paused=True)
-    for queue in found:
-        queues.resume(allowed(operator, Right.PAUSE_QUEUE, queue), queue.queue_id, actor=operator.actor)
-    return len(found)
-
-
-def _queues_of(operator: Operator, application_id: str, *, paused: bool) -> list[Queue]:
-    operator.require(Right.PAUSE_QUEUE)
-    operator.require_tenant(application_id, "no such application")
-    return list(Queue.objects.filter(application_id=application_id, paused=paused).order_by("queue_id"))
-
-
-def change_application(
-    operator: Operator, application_id: str, changes: Mapping[str, Any], *, seen: Mapping[str, Any]
-) -> None:
-    """Sets quotas; `seen` are the quotas that the operator saw (an application has no revision).
-
-    Raises PermissionDenied, NotFound, InvalidArgument, RevisionConflict.
-    """
+def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
+    """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision."""
     operator.require(Right.SET_APPLICATION_QUOTAS)
-    operator.require_tenant(application_id, "no such application")
-    for name, value in changes.items():
-        require_range(name, value, 0, QUOTA_MAX)
+    if operator.application_ids is not None and seen.pk not in operator.application_ids:
+        raise NotFound("no such application")
 
     def run(tx: Tx) -> None:
-        now = first_or_not_found(
-            Application.objects.select_for_update().filter(application_id=application_id), "no such application"
-        )
-        if (now.max_unfinished, now.max_running) != (seen["max_unfinished"], seen["max_running"]):
-            raise RevisionConflict(
-                details=[{"field": "max_running", "reason": "the quotas changed since they were seen"}]
-            )
-        set_application_quotas(tx, application_id, dict(changes), actor=operator.actor)
+        now = Application.objects.select_for_update().get(pk=seen.pk)
+        if (now.max_unfinished, now.max_running) != (seen.max_unfinished, seen.max_running):
+            raise RevisionConflict
+        set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 
     unit(run)
 
 
-# -- credentials
+def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) -> IssuedCredential:
+    """Issues a credential; `wanted` are arguments of `issue_credential`.
 
-
-def issue(
-    operator: Operator,
-    namespace: Namespace,
-    *,
-    key: str,
-    actions: list[str],
-    queue_ids: list[str] | None,
-    expires_in: int | None,
-    name: str = "",
-) -> IssuedCredential:
-    """The only moment at which the token exists in clear. `expires_in` is in seconds.
-
-    `key` is the id that the credential gets: one page issues one, also if it is sent twice. Raises AlreadyExists then.
+    `key` becomes the credential's id, so that a form sent twice issues one. The second time raises AlreadyExists.
     """
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
     if not is_id(key):
         raise InvalidArgument.field("key", "must be 32 lower-case hex digits")
+    wanted |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
     try:
-        return unit(
-            lambda tx: issue_credential(
-                tx,
-                namespace_id=namespace.namespace_id,
-                actions=actions,
-                queue_ids=queue_ids,
-                expires_in_seconds=expires_in,
-                actor=operator.actor,
-                credential_id=key,
-                name=name,
-            )
-        )
+        return unit(lambda tx: credentials.issue_credential(tx, **wanted))
     except IntegrityError as error:
         if not Credential.objects.filter(credential_id=key).exists():
             raise
@@ -246,69 +155,20 @@ def issue(
         ) from error
 
 
-def rotate(
-    operator: Operator,
-    credential: Credential,
-    *,
-    overlap_seconds: int,
-    expires_in_seconds: int | Expiry = Expiry.KEPT,
-) -> IssuedCredential:
+def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedCredential:
+    """Rotates a credential once; `wanted` are arguments of `rotate_credential`."""
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
-    if overlap_seconds < 0:
-        raise InvalidArgument.field("overlap_seconds", "must be at least 0", minimum=0)
 
-    def once(tx: Tx) -> IssuedCredential:
-        old = Credential.objects.select_for_update().filter(credential_id=credential.credential_id).first()
+    def run(tx: Tx) -> IssuedCredential:
+        old = Credential.objects.select_for_update().filter(pk=credential.pk).first()
         if old is not None and old.rotated_to is not None:
             raise FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
-        return rotate_credential(
-            tx,
-            credential.credential_id,
-            overlap_seconds=overlap_seconds,
-            expires_in_seconds=expires_in_seconds,
-            actor=operator.actor,
-        )
+        return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
 
-    return unit(once)
+    return unit(run)
 
 
-def revoke(operator: Operator, credential: Credential, *, reason: str) -> bool:
-    """False if it had been revoked before."""
+def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
     reason = given_reason(reason)
-    return unit(lambda tx: revoke_credential(tx, credential.credential_id, actor=operator.actor, reason=reason))
-
-
-# -- what the verbs share
-
-
-def given_reason(reason: str) -> str:
-    """For the verbs of other apps too. Raises InvalidArgument."""
-    reason = reason.strip()
-    require_length("reason", reason, 1, REASON_LENGTH_MAX)
-    return reason
-
-
-def allowed(operator: Operator, right: Right, target: Model) -> Principal:
-    """Who acts in the namespace of an object. Raises PermissionDenied, and NotFound for what is another tenant's."""
-    operator.require(right)
-    return operator_of(_namespace_of(operator, type(target), target.pk, f"no such {target._meta.model_name}"))
-
-
-def require_own_namespace(operator: Operator, namespace_id: str, absent: str) -> None:
-    """For the verbs of other apps too. Raises NotFound, in the words of something that is not there."""
-    if operator.application_ids is not None:
-        _namespace_of(operator, Namespace, namespace_id, absent)
-
-
-def _require_own_namespaces(operator: Operator, namespace_ids: Collection[str]) -> None:
-    for namespace_id in sorted(namespace_ids):
-        require_own_namespace(operator, namespace_id, "no such namespace")
-
-
-def _namespace_of(operator: Operator, model: type[Model], key: str, absent: str) -> str:
-    columns = ("namespace_id", "application_id" if model is Namespace else "namespace__application_id")
-    found = first_or_not_found(model._default_manager.filter(pk=key).values_list(*columns), absent)
-    namespace_id, application_id = found
-    operator.require_tenant(application_id, absent)
-    return str(namespace_id)
+    unit(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))

@@ -5,41 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final
 
 from django.conf import settings
 
 from tasks_app import dialect, ids
-from tasks_app.domain.operations.checks import CHUNK, KEYS_PER_LOOK, Finding, register
+from tasks_app.domain.operations.checks import Finding, Row, register, sql_list, walk, walk_resource_keys
+from tasks_app.domain.operations.retention import cutoff_of
 from tasks_app.instants import US_PER_MS
-from tasks_app.limits import MS_PER_DAY
 from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, Lane, TaskState
-from tasks_app.transactions import Tx, reading
-
-Row = tuple[Any, ...]
-US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
-_WITHOUT_REVISION: Final = str(tuple(sorted(one.value for one in EVENTS_WITHOUT_REVISION)))
-
-
-def _walk(sql: str, *values: Any, table: str = "orbit_task", key: str = "task_id", start: str = "") -> Iterator[Row]:
-    """The rows of a query, asked for `CHUNK` keys of a table after the other: its first two parameters are the key that
-    a range begins behind, and its last one."""
-    after, is_last = start, False
-    while not is_last:
-        with reading() as tx:
-            edge = tx.row(
-                f"SELECT {key} FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT 1 OFFSET {CHUNK - 1}", [after]
-            )
-        upto, is_last = ("g", True) if edge is None else (edge[0], False)  # "g" stands behind every hex digit
-        with reading() as tx:
-            rows = tx.rows(sql, [after, upto, *values])
-        yield from rows
-        after = upto
+from tasks_app.transactions import reading
 
 
 def attempts() -> Iterator[Finding]:
     """One live attempt per RUNNING task, its own; none elsewhere; as many attempts as starts, their tokens rising."""
-    rows = _walk(
+    rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.attempt_id, a.attempt_id, a.number,"
         " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
         " WHERE t.task_id > %s AND t.task_id <= %s ORDER BY t.task_id, a.number"
@@ -65,7 +44,7 @@ def _attempt_faults(rows: list[Row]) -> Iterator[str]:
 def leases() -> Iterator[Finding]:
     """No running lease reaches past deadline or attempt time-out plus the grace; no two tasks share an attempt."""
     grace = settings.ORBIT.finish_grace_ms * US_PER_MS
-    rows = _walk(
+    rows = walk(
         "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id,"
         " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
         f" FROM orbit_task t WHERE task_id > %s AND task_id <= %s AND state = '{TaskState.RUNNING.value}'"
@@ -81,7 +60,7 @@ def leases() -> Iterator[Finding]:
 
 def ownership() -> Iterator[Finding]:
     """Queue, handler and resource key of a task are of its namespace; a replay and its source name each other."""
-    rows = _walk(
+    rows = walk(
         "SELECT t.task_id, n.application_id, t.application_id, q.namespace_id, t.namespace_id, q.application_id,"
         " t.application_id, h.namespace_id, t.namespace_id, k.namespace_id,"
         " CASE WHEN t.resource_ref IS NULL THEN NULL ELSE t.namespace_id END, t.replayed_as, r.replayed_from"
@@ -92,28 +71,27 @@ def ownership() -> Iterator[Finding]:
         " LEFT JOIN orbit_task r ON r.task_id = t.replayed_as"
         " WHERE t.task_id > %s AND t.task_id <= %s"
     )
-    # After the task's id pairs: whose it is, and whose it should be.
+    # The columns after the task's id are pairs: the actual owner, and the expected one.
     owned = ("application", "queue", "queue's application", "handler", "resource key")
     for task_id, *owners, new, source in rows:
         found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
         if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
             yield Finding("ownership", f"task {task_id}", f"not of its namespace: {', '.join(wrong)}")
-        # A replay that retention has taken leaves its name behind.
+        # Retention may have deleted the replay: then only its id is left.
         if new is not None and source is not None and source != task_id:
             yield Finding("ownership", f"task {task_id}", f"was replayed as {new}, which replays {source}")
 
 
 def revisions() -> Iterator[Finding]:
     """Revisions of a task have one event each and no gap, for every task whose events are all still kept."""
-    with reading() as tx:
-        oldest = tx.now_us - settings.ORBIT.retain_events_days * US_PER_DAY
-    rows = _walk(
+    oldest = cutoff_of(settings.ORBIT.retain_events_days)
+    rows = walk(
         "SELECT t.task_id, t.revision, COUNT(e.event_id), COUNT(DISTINCT e.revision), MIN(e.revision),"
         " MAX(e.revision) FROM orbit_task t LEFT JOIN orbit_event e ON e.task_id = t.task_id"
-        f" AND e.type NOT IN {_WITHOUT_REVISION} WHERE t.task_id > %s AND t.task_id <= %s"
+        f" AND e.type NOT IN {sql_list(EVENTS_WITHOUT_REVISION)} WHERE t.task_id > %s AND t.task_id <= %s"
         " AND t.created_at >= %s GROUP BY t.task_id, t.revision",
         oldest,
-        start=ids.id_floor(max(0, oldest)),
+        after=ids.id_floor(max(0, oldest)),
     )
     for task_id, revision, events, distinct, first, last in rows:
         if not (events == distinct == revision and first == 1 and last == revision):
@@ -123,13 +101,10 @@ def revisions() -> Iterator[Finding]:
 
 def receipts() -> Iterator[Finding]:
     """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
-    with reading() as tx:
-        now = tx.now_us
-    kept = settings.ORBIT
-    tasks_from = now - kept.retain_tasks_days * US_PER_DAY
-    events_from = now - kept.retain_events_days * US_PER_DAY
-    audit_from = now - kept.retain_audit_days * US_PER_DAY
-    rows = _walk(
+    tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
+    events_from = cutoff_of(settings.ORBIT.retain_events_days)
+    audit_from = cutoff_of(settings.ORBIT.retain_audit_days)
+    rows = walk(
         "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
         " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"
         f" EXISTS (SELECT 1 FROM orbit_event e WHERE e.task_id = r.task_id AND e.type = '{EventType.ACCEPTED.value}'),"
@@ -156,45 +131,28 @@ def lanes() -> Iterator[Finding]:
     A free permit that nobody who waits for it can see is a fault, unless maintenance was told to look again. One that
     is open without a permit is harmless: its claim finds out at the key's row and holds it back.
     """
-    after = 0
-    while True:
-        with reading() as tx:
-            keys = tx.rows(
-                "SELECT resource_ref FROM orbit_resource_key WHERE resource_ref > %s"
-                f" ORDER BY resource_ref LIMIT {KEYS_PER_LOOK}",
-                [after],
-            )
-            groups = _groups(tx, after, keys[-1][0]) if keys else []
-        for ref, queue_id, handler_ref, left, recheck_at, open_, held in groups:
-            free = max(0, left)
-            name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
-            if held and open_ < free and recheck_at is None:
-                text = f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
-                yield Finding("lanes", name, text)
-            if open_ > free:
-                text = f"{open_} tasks can be seen by claims for {free} free permits"
-                yield Finding("lanes", name, text, is_note=True)
-            if open_ and held and recheck_at is None:
-                yield from _order_findings(ref, queue_id, handler_ref)
-        if len(keys) < KEYS_PER_LOOK:
-            return
-        after = keys[-1][0]
-
-
-def _groups(tx: Tx, after: int, upto: int) -> list[Row]:
-    """The waiters of each key in one queue for one handler: how many are open to claims, and how many held."""
-    return tx.rows(
+    groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
         " SUM(CASE WHEN t.lane = 1 THEN 1 ELSE 0 END), SUM(CASE WHEN t.lane = 2 THEN 1 ELSE 0 END)"
         " FROM orbit_resource_key k JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
         " JOIN orbit_task t ON t.resource_ref = k.resource_ref AND t.state = 'READY' AND t.lane IN (1, 2)"
         " WHERE k.resource_ref > %s AND k.resource_ref <= %s"
-        " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref",
-        [after, upto],
+        " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref"
     )
+    for ref, queue_id, handler_ref, left, recheck_at, open_, held in groups:
+        free = max(0, left)
+        name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
+        if held and open_ < free and recheck_at is None:
+            yield Finding(
+                "lanes", name, f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
+            )
+        if open_ > free:
+            yield Finding("lanes", name, f"{open_} tasks can be seen by claims for {free} free permits", is_note=True)
+        if open_ and held and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
+            yield Finding("lanes", name, fault)
 
 
-def _order_findings(ref: int, queue_id: str, handler_ref: int) -> Iterator[Finding]:
+def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
     """Whether a waiter that is held comes before one that is open, seen in one statement."""
     arm = (
         "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
@@ -203,14 +161,14 @@ def _order_findings(ref: int, queue_id: str, handler_ref: int) -> Iterator[Findi
         " ORDER BY t.tier {way}, t.dispatch_at {way}, t.available_at {way}, t.task_id {way} LIMIT 1"
     )
     arms = [arm.format(lane=Lane.KEYED.value, way="DESC"), arm.format(lane=Lane.HELD.value, way="ASC")]
-    params = [ref, queue_id, handler_ref]
     with reading() as tx:
-        rows = tx.rows(dialect.union_all(tx.connection, arms), [*params, *params])
-    by_lane = {row[0]: row for row in rows}
-    if len(by_lane) == 2 and by_lane[Lane.HELD][1:5] < by_lane[Lane.KEYED][1:5] and by_lane[Lane.HELD][5] is None:
-        first, last = by_lane[Lane.HELD][4], by_lane[Lane.KEYED][4]
-        name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
-        yield Finding("lanes", name, f"task {first} is held although it comes before task {last}, which is not")
+        rows = tx.rows(dialect.union_all(tx.connection, arms), [ref, queue_id, handler_ref] * 2)
+    if len(rows) < 2:
+        return None
+    last_open, first_held = sorted(rows)  # by lane
+    if first_held[1:5] < last_open[1:5] and first_held[5] is None:
+        return f"task {first_held[4]} is held although it comes before task {last_open[4]}, which is not"
+    return None
 
 
 def feed() -> Iterator[Finding]:

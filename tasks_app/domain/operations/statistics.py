@@ -1,9 +1,7 @@
 """Counts the tasks of a queue: by state, by priority with the oldest wait, and the remaining start rate.
 
-Starvation of low priorities is possible by design in a STRICT namespace; here it is seen.
-
-Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. A long queue is
-therefore counted once for everybody who asks, and for at most a twentieth of the time.
+Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
+queue is therefore cached, so that counting takes at most a twentieth of the time.
 """
 
 from __future__ import annotations
@@ -11,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from tasks_app import dialect
 from tasks_app.domain.limits.quotas import StartBudget
@@ -22,8 +20,10 @@ from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.states import Lane, TaskState
 from tasks_app.transactions import Tx, reading
 
-LONG_QUEUE: Final = 10_000  # tasks; a shorter queue is counted anew for everybody
-REST: Final = 20  # times as long as the count took
+LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
+REST: Final = 20  # a count is cached for so many times as long as it took
+
+Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,8 +75,8 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
     budget = StartBudget.of(*row[:4])
     return QueueStatistics(
         counts=count.by_state,
-        backlog=count.waiting,
-        oldest_waiting_ms={priority: max(0, now_us - at) // US_PER_MS for priority, at in count.oldest.items()},
+        backlog={priority: waiting for priority, (waiting, _) in count.backlog.items()},
+        oldest_waiting_ms={priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in count.backlog.items()},
         start_budget=None if budget is None else BudgetView(budget.left(now_us), budget.next_at(now_us)),
         head_task_id=head,
         backing_off=count.backing_off,
@@ -85,14 +85,11 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
 
 @dataclass(slots=True)
 class _Count:
-    """What a look at all tasks of a queue found; `waiting` and `oldest` are those of `backlog`."""
-
     by_state: Mapping[str, int]
     backing_off: int
-    waiting: dict[int, int]
-    oldest: dict[int, int]
+    backlog: Backlog
     seconds: float = 0.0  # that it took
-    holds_until: float = 0.0
+    valid_until: float = 0.0
 
 
 _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
@@ -101,9 +98,9 @@ _long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
 def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
     known, began_at = _long_queues.get((queue_id, states)), time.monotonic()
     if known is not None:
-        if began_at < known.holds_until:
+        if began_at < known.valid_until:
             return known
-        known.holds_until = began_at + REST * known.seconds  # for those who ask while this one counts
+        known.valid_until = began_at + REST * known.seconds  # others use the old count while this call counts
     index = dialect.force_index(tx.connection, "task_to_claim")
     rows = tx.rows(
         f"SELECT state, lane, COUNT(*) FROM orbit_task{index}"
@@ -114,12 +111,12 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     for state, _, tasks in rows:
         by_state[state] += tasks
     found = _Count(
-        by_state, sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF), *backlog(tx, queue_id, now_us)
+        by_state, sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF), backlog(tx, queue_id, now_us)
     )
     if sum(by_state.values()) > LONG_QUEUE:
         ended_at = time.monotonic()
         found.seconds = ended_at - began_at
-        found.holds_until = ended_at + REST * found.seconds
+        found.valid_until = ended_at + REST * found.seconds
         _long_queues[queue_id, states] = found
     else:
         _long_queues.pop((queue_id, states), None)
@@ -127,7 +124,7 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
 
 
 def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
-    """(delayed on purpose, in back-off): tasks of a queue that are not due, of so many of them; read from the index."""
+    """(delayed on purpose, in back-off): tasks of a queue that are not due, among at most `rows_max` index entries."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     rows = tx.rows(
         f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
@@ -138,17 +135,15 @@ def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
     return by_lane.get(Lane.OPEN.value, 0), by_lane.get(Lane.BACK_OFF.value, 0)
 
 
-def backlog(
-    tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None
-) -> tuple[dict[int, int], dict[int, int]]:
-    """(waiting, oldest `available_at`) by priority, highest first. With `rows_max`, of so many rows of the line only.
+def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
+    """The due tasks that no worker holds; of the READY ones at most `rows_max` are counted.
 
     The priority is computed back from the columns of the claim index (`dispatch_at` is `available_at` less the
     advantage of the priority, `tier` is minus the priority in a STRICT namespace), so that no row of a long backlog is
     read.
     """
     in_line, to_wake = (dialect.force_index(tx.connection, name) for name in ("task_to_claim", "task_to_wake"))
-    # What is due but not moved yet is found by when it should have been woken: among millions that are not due.
+    # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
     line = f"orbit_task{in_line} WHERE queue_id = %s AND state = 'READY'"
     if rows_max is not None:
         line = f"(SELECT tier, available_at, dispatch_at FROM {line} LIMIT {rows_max}) line"
@@ -166,25 +161,21 @@ def backlog(
     )
     step_us = AGED_STEP_SECONDS * US_PER_SECOND
     by_priority = {int(advantage) // step_us - tier: (int(count), oldest) for tier, advantage, count, oldest in rows}
-    priorities = sorted(by_priority, reverse=True)
-    return {p: by_priority[p][0] for p in priorities}, {p: by_priority[p][1] for p in priorities}
+    return dict(sorted(by_priority.items(), reverse=True))
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:
     """The READY task that the order puts first, whatever holds it back: one seek per lane and handler."""
     index = dialect.force_index(tx.connection, "task_to_claim")
-    best: tuple[Any, ...] | None = None
+    heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
         handler_ref = 0
-        while True:
-            row = tx.row(
-                f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"
-                " WHERE queue_id = %s AND state = %s AND lane = %s AND handler_ref > %s"
-                " ORDER BY handler_ref, tier, dispatch_at, available_at, task_id LIMIT 1",
-                [queue_id, TaskState.READY.value, lane.value, handler_ref],
-            )
-            if row is None:
-                break
+        while row := tx.row(
+            f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"
+            " WHERE queue_id = %s AND state = %s AND lane = %s AND handler_ref > %s"
+            " ORDER BY handler_ref, tier, dispatch_at, available_at, task_id LIMIT 1",
+            [queue_id, TaskState.READY.value, lane.value, handler_ref],
+        ):
             handler_ref = row[0]
-            best = row[1:] if best is None else min(best, tuple(row[1:]))
-    return None if best is None else best[-1]
+            heads.append(row[1:])
+    return min(heads)[-1] if heads else None

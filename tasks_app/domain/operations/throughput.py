@@ -7,8 +7,9 @@ the one before it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -23,6 +24,7 @@ from tasks_app.transactions import CommitOutcomeUnknown, Tx, reading, unit
 STORE_SECONDS: Final = 20.0
 ROWS_PER_UNIT: Final = 300
 WEEK_SECONDS: Final = 7 * 24 * 3600
+KEPT_DAYS: Final = 14
 _KEY: Final = ("span_seconds", "began_at", "queue_id", "handler_ref")
 
 
@@ -36,10 +38,12 @@ class Period:
 
 
 PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
-KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: 2 * WEEK_SECONDS + 2 * 3600}
-
-
-# -- storing
+KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
+_GROUPS: Final = {  # identity, name, and the join that gives them
+    "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
+    "queue": ("t.queue_id", "q.name", ""),
+    "handler": ("h.handler", "h.handler", "JOIN orbit_handler h ON h.handler_ref = t.handler_ref"),
+}
 
 
 def store() -> None:
@@ -47,7 +51,7 @@ def store() -> None:
     counted = iter(tallies.taken().items())
     while some := dict(islice(counted, ROWS_PER_UNIT)):
         try:
-            unit(lambda tx, some=some: add(tx, some))  # type: ignore[misc]
+            unit(partial(add, counted=some))
         except CommitOutcomeUnknown:
             continue  # rather too few than twice
         except BaseException:
@@ -67,34 +71,11 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
             sums = rows.setdefault((span, began_at, queue_id, handler_ref), [0] * len(numbers))
             for place, number in enumerate(numbers):
                 sums[place] += number
-    # In the order of the key: nodes that add to the same rows wait for each other, and not in a circle.
+    # In the order of the key: nodes that add to the same rows cannot deadlock.
     values = [(*key, *rows[key]) for key in sorted(rows)]
     for start in range(0, len(values), ROWS_PER_UNIT):
-        tx.execute(*dialect.insert_or_add(
-            tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, values[start : start + ROWS_PER_UNIT]
-        ))  # fmt: skip
-
-
-def expired(tx: Tx, size: int) -> list[tuple[int, int]]:
-    """Spans that are not kept any longer: how long they are, and when they began."""
-    found: list[tuple[int, int]] = []
-    for span, kept in KEPT_SECONDS.items():
-        rows = tx.rows(
-            "SELECT DISTINCT began_at FROM orbit_throughput WHERE span_seconds = %s AND began_at < %s"
-            f" ORDER BY began_at LIMIT {size}",
-            [span, tx.now_us - kept * US_PER_SECOND],
-        )
-        found += [(span, began_at) for (began_at,) in rows]
-    return found[:size]
-
-
-def delete(tx: Tx, spans: Sequence[tuple[int, int]]) -> int:
-    return sum(
-        tx.execute("DELETE FROM orbit_throughput WHERE span_seconds = %s AND began_at = %s", span) for span in spans
-    )
-
-
-# -- reading
+        some = values[start : start + ROWS_PER_UNIT]
+        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, some))
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,8 +85,8 @@ class Figures:
     minutes: float
     numbers: tuple[int, ...] = (0,) * len(NUMBER_COLUMNS)
 
-    def with_more(self, numbers: Iterable[int]) -> Figures:
-        return Figures(self.minutes, tuple(a + int(b) for a, b in zip(self.numbers, numbers, strict=True)))
+    def with_more(self, *rows: Iterable[int]) -> Figures:
+        return Figures(self.minutes, tuple(int(sum(column)) for column in zip(self.numbers, *rows, strict=True)))
 
     def count_of(self, event: EventType) -> int:
         return self.numbers[COUNTED.index(event)]
@@ -113,13 +94,10 @@ class Figures:
     @property
     def per_minute(self) -> dict[str, float]:
         """By event: accepted, started, succeeded, failed, retry_scheduled."""
-        return {
-            name: number / self.minutes
-            for name, number in zip(NUMBER_COLUMNS[: len(COUNTED)], self.numbers, strict=False)
-        }
+        return {event.lower(): self.count_of(event) / self.minutes for event in COUNTED}
 
     def waited_ms(self, percent: int) -> int | None:
-        """About how long at most so many percent of the starts had waited; None: nothing started."""
+        """A percentile of the waits, interpolated in their histogram; None: nothing started."""
         classes = self.numbers[len(COUNTED) :]
         rank = sum(classes) * percent / 100
         if not rank:
@@ -157,20 +135,16 @@ class Overview:
         """The last hour and the one before it; of a period of one hour, its halves."""
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
         start = Figures(spans * self.period.span_seconds / 60)
-        figures = [one for _at, one in self.points[-2 * spans :]]
-        return _sum(start, figures[spans:]), _sum(start, figures[:spans])
+        rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
+        return start.with_more(*rows[spans:]), start.with_more(*rows[:spans])
 
 
 def overview(
-    period: Period,
-    *,
-    by: str,
-    tenants: Tenants = None,
-    application_id: str | None = None,
-    queue_id: str | None = None,
+    period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
 ) -> Overview:
     """The last full spans of a period, all together and by `application`, `queue` or `handler`, busiest first."""
-    chosen, params = _of_tenants("q.application_id", tenants)
+    chosen = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
+    params = sorted(tenants or ())
     for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):
         if value is not None:
             chosen, params = f"{chosen} AND {column} = %s", [*params, value]
@@ -178,7 +152,7 @@ def overview(
     sums = ", ".join(f"SUM(t.{column})" for column in NUMBER_COLUMNS)
     source = (
         f"FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id {join}"
-        f" WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s AND {chosen}"
+        f" WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
     )
     span_us, hour_us = period.span_seconds * US_PER_SECOND, 3600 * US_PER_SECOND
     with reading() as tx:
@@ -193,44 +167,16 @@ def overview(
         groups = tx.rows(grouped, spans)
         old_groups = tx.rows(grouped, [3600, *week_ago, *params])
     empty, old = Figures(period.seconds / 60), Figures((week_ago[1] - week_ago[0]) / hour_us * 60)
-    by_time = {int(at): numbers for at, *numbers in points}
     names = {str(one): name for one, name, *_ in (*old_groups, *groups)}
-    now = {str(one): empty.with_more(numbers) for one, _, *numbers in groups}
-    before = {str(one): old.with_more(numbers) for one, _, *numbers in old_groups}
-    lines = [Line(one, names[one], now.get(one, empty), before.get(one, old) if before else None) for one in names]
-    lines.sort(key=lambda line: (-line.now.numbers[0] - line.now.numbers[1], line.name))
-    return Overview(
-        period,
-        [
-            (at, Figures(period.span_seconds / 60).with_more(by_time.get(at, Figures(1).numbers)))
-            for at in range(begin, end, span_us)
-        ],
-        Line("", "", _sum(empty, now.values()), _sum(old, before.values()) if before else None),
-        lines,
-    )
+    now, before = ({str(one): numbers for one, _, *numbers in rows} for rows in (groups, old_groups))
 
+    def line(identity: str, name: str, members: Collection[str]) -> Line:
+        earlier = old.with_more(*(before[one] for one in members if one in before)) if before else None
+        return Line(identity, name, empty.with_more(*(now[one] for one in members if one in now)), earlier)
 
-_GROUPS: Final = {
-    "application": (
-        "q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id",
-    ),
-    "queue": (
-        "t.queue_id", "q.name", "",
-    ),
-    "handler": (
-        "h.handler", "h.handler", "JOIN orbit_handler h ON h.handler_ref = t.handler_ref",
-    ),
-}  # fmt: skip
-
-
-def _of_tenants(column: str, tenants: Tenants) -> tuple[str, list[str]]:
-    """A condition that is true of those applications, and its parameters."""
-    if tenants is None:
-        return "1 = 1", []
-    return f"{column} IN ({dialect.placeholders(sorted(tenants))})", sorted(tenants)
-
-
-def _sum(start: Figures, more: Iterable[Figures]) -> Figures:
-    for figures in more:
-        start = start.with_more(figures.numbers)
-    return start
+    lines = [line(one, name, [one]) for one, name in names.items()]
+    lines.sort(key=lambda one: (-one.now.count_of(EventType.ACCEPTED) - one.now.count_of(EventType.STARTED), one.name))
+    idle = Figures(period.span_seconds / 60)
+    by_time = {int(at): idle.with_more(numbers) for at, *numbers in points}
+    every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]
+    return Overview(period, every_span, line("", "", names), lines)

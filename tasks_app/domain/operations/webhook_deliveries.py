@@ -1,9 +1,9 @@
-"""Tells webhooks when tasks end: signed requests, at least once, in the order of the namespace's event feed.
+"""Delivers the ends of tasks to webhooks: signed, at least once, in the order of the namespace's event feed.
 
 Each webhook follows the feed (docs/decisions/event-feed.md) with a position of its own, so the transaction that ends a
-task writes nothing for it. `next_at` says when a webhook is looked at next. A node that delivers keeps it ahead of the
-clock; who finds another value than its own there has lost the webhook and stops. What a node that died had sent and not
-written down is sent again `HELD_SECONDS` later, by any node.
+task writes nothing for it. `next_at` is both the time of the next try and a lease: the delivering node keeps it in the
+future, and stops when it finds a value there that is not its own. What a dead node sent without recording it is sent
+again `HELD_SECONDS` later, by any node.
 
 Headers and signature are those of Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
 """
@@ -37,8 +37,8 @@ from tasks_app.states import ENDS, EventType, TaskState
 from tasks_app.threads import BoundedPool, PoolSaturated
 from tasks_app.transactions import Tx, reading, unit
 
-TOLD_STATES: Final = (*sorted(ENDS), TaskState.UNKNOWN)
-_TOLD_TYPES: Final = {*(state.value for state in TOLD_STATES), EventType.RECONCILED.value}
+SENT_STATES: Final = (*sorted(ENDS), TaskState.UNKNOWN)
+_SENT_TYPES: Final = {*(state.value for state in SENT_STATES), EventType.RECONCILED.value}
 TIMEOUT_MS: Final = 15_000
 HELD_SECONDS: Final = 30
 TURN_SECONDS: Final = 5.0  # then others get the thread
@@ -66,9 +66,6 @@ class Delivery:
     is_taken: bool
 
 
-# -- one request
-
-
 def may_reach(address: str) -> bool:
     """Whether a webhook may be at this numeric address: on the Internet, or in `ORBIT_WEBHOOK_NETWORKS`.
 
@@ -89,7 +86,7 @@ def signature(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
 
 
 def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at: int | datetime) -> Delivery:
-    """Sends one message once. `at`: when what it tells of happened."""
+    """Sends one message once. `at` is the time of the event."""
     content = {"type": kind, "timestamp": instants.format_rfc3339(at), "data": data}
     body = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
     now_us = instants.process_now_us()
@@ -107,11 +104,8 @@ def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at:
         more_headers=headers, may_reach=may_reach,
     )  # fmt: skip
     telemetry.WEBHOOKS.labels(result="taken" if answer.is_taken else "failed").inc()
-    said = str(answer.status or answer.fault)
-    return Delivery(now_us, kind, data.get("task_id", ""), said, answer.elapsed_ms, answer.is_taken)
-
-
-# -- one webhook's turn
+    outcome = str(answer.status or answer.fault)
+    return Delivery(now_us, kind, data.get("task_id", ""), outcome, answer.elapsed_ms, answer.is_taken)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +116,7 @@ class Due:
 
 
 def due() -> list[Due]:
-    """Webhooks whose time has come and for which the feed has events, whether these have their place yet or not."""
+    """Webhooks whose time has come and whose feed has new events, with or without a position yet."""
     with reading() as tx:
         index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
         rows = tx.rows(
@@ -143,12 +137,12 @@ def deliver(one: Due) -> None:
     if held is None or hook is None:
         return
     ends_at = time.monotonic() + TURN_SECONDS
-    for position, event, data in _news(hook):
+    for position, event, data in _undelivered(hook):
         columns: dict[str, Any] = {"position": position}
         if event is not None:
             delivery = send(hook, event.event_id, f"task.{event.state.lower()}", data, at=event.created_at)
             faults.point("webhook.sent")
-            columns |= after(hook, delivery, position)
+            columns |= _columns_after(hook, delivery, position)
         if time.monotonic() > ends_at:
             columns.setdefault("wait_ms", 0)
         held = _store(one.webhook_id, held, **columns)
@@ -159,7 +153,7 @@ def deliver(one: Due) -> None:
     _store(one.webhook_id, held, wait_ms=0)
 
 
-def after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
+def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
     """What the webhook's row says after a delivery. One that was not taken is tried again, later and later."""
     recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
@@ -178,8 +172,9 @@ def after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
 
 
 def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **columns: Any) -> int | None:
-    """Writes how far a webhook is; nobody else takes it up for `wait_ms`. Returns the new `next_at`; None if the
-    webhook is another node's now, was paused or removed: then nothing was written.
+    """Records progress and holds the webhook for `wait_ms`; returns the new `next_at`.
+
+    Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
     """
 
     def run(tx: Tx) -> int | None:
@@ -190,52 +185,42 @@ def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **
     return unit(run)
 
 
-def _news(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
-    """What the webhook has not heard, each with its position in the feed; after each page how far that went."""
+def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
+    """Yields (position, event, data) for each event to send, and (position, None, {}) at the end of each page."""
     position, is_last = hook.position, False
     principal = operator_of(hook.namespace_id)
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS)
-        told = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
-        facts = _facts(told)
-        for event in told:
-            names = {"application": hook.namespace.application.name, "namespace": hook.namespace.name}
-            same = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
-            yield event.position or 0, event, {**same, **names, **facts.get(event.task_id, {})}
+        wanted = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
+        facts = _facts(wanted)
+        for event in wanted:
+            data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
+            yield event.position or 0, event, data | owner_names(hook) | facts.get(event.task_id, {})
         position, is_last = page.next_position, not page.events
         yield position, None, {}
 
 
+def owner_names(hook: Webhook) -> dict[str, str]:
+    return {"application": hook.namespace.application.name, "namespace": hook.namespace.name}
+
+
 def _is_wanted(hook: Webhook, event: Event) -> bool:
     return (
-        event.type in _TOLD_TYPES
+        event.type in _SENT_TYPES
         and event.state in hook.states.split()
         and (not hook.queue_ids or event.queue_id in hook.queue_ids.split())
     )
 
 
 def _facts(events: Sequence[Event]) -> dict[str, dict[str, Any]]:
-    """What the tasks' rows say beside their events; no payload, result or text of an error."""
-    columns = {
-        "queue": "queue__name",
-        "handler": "handler__handler",
-        "attempts": "attempts",
-        "error_code": "error_code",
-    }
-    rows = Task.objects.filter(task_id__in={event.task_id for event in events}) if events else Task.objects.none()
-    return {
-        task_id: dict(zip(columns, rest, strict=True))
-        for task_id, *rest in rows.values_list("task_id", *columns.values())
-    }
-
-
-# -- all webhooks
+    """What a message says about each task: never its payload, its result or the text of an error."""
+    tasks = Task.objects.filter(task_id__in={event.task_id for event in events})
+    rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
+    return {one: dict(zip(("queue", "handler", "attempts", "error_code"), rest, strict=True)) for one, *rest in rows}
 
 
 class Deliveries:
-    """Serves webhooks in threads of their own, of which each application has its share: who does not answer holds up no
-    webhook of others.
-    """
+    """Delivers in a thread pool shared fairly by applications, so that a silent receiver delays no other tenant."""
 
     def __init__(self) -> None:
         self._pool = BoundedPool("orbit-webhooks", threads=THREADS, waiting_max=0)
@@ -243,12 +228,11 @@ class Deliveries:
     def step(self) -> None:
         for one in due():
             try:
-                self._pool.submit(partial(deliver, one), key=one.application_id).add_done_callback(_tell)
+                self._pool.submit(partial(deliver, one), key=one.application_id).add_done_callback(_log_failure)
             except PoolSaturated:
                 continue  # it stays due
 
 
-def _tell(future: Future[None]) -> None:
-    error = future.exception()
-    if error is not None:
+def _log_failure(future: Future[None]) -> None:
+    if error := future.exception():
         telemetry.loop_failing("webhooks", error)

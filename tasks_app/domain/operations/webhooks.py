@@ -1,4 +1,4 @@
-"""What operators may do to webhooks in the admin site, each with its permission check."""
+"""Creates, changes, pauses and removes webhooks for operators, checking their right each time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from tasks_app import ids, instants
 from tasks_app.domain import audit
 from tasks_app.domain.operations.operators import Operator, Right, require_own_namespace
-from tasks_app.domain.operations.webhook_deliveries import TOLD_STATES, Delivery, send
+from tasks_app.domain.operations.webhook_deliveries import SENT_STATES, Delivery, owner_names, send
 from tasks_app.domain.tasks.event_feed import head_position
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND
@@ -25,8 +25,8 @@ OVERLAP_SECONDS: Final = 24 * 3600  # after a rotation both secrets sign
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
-    """What a webhook is to hear, and where. `queue_ids` empty: of every queue."""
+class Subscription:
+    """Which ends of tasks a webhook is sent, and where to. Empty `queue_ids`: of every queue."""
 
     name: str
     url: str
@@ -39,8 +39,8 @@ class Wish:
             raise InvalidArgument.field("name", fault)
         if fault := url_fault(self.url):
             raise InvalidArgument.field("url", fault)
-        if not self.states or not set(self.states) <= set(TOLD_STATES):
-            raise InvalidArgument.field("states", f"must be some of {', '.join(TOLD_STATES)}")
+        if not self.states or not set(self.states) <= set(SENT_STATES):
+            raise InvalidArgument.field("states", f"must be some of {', '.join(SENT_STATES)}")
         if Queue.objects.filter(namespace_id=namespace_id, queue_id__in=self.queue_ids).count() != len(self.queue_ids):
             raise InvalidArgument.field("queue_ids", "must be queues of the namespace")
         states, queue_ids = (" ".join(sorted(some)) for some in (self.states, self.queue_ids))
@@ -60,17 +60,16 @@ def url_fault(url: str) -> str | None:
     return "must have no user, password or fragment" if "@" in parts.netloc or parts.fragment else None
 
 
-def make(operator: Operator, namespace_id: str, wish: Wish, *, key: str) -> str:
-    """Returns the secret, which is shown once. `key` becomes the webhook's id: one page makes one webhook.
+def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: str) -> str:
+    """Makes a webhook for events from now on, and returns its secret, which is shown once.
 
-    It hears of what happens from now on. Raises PermissionDenied, NotFound, InvalidArgument, AlreadyExists,
-    FailedPrecondition.
+    `key` becomes the webhook's id, so that a form sent twice makes one. The second time raises AlreadyExists.
     """
     operator.require(Right.MANAGE_WEBHOOKS)
     require_own_namespace(operator, namespace_id, "no such namespace")
     if not ids.is_id(key):
         raise InvalidArgument.field("key", "must be 32 lower-case hex digits")
-    columns, secret = wish.columns(namespace_id), new_secret()
+    columns, secret = wanted.columns(namespace_id), new_secret()
 
     def run(tx: Tx) -> None:
         if Webhook.objects.filter(webhook_id=key).exists():
@@ -82,15 +81,17 @@ def make(operator: Operator, namespace_id: str, wish: Wish, *, key: str) -> str:
             webhook_id=key, namespace_id=namespace_id, secret=secret, position=head_position(namespace_id),
             since=now, next_at=now, changed_at=now, **columns,
         )  # fmt: skip
-        audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=_told(columns))
+        audit.write(
+            tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=_audited(columns)
+        )
 
     unit(run)
     return secret
 
 
-def change(operator: Operator, hook: Webhook, wish: Wish) -> None:
-    columns = wish.columns(hook.namespace_id)
-    _change(operator, hook, "webhook.change", columns, data=_told(columns))
+def change(operator: Operator, hook: Webhook, wanted: Subscription) -> None:
+    columns = wanted.columns(hook.namespace_id)
+    _change(operator, hook, "webhook.change", columns, data=_audited(columns))
 
 
 def rotate(operator: Operator, hook: Webhook) -> str:
@@ -121,15 +122,14 @@ def send_test(operator: Operator, hook: Webhook) -> Delivery:
     """Sends one message of the type `orbit.test` now, and waits for the answer."""
     _change(operator, hook, "webhook.test", {})
     now = instants.process_now_us()
-    data = {"application": hook.namespace.application.name, "namespace": hook.namespace.name}
-    return send(hook, ids.new_id(now), "orbit.test", data, at=now)
+    return send(hook, ids.new_id(now), "orbit.test", owner_names(hook), at=now)
 
 
 def new_secret() -> str:
     return f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
 
 
-def _told(columns: dict[str, str]) -> dict[str, str]:
+def _audited(columns: dict[str, str]) -> dict[str, str]:
     """For the audit trail: the path of an address may be a secret of the receiver's."""
     return {**columns, "url": "{0.scheme}://{0.hostname}".format(urlsplit(columns["url"]))}
 
@@ -143,8 +143,6 @@ def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, A
         found = Webhook.objects.filter(webhook_id=hook.webhook_id)
         if not (found.delete()[0] if columns is None else found.update(changed_at=tx.now_us, **columns)):
             raise NotFound("no such webhook")
-        audit.write(
-            tx, operator.actor, action, "webhook", hook.webhook_id, namespace_id=hook.namespace_id, **more
-        )  # fmt: skip
+        audit.write(tx, operator.actor, action, "webhook", hook.webhook_id, namespace_id=hook.namespace_id, **more)
 
     unit(run)

@@ -12,6 +12,7 @@ from django.apps import apps
 from django.contrib.auth.models import Group, Permission, User
 from django.core.cache import cache
 from django.test import Client
+from django.utils import translation
 
 from tests.admin.world import World
 from tests.tasks_app.factories import Tenant
@@ -26,15 +27,10 @@ def world(tenant: Tenant) -> World:
 
 
 @pytest.fixture
-def groups(database: None) -> None:
-    """The groups that the migration makes: a test that truncates all tables takes them along."""
-    if not Group.objects.exists():
-        import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
-
-
-@pytest.fixture
-def client_of(groups: None) -> Iterator[Callable[..., Client]]:
+def client_of(database: None) -> Iterator[Callable[..., Client]]:
     """`client_of("operator")`: a logged-in member of that group; `rights` gives single permissions instead."""
+    if not Group.objects.exists():  # a test that truncated all tables took those of the migration along
+        import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
     made: list[int] = []
 
     def make(group: str | None = None, *, rights: tuple[str, ...] = (), language: str = "en", **more: Any) -> Client:
@@ -50,3 +46,25 @@ def client_of(groups: None) -> Iterator[Callable[..., Client]]:
 
     yield make
     User.objects.filter(pk__in=made).delete()
+
+
+@pytest.fixture
+def viewer(client_of: Callable[..., Client]) -> Client:
+    return client_of("viewer")
+
+
+@pytest.fixture
+def operator(client_of: Callable[..., Client]) -> Client:
+    return client_of("operator")
+
+
+@pytest.fixture
+def administrator(client_of: Callable[..., Client]) -> Client:
+    return client_of("admin")
+
+
+@pytest.fixture(autouse=True)
+def english() -> Iterator[None]:
+    """A request leaves its language active in the thread."""
+    with translation.override("en"):
+        yield

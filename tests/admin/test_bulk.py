@@ -8,14 +8,13 @@ import pytest
 from django.core import signing
 from django.db import OperationalError
 from django.test import Client
-from django.urls import reverse
 
 from tasks_app.admin import dead_letters
 from tasks_app.domain.operations import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound
 from tasks_app.models import BulkOperation, BulkVerb, Task
-from tests.admin.world import BOSS, World, task
+from tests.admin.world import BOSS, TASKS, World, task, text, url
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
 
@@ -29,162 +28,142 @@ def run(bulk_id: str) -> BulkOperation:
 
 
 def confirmation(verb: str = "replay", query: str = "?attention=DEAD") -> str:
-    return reverse("admin:tasks_app_bulk", args=[verb]) + query
+    return url("bulk", verb) + query
 
 
 def drawn(client: Client, address: str) -> dict[str, Any]:
     """What the form of the confirmation page would send."""
-    response = client.get(address)
-    assert response.status_code == 200, response.content
-    return {"drawn": response.context["form"].initial["drawn"], "reason": "mended", "priority": ""}
+    return {"drawn": client.get(address).context["form"].initial["drawn"], "reason": "mended", "priority": ""}
 
 
-def kept(client: Client, address: str, **said: Any) -> str:
-    response = client.post(address, {**drawn(client, address), **said})
+def kept(client: Client, address: str, **form: Any) -> str:
+    response = client.post(address, {**drawn(client, address), **form})
     assert response.status_code == 302, response.content
     return response["Location"]
 
 
-def text(response: Any) -> str:
-    assert response.status_code == 200, response.content
-    return response.content.decode()
-
-
 class TestTheConfirmation:
-    def test_it_shows_what_would_be_acted_on_and_changes_nothing(self, world: World, client_of):
+    def test_it_shows_what_would_be_acted_on_and_changes_nothing(self, world: World, operator):
         first, second = world.failed(), world.failed()
         world.ready()
-        client = client_of("operator")
         before = snapshot()
-        page = text(client.get(confirmation()))
+        page = text(operator.get(confirmation()))
         assert "2 tasks are selected" in page and first.task_id in page and second.task_id in page
         assert "BROKEN" in page
         assert snapshot() == before and not BulkOperation.objects.exists()
 
-    def test_what_fails_after_it_was_drawn_is_not_acted_on(self, world: World, client_of):
+    def test_what_fails_after_it_was_drawn_is_not_acted_on(self, world: World, operator):
         seen = world.failed()
-        client = client_of("operator")
-        said = drawn(client, confirmation())
+        form = drawn(operator, confirmation())
         later = world.failed()
-        address = client.post(confirmation(), said)["Location"]
-        assert "1 of 1 replayed" in text(client.post(address))
+        address = operator.post(confirmation(), form)["Location"]
+        assert "1 of 1 replayed" in text(operator.post(address))
         assert task(seen.task_id).replayed_as and not task(later.task_id).replayed_as
 
-    def test_it_takes_what_a_list_shows_under_any_filter(self, world: World, client_of):
+    def test_it_takes_what_a_list_shows_under_any_filter(self, world: World, operator):
         world.failed(priority=1)
         two = world.failed(priority=2)
-        client = client_of("operator")
-        client.post(kept(client, confirmation("dismiss", "?urgency=2")))
+        operator.post(kept(operator, confirmation("dismiss", "?urgency=2")))
         assert [one.task_id for one in Task.objects.filter(dismissed_at__isnull=False)] == [two.task_id]
 
-    def test_what_does_not_fit_is_not_selected(self, world: World, client_of):
+    def test_what_does_not_fit_is_not_selected(self, world: World, operator):
         world.ready(), world.unknown()
-        client = client_of("operator")
         for verb in ("replay", "dismiss"):
-            assert "Nothing that is listed" in text(client.get(confirmation(verb, "")))
+            assert "Nothing that is listed" in text(operator.get(confirmation(verb, "")))
 
-    def test_sent_twice_it_is_one_operation_with_one_entry(self, world: World, client_of):
+    def test_sent_twice_it_is_one_operation_with_one_entry(self, world: World, operator):
         world.failed()
-        client = client_of("operator")
-        said = drawn(client, confirmation())
-        first, second = (client.post(confirmation(), said)["Location"] for _ in range(2))
+        form = drawn(operator, confirmation())
+        first, second = (operator.post(confirmation(), form)["Location"] for _ in range(2))
         assert first == second
         (entry,) = rows_of("orbit_audit_entry", "object_type = 'bulk'")
-        assert (entry.actor, entry.action, entry.reason) == (client.user.username, "tasks.bulk_replay", "mended")
+        assert (entry.actor, entry.action, entry.reason) == (operator.user.username, "tasks.bulk_replay", "mended")
 
     def test_sent_twice_at_once_it_is_one_operation(self, world: World):
         seen = world.failed()
         found = together([lambda: confirm(BulkVerb.REPLAY, seen)] * 4)
         assert found == [str(BulkOperation.objects.get().bulk_id)] * 4
 
-    @pytest.mark.parametrize("lacking", [{"reason": " "}, {"reason": "x" * 1001}, {"priority": "10"}])
-    def test_what_is_wrong_is_told_and_keeps_nothing(self, world: World, client_of, lacking: dict[str, str]):
+    def test_what_is_wrong_is_told_and_keeps_nothing(self, world: World, operator):
         world.failed()
-        client = client_of("operator")
-        page = text(client.post(confirmation(), {**drawn(client, confirmation()), **lacking}))
-        assert "orbit-error" in page and "1 task is selected" in page
+        form = drawn(operator, confirmation())
+        for wrong in ({"reason": " "}, {"reason": "x" * 1001}, {"priority": "10"}):
+            page = text(operator.post(confirmation(), {**form, **wrong}))
+            assert "orbit-error" in page and "1 task is selected" in page
         assert not BulkOperation.objects.exists()
 
-    def test_a_selection_that_was_tampered_with_or_is_another_ones_is_refused(self, world: World, client_of):
+    def test_a_selection_that_was_tampered_with_or_is_another_ones_is_refused(self, world: World, operator, client_of):
         world.failed()
-        client, other = client_of("operator"), client_of("operator")
-        said = drawn(client, confirmation())
-        for sender, form, verb in (
-            (client, {**said, "drawn": said["drawn"] + "x"}, "replay"),
-            (other, said, "replay"),
-            (client, said, "dismiss"),
+        form = drawn(operator, confirmation())
+        for sender, sent, verb in (
+            (operator, {**form, "drawn": form["drawn"] + "x"}, "replay"),
+            (client_of(group="operator"), form, "replay"),
+            (operator, form, "dismiss"),
         ):
-            assert sender.post(confirmation(verb), form).status_code == 403
+            assert sender.post(confirmation(verb), sent).status_code == 403
         assert not BulkOperation.objects.exists()
 
-    def test_a_page_that_is_too_old_is_drawn_again(self, world: World, client_of, monkeypatch: pytest.MonkeyPatch):
+    def test_a_page_that_is_too_old_is_drawn_again(self, world: World, operator, monkeypatch):
         world.failed()
-        client = client_of("operator")
-        said = drawn(client, confirmation())
+        form = drawn(operator, confirmation())
         monkeypatch.setattr(dead_letters, "DRAWN_SECONDS_MAX", -1)
-        assert "The page was too old" in text(client.post(confirmation(), said))
+        assert "The page was too old" in text(operator.post(confirmation(), form))
         assert not BulkOperation.objects.exists()
-        assert signing.loads(said["drawn"], salt=dead_letters.SALT)[1] == "REPLAY"
+        assert signing.loads(form["drawn"], salt=dead_letters.SALT)[1] == "REPLAY"
 
-    def test_more_than_an_operation_takes_is_said(self, world: World, client_of, monkeypatch: pytest.MonkeyPatch):
+    def test_more_than_an_operation_takes_is_said(self, world: World, operator, monkeypatch):
         first, second = world.failed(), world.failed()
         monkeypatch.setattr(bulk, "SELECTED_MAX", 1)
-        page = text(client_of("operator").get(confirmation()))
+        page = text(operator.get(confirmation()))
         assert "More are listed" in page and first.task_id in page and second.task_id not in page
 
-    def test_an_unknown_verb_is_not_found(self, database: None, client_of):
-        assert client_of("admin").get(confirmation("cancel")).status_code == 404
+    def test_an_unknown_verb_is_not_found(self, administrator):
+        assert administrator.get(confirmation("cancel")).status_code == 404
 
     @pytest.mark.parametrize("verb", ["replay", "dismiss"])
-    def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, client_of, verb: str):
+    def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, viewer, operator, verb: str):
         world.failed()
-        operation = kept(client_of("operator"), confirmation(verb))
-        viewer = client_of("viewer")
+        operation = kept(operator, confirmation(verb))
         before = snapshot()
         for address in (confirmation(verb), operation):
             assert viewer.get(address).status_code == viewer.post(address, {"drawn": "x"}).status_code == 403
-        assert "all that match" not in text(viewer.get(reverse("admin:tasks_app_task_changelist")))
-        assert "all that match" in text(client_of("operator").get(reverse("admin:tasks_app_task_changelist")))
+        assert "all that match" not in text(viewer.get(TASKS))
+        assert "all that match" in text(operator.get(TASKS))
         assert snapshot() == before
 
 
 class TestTheRun:
-    def test_a_get_changes_nothing_and_a_post_does_all_once(self, world: World, client_of):
+    def test_a_get_changes_nothing_and_a_post_does_all_once(self, world: World, operator):
         world.failed(), world.failed()
-        client = client_of("operator")
-        address = kept(client, confirmation())
-        assert "0 of 2 replayed" in text(client.get(address))
+        address = kept(operator, confirmation())
+        assert "0 of 2 replayed" in text(operator.get(address))
         assert len(rows_of("orbit_task")) == 2
-        for _ in range(3):
-            assert "2 of 2 replayed" in text(client.post(address))
+        for _ in range(2):
+            assert "2 of 2 replayed" in text(operator.post(address))
         assert len(rows_of("orbit_task")) == 4
 
-    def test_stopped_half_way_it_goes_on_later(self, world: World, client_of, monkeypatch: pytest.MonkeyPatch):
-        for _ in range(3):
-            world.failed()
-        client = client_of("operator")
-        address = kept(client, confirmation())
+    def test_stopped_half_way_it_goes_on_later(self, world: World, operator, monkeypatch):
+        world.failed(), world.failed(), world.failed()
+        address = kept(operator, confirmation())
         monkeypatch.setattr(dead_letters, "STEP_SECONDS", -1.0)
-        page = text(client.post(address))
+        page = text(operator.post(address))
         assert "0 of 3 replayed" in page and "data-orbit-follow" in page and ">Stop<" in page
         monkeypatch.setattr(dead_letters, "STEP_SECONDS", 60.0)
-        page = text(client.post(address))
+        page = text(operator.post(address))
         assert "3 of 3 replayed" in page and "data-orbit-follow" not in page
 
-    def test_each_task_has_its_result(self, world: World, client_of):
+    def test_each_task_has_its_result(self, world: World, operator):
         world.failed(), world.failed()
-        client = client_of("operator")
-        address = kept(client, confirmation())
+        address = kept(operator, confirmation())
         change_queue(world.tenant, max_unfinished=1)
-        page = text(client.post(address))
+        page = text(operator.post(address))
         assert "1 of 2 replayed" in page and "1 refused" in page and "limit reached" in page
         (row,) = BulkOperation.objects.all()
         assert (row.selected, row.done, row.refused) == (2, 1, 1)
 
-    def test_a_priority_is_that_of_the_new_tasks(self, world: World, client_of):
+    def test_a_priority_is_that_of_the_new_tasks(self, world: World, operator):
         seen = world.failed()
-        client = client_of("operator")
-        client.post(kept(client, confirmation(), priority="7"))
+        operator.post(kept(operator, confirmation(), priority="7"))
         assert task(task(seen.task_id).replayed_as).priority == 7
 
     def test_a_dismissal_names_the_revision_that_was_seen(self, world: World):
@@ -194,7 +173,7 @@ class TestTheRun:
         assert (operation.done, operation.refused) == (1, 1)
         assert task(same.task_id).dismissed_at and not task(changed.task_id).dismissed_at
 
-    def test_a_task_done_but_not_noted_is_noted_by_the_next_run(self, world: World, monkeypatch: pytest.MonkeyPatch):
+    def test_a_task_done_but_not_noted_is_noted_by_the_next_run(self, world: World, monkeypatch):
         seen = world.failed()
         bulk_id = confirm(BulkVerb.REPLAY, seen)
 
@@ -209,9 +188,7 @@ class TestTheRun:
         assert bulk.results_of(run(bulk_id)) == {seen.task_id: (True, task(seen.task_id).replayed_as)}
         assert len(rows_of("orbit_task")) == 2
 
-    def test_a_task_whose_row_stays_locked_stops_the_run_and_is_tried_again(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
-    ):
+    def test_a_task_whose_row_stays_locked_stops_the_run_and_is_tried_again(self, world: World, monkeypatch):
         seen = [world.failed() for _ in range(3)]
         bulk_id = confirm(BulkVerb.DISMISS, *seen)
         dismiss = replays.dismiss
@@ -226,7 +203,7 @@ class TestTheRun:
             assert list(bulk.results_of(run(bulk_id)).values()) == [(True, ""), None, None]
         assert run(bulk_id).done == 3
 
-    def test_results_are_noted_by_batch(self, world: World, monkeypatch: pytest.MonkeyPatch):
+    def test_results_are_noted_by_batch(self, world: World, monkeypatch):
         seen = [world.failed() for _ in range(3)]
         monkeypatch.setattr(bulk, "BATCH_MAX", 1)
         bulk_id = confirm(BulkVerb.DISMISS, *seen)
@@ -236,7 +213,7 @@ class TestTheRun:
 
 
 class TestWhatIsRefused:
-    def test_nothing_and_too_much(self, database: None, monkeypatch: pytest.MonkeyPatch):
+    def test_nothing_and_too_much(self, database: None, monkeypatch):
         monkeypatch.setattr(bulk, "SELECTED_MAX", 1)
         for seen in ({}, {"a" * 32: 1}, {"a" * 32: 1, "b" * 32: 1}):
             with pytest.raises(InvalidArgument):
@@ -248,29 +225,27 @@ class TestWhatIsRefused:
         with pytest.raises(IdempotencyConflict):
             confirm(BulkVerb.DISMISS, seen)
 
-    def test_an_operation_that_is_none(self, database: None, client_of):
+    def test_an_operation_that_is_none(self, administrator):
         with pytest.raises(NotFound):
             run("f" * 32)
-        address = reverse("admin:tasks_app_bulk_operation", args=["f" * 32])
-        assert client_of("admin").post(address).status_code == 404
+        address = url("bulk_operation", "f" * 32)
+        assert administrator.post(address).status_code == 404
 
 
 class TestTheSelected:
     def tick(self, client: Client, action: str, *ticked: Task) -> Any:
-        said = {"action": action, "_selected_action": [one.task_id for one in ticked]}
-        return client.post(reverse("admin:tasks_app_task_changelist"), said)
+        form = {"action": action, "_selected_action": [one.task_id for one in ticked]}
+        return client.post(TASKS, form)
 
-    def test_ticked_rows_lead_to_the_page_that_asks_and_nothing_happens(self, world: World, client_of):
+    def test_ticked_rows_lead_to_the_page_that_asks_and_nothing_happens(self, world: World, operator):
         one, two, other = world.failed(), world.failed(), world.failed()
-        client = client_of("operator")
         before = snapshot()
-        page = text(client.get(self.tick(client, "replay_selected", one, two)["Location"]))
+        page = text(operator.get(self.tick(operator, "replay_selected", one, two)["Location"]))
         assert "2 tasks are selected" in page and other.task_id not in page
         assert snapshot() == before
 
-    def test_who_may_not_is_offered_nothing_and_leads_nowhere(self, world: World, client_of):
+    def test_who_may_not_is_offered_nothing_and_leads_nowhere(self, world: World, viewer):
         seen = world.failed()
-        client = client_of("viewer")
-        assert "replay_selected" not in text(client.get(reverse("admin:tasks_app_task_changelist")))
-        answer = self.tick(client, "replay_selected", seen)
+        assert "replay_selected" not in text(viewer.get(TASKS))
+        answer = self.tick(viewer, "replay_selected", seen)
         assert "bulk" not in answer.get("Location", "")

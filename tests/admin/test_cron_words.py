@@ -37,8 +37,7 @@ SAID = {
 
 @pytest.mark.parametrize("expression", SAID)
 def test_a_cron_expression_in_words(expression: str):
-    with override("en"):
-        assert in_words(expression) == SAID[expression]
+    assert in_words(expression) == SAID[expression]
 
 
 def test_in_chinese():

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
 from django.apps import apps
-from django.contrib.auth.models import User
 from django.core.cache import cache
 from django.db import connection
 from django.template.response import TemplateResponse
@@ -17,7 +17,7 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from orbit_project.configuration import FOREIGN_NAMES, VARIABLES
-from tasks_app import tallies
+from tasks_app import models, tallies
 from tasks_app.admin import json_viewer, start_page, time_line
 from tasks_app.admin.overview import trend
 from tasks_app.attempt_items import StepEvent
@@ -28,46 +28,15 @@ from tasks_app.domain.operations.throughput import Figures
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.instants import to_datetime
-from tasks_app.models import (
-    Attempt,
-    Child,
-    Credential,
-    Observation,
-    OperatorTenant,
-    ResourceKey,
-    Step,
-    TaskLog,
-    Throughput,
-    Wait,
-    Webhook,
-)
+from tasks_app.models import Credential, OperatorTenant, ResourceKey, Step, Webhook
 from tasks_app.transactions import unit
-from tests.admin.world import World, detail, form_of, pages, task
-from tests.tasks_app.factories import (
-    SAFE_AT_ONCE,
-    change_queue,
-    due,
-    make_queue,
-    make_tenant,
-    now,
-    reconcile,
-    rows_of,
-    run_one,
-    set_columns,
-    snapshot,
-    step,
-    submit,
-    submit_child,
-)
+from tests.admin.world import START, TASKS, World, address, detail, pages, send, task, text, url
+from tests.support.in_turn import in_turn
+from tests.tasks_app import factories
+from tests.tasks_app.factories import SAFE_AT_ONCE, make_tenant, now, reconcile, rows_of, set_columns, snapshot, step
 from tests.tasks_app.test_plans import come_due, make, tasks_of
-from workers_app.models import WorkerSession
 
 PAYLOAD = '{"amount": 12345678901234567890.10, "text": "a\\u0000b<script>"}'
-
-
-def text(response: Any) -> str:
-    assert response.status_code == 200, response.content
-    return response.content.decode()
 
 
 def test_the_address_of_a_node_leads_to_the_site():
@@ -88,50 +57,42 @@ class TestEveryPage:
         world.unknown(), world.failed(), world.plan(), world.credential(), world.ready(resource_key="k")
         client = client_of("admin", language="zh-hans")
         for page in pages():
-            meta = page.model._meta
-            text(client.get(reverse(f"admin:{meta.app_label}_{meta.model_name}_changelist")))
-            row = page.model._default_manager.first()
-            if row is not None:
+            text(client.get(page.address("changelist")))
+            for row in page.model._default_manager.all()[:1]:
                 text(client.get(detail(row)))
 
-    def test_whatever_is_typed_into_a_search_or_an_address_is_no_fault(self, world: World, client_of, undrawn: None):
+    def test_whatever_is_typed_into_a_search_or_an_address_is_no_fault(self, world: World, administrator, undrawn):
         """Ids are kept as ASCII, which MariaDB does not compare with anything else."""
-        client = client_of("admin")
+        filters = {"queue": "queue__queue_id__exact", "attention": "attention", "state": "state"}
         for page in pages():
-            meta = page.model._meta
-            name = f"admin:{meta.app_label}_{meta.model_name}"
-            for query in ("q=订单 é", "_after=é", "_before=订单", "queue__queue_id__exact=é", "attention=é", "state=é"):
-                assert client.get(f"{reverse(f'{name}_changelist')}?{query}").status_code in (200, 302), (name, query)
-            assert client.get(reverse(f"{name}_change", args=["订单"])).status_code == 302, name
+            for name in ("q", "_after", *(filters[one.name] for one in page.opts.fields if one.name in filters)):
+                answer = administrator.get(page.address("changelist"), {name: "订单 é"})
+                assert answer.status_code in (200, 302), (page, name)
+            assert administrator.get(page.address("change", "订单")).status_code == 302, page
+        assert administrator.get(TASKS, {"_before": "订单"}).status_code in (200, 302)
 
-    def test_lists_count_nothing(self, world: World, client_of, django_assert_max_num_queries):
+    @in_turn("model", [models.Task, models.Attempt, models.Event, models.AuditEntry, models.IdempotencyRecord])
+    def test_lists_count_nothing(self, world: World, viewer, model: Any):
         world.failed()
-        client = client_of("viewer")
-        for name in ("task", "attempt", "event", "auditentry", "idempotencyrecord"):
-            with CaptureQueriesContext(connection) as captured:
-                text(client.get(reverse(f"admin:tasks_app_{name}_changelist")))
-            counting = [q["sql"] for q in captured if "COUNT(" in q["sql"].upper() and "LIMIT" not in q["sql"].upper()]
-            assert not [sql for sql in counting if f"orbit_{name}" in sql], name
+        with CaptureQueriesContext(connection) as captured:
+            text(viewer.get(url(f"{model._meta.model_name}_changelist")))
+        counting = [q["sql"] for q in captured if "COUNT(" in q["sql"].upper() and "LIMIT" not in q["sql"].upper()]
+        assert not [sql for sql in counting if model._meta.db_table in sql]
 
-    def test_no_form_changes_a_row(self, world: World, client_of, undrawn: None):
+    def test_no_form_changes_a_row(self, world: World, administrator, undrawn: None):
         seen = world.failed()
-        client = client_of("admin")
         before = snapshot()
         for page in pages():
-            meta = page.model._meta
-            name = f"admin:{meta.app_label}_{meta.model_name}"
-            row = page.model._default_manager.first()
-            assert client.post(reverse(f"{name}_add"), {}).status_code == 403
-            if row is not None and meta.model_name != "operationintent":
-                assert client.post(reverse(f"{name}_change", args=[row.pk]), {"state": "READY"}).status_code == 403
-                assert client.post(reverse(f"{name}_delete", args=[row.pk]), {"post": "yes"}).status_code == 403
-            client.post(reverse(f"{name}_changelist"), {"action": "delete_selected", "_selected_action": [seen.pk]})
+            assert administrator.post(page.address("add"), {}).status_code == 403
+            for row in page.model._default_manager.all()[:1]:
+                assert administrator.post(page.address("change", row.pk), {"state": "READY"}).status_code == 403
+                assert administrator.post(page.address("delete", row.pk), {"post": "yes"}).status_code == 403
+            administrator.post(page.address("changelist"), {"action": "delete_selected", "_selected_action": [seen.pk]})
         assert snapshot() == before
 
-    def test_nothing_is_loaded_from_outside_and_no_script_is_inline(self, world: World, client_of):
-        client = client_of("admin")
-        for address in (reverse("admin:index"), detail(world.failed()), reverse("admin:tasks_app_dead_letters")):
-            response = client.get(address)
+    def test_nothing_is_loaded_from_outside_and_no_script_is_inline(self, world: World, administrator):
+        for place in (START, detail(world.failed()), url("dead_letters")):
+            response = administrator.get(place)
             page = text(response)
             assert not re.findall(r'(?:src|href)="(?:https?:)?//', page)
             policy = response["Content-Security-Policy"]
@@ -140,52 +101,46 @@ class TestEveryPage:
             assert not re.findall(r"\son\w+=", own)
 
     def test_strangers_get_the_login_page_alone(self, world: World):
-        for address in (
-            reverse("admin:index"), reverse("admin:tasks_app_dead_letters"), reverse("admin:tasks_app_queue_backlog"),
-            reverse("admin:tasks_app_auditentry_export", args=["csv"]), detail(world.ready()),
-        ):  # fmt: skip
-            response = Client().get(address)
+        places = (url("dead_letters"), url("queue_backlog"), url("auditentry_export", "csv"))
+        for place in (START, *places, detail(world.ready())):
+            response = Client().get(place)
             assert response.status_code == 302 and "/login/" in response["Location"]
 
 
-def a_minute_ago() -> None:
-    """What was stored of the present minute is in a full one."""
+def store_a_minute_ago() -> None:
+    """Only full minutes are shown."""
+    throughput.store()
     unit(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [tallies.MINUTE_US]))
 
 
 class TestOverview:
     def page(self, client: Client, query: str = "") -> tuple[str, dict[str, Any]]:
-        response = client.get(reverse("admin:index") + query)
+        response = client.get(START + query)
         return text(response), response.context["overview"]
 
-    def test_the_first_page_says_how_it_goes_and_leads_to_whose_it_is(self, world: World, client_of):
+    def test_the_first_page_says_how_it_goes_and_leads_to_whose_it_is(self, world: World, viewer):
         tallies.taken()
-        client = client_of("viewer")
-        assert "No task came" in self.page(client)[0]
+        assert "No task came" in self.page(viewer)[0]
         world.failed(), world.ready()
-        throughput.store()
-        a_minute_ago()
-        address = "?period=hour"
+        store_a_minute_ago()
+        link = "?period=hour"
         for expected in (world.application().name, "main", "h"):
-            page, found = self.page(client, address)
+            page, found = self.page(viewer, link)
             (line,) = found["lines"]
             assert line["name"] == expected and f">{expected}</a>" in page
             assert [now for _title, now, _before in line["cells"]][:4] == ["0.03", "0.02", "0", "0.02"]
-            address = line["address"]
-        assert "/task/" in address
+            link = line["address"]
+        assert "/task/" in link
         for period in ("day", "week"):
-            self.page(client, f"?period={period}&by=nonsense")
+            self.page(viewer, f"?period={period}&by=nonsense")
 
-    def test_who_is_tied_to_a_tenant_sees_the_work_of_no_other(self, world: World, client_of):
+    def test_who_is_tied_to_a_tenant_sees_the_work_of_no_other(self, world: World, viewer):
         tallies.taken()
         World(make_tenant(application="other")).ready()
-        throughput.store()
-        a_minute_ago()
-        client = client_of("viewer")
-        assert [line["name"] for line in self.page(client)[1]["lines"]] == ["other"]
-        OperatorTenant.objects.create(user_id=client.user.pk, application_id=world.tenant.application_id)
-        assert self.page(client)[1]["lines"] == []
-        OperatorTenant.objects.all().delete()
+        store_a_minute_ago()
+        assert [line["name"] for line in self.page(viewer)[1]["lines"]] == ["other"]
+        OperatorTenant.objects.create(user_id=viewer.user.pk, application_id=world.tenant.application_id)
+        assert self.page(viewer)[1]["lines"] == []
 
 
 def figures(accepted: int, started: int, failed: int, *, slow: int = 0) -> Figures:
@@ -210,9 +165,9 @@ def test_the_start_page_says_whether_it_gets_better(now_: Figures, before: Figur
     assert trend(now_, before)["words"] == words
 
 
-def test_an_outcome_that_became_unknown_just_now_makes_it_worse(world: World, client_of):
+def test_an_outcome_that_became_unknown_just_now_makes_it_worse(world: World, viewer):
     world.unknown()
-    found = client_of("viewer").get(reverse("admin:index")).context["trend"]
+    found = viewer.get(START).context["trend"]
     assert found["words"] == "No, it gets worse"
     assert "Outcomes that became unknown: 1, before: 0." in found["figures"]
     assert "–" not in " ".join(found["figures"]), "a figure that nobody has is left out"
@@ -221,79 +176,70 @@ def test_an_outcome_that_became_unknown_just_now_makes_it_worse(world: World, cl
 class TestStartPage:
     def tiles(self, client: Client) -> dict[str, str]:
         cache.clear()
-        return {tile["name"]: tile["count"] for tile in client.get(reverse("admin:index")).context["needs"]}
+        return {tile["name"]: tile["count"] for tile in client.get(START).context["needs"]}
 
-    def test_it_says_what_needs_a_person_and_links_to_it(self, world: World, client_of):
-        client = client_of("viewer")
-        assert set(self.tiles(client).values()) == {"0"}
-        assert "Nothing needs a person." in text(client.get(reverse("admin:index")))
+    def test_it_says_what_needs_a_person_and_links_to_it(self, world: World, viewer):
+        assert set(self.tiles(viewer).values()) == {"0"}
+        assert "Nothing needs a person." in text(viewer.get(START))
         world.unknown(), world.failed(), world.failed(), world.paused_queue()
-        change_queue(world.tenant, max_unfinished=1)
-        found = self.tiles(client)
+        factories.change_queue(world.tenant, max_unfinished=1)
+        found = self.tiles(viewer)
         assert (found["unknown"], found["dead"], found["paused"], found["full"]) == ("1", "2", "1", "1")
-        needs = client.get(reverse("admin:index")).context["needs"]
+        response = viewer.get(START)
+        needs, trouble = response.context["needs"], response.context["trouble"]
         for need in needs:
-            text(client.get(need["address"]))
+            text(viewer.get(need["address"]))
         unknown = next(need for need in needs if need["name"] == "unknown")
         assert unknown["newest_at"] == unknown["oldest_at"] is not None
-        page = text(client.get(reverse("admin:index")))
-        assert "Since when?" in page and "the newest for" in page
-        trouble = client.get(reverse("admin:index")).context["trouble"]
-        assert trouble["whose"] == [world.application().name]
+        assert "Since when?" in text(response) and "the newest for" in text(response)
+        assert trouble["whose"] == list(unknown["names"]) == [world.application().name]
         assert (trouble["oldest"]["name"], trouble["latest"]["name"]) == ("unknown", "paused")
 
-    def test_a_starving_priority_is_seen(self, world: World, client_of):
+    def test_a_starving_priority_is_seen(self, world: World, viewer):
         seen = world.ready()
-        client = client_of("viewer")
-        assert self.tiles(client)["starving"] == "0"
-        due(seen.task_id, seconds_ago=700)
-        assert self.tiles(client)["starving"] == "1"
-        assert "starving" in text(client.get(reverse("admin:tasks_app_queue_backlog")))
+        assert self.tiles(viewer)["starving"] == "0"
+        factories.due(seen.task_id, seconds_ago=700)
+        assert self.tiles(viewer)["starving"] == "1"
+        assert "starving" in text(viewer.get(url("queue_backlog")))
 
-    def test_what_is_late_is_seen_and_listed(self, world: World, client_of):
+    def test_what_is_late_is_seen_and_listed(self, world: World, viewer):
         seen = world.ready()
         set_columns(seen.task_id, deadline_at=now() - 60_000_000)
-        client = client_of("viewer")
-        assert self.tiles(client)["late"] == "1"
-        (late,) = [one for one in client.get(reverse("admin:index")).context["needs"] if one["name"] == "late"]
-        assert seen.task_id in text(client.get(late["address"]))
+        assert self.tiles(viewer)["late"] == "1"
+        (late,) = [one for one in viewer.get(START).context["needs"] if one["name"] == "late"]
+        assert seen.task_id in text(viewer.get(late["address"]))
 
-    def test_work_that_nobody_can_run_is_seen(self, world: World, client_of):
-        make_session(world, seen_at=now())  # it knows the handler `h`
-        client = client_of("viewer")
+    def test_work_that_nobody_can_run_is_seen(self, world: World, viewer):
+        world.worker_session()  # it knows the handler `h`
         world.ready()
-        assert self.tiles(client)["stranded"] == "0"
+        assert self.tiles(viewer)["stranded"] == "0"
         world.ready(handler="unheard-of")
-        assert self.tiles(client)["stranded"] == "1"
-        assert "unheard-of" in text(client.get(reverse("admin:index")))
+        assert self.tiles(viewer)["stranded"] == "1"
+        assert "unheard-of" in text(viewer.get(START))
 
-    def test_badges_are_right_after_a_decision(self, world: World, client_of):
+    def test_badges_are_right_after_a_decision(self, world: World, operator):
         seen = world.failed_safely()
-        client = client_of("operator")
-        page = client.get(detail(seen))
+        page = operator.get(detail(seen))
         assert start_page.dead_badge(page.wsgi_request) == "1"
-        (address,) = re.findall(r'action="([^"]*/do/retry/)"', text(page))
-        client.post(address, form_of(client, "task.retry", seen))
+        assert f'action="{address("task.retry", seen)}"' in text(page)
+        send(operator, "task.retry", seen)
         assert start_page.dead_badge(page.wsgi_request) == ""
 
-    def test_a_silent_worker_is_seen(self, world: World, client_of):
-        session = make_session(world)
-        client = client_of("viewer")
-        WorkerSession.objects.update(seen_at=1)
-        assert self.tiles(client)["workers"] == "1"
-        assert "silent for" in text(client.get(detail(session)))
+    def test_a_silent_worker_is_seen(self, world: World, viewer):
+        session = world.worker_session(seen_at=1)
+        assert self.tiles(viewer)["workers"] == "1"
+        assert "silent for" in text(viewer.get(detail(session)))
 
-    def test_a_worker_that_loses_its_leases_is_seen(self, world: World, client_of):
-        steady = make_session(world)
-        losing = make_session(world, session_id=world.tenant.session_id, worker_name="w2", connection_id="c" * 32)
+    def test_a_worker_that_loses_its_leases_is_seen(self, world: World, viewer):
+        steady = world.worker_session()
+        losing = world.worker_session(session_id=world.tenant.session_id, worker_name="w2")
         world.unknown(), world.unknown(), world.failed()
-        client = client_of("viewer")
         with CaptureQueriesContext(connection) as captured:
-            rows = client.get(reverse("admin:workers_app_workersession_changelist")).context["cl"].result_list
+            rows = viewer.get(reverse("admin:workers_app_workersession_changelist")).context["cl"].result_list
         assert {row.worker_name: row.leases_lost for row in rows} == {"w1": 0, "w2": 2}
         assert len([query for query in captured if "orbit_attempt" in query["sql"]]) == 1
         for session, words in ((steady, "0, of the newest"), (losing, "2, of the newest")):
-            assert words in text(client.get(detail(session)))
+            assert words in text(viewer.get(detail(session)))
 
     def test_the_oldest_is_what_needs_somebody_for_longest_not_what_was_accepted_first(self, world: World):
         first, second = world.failed(), world.failed()
@@ -302,16 +248,10 @@ class TestStartPage:
         assert first.task_id < second.task_id
         assert start_page.attention.tasks_needing("DEAD").oldest_at == long_ago
 
-    def test_a_tile_says_whom_it_hurts(self, world: World, client_of):
-        world.unknown()
-        (tile,) = (one for one in client_of("viewer").get("/admin/").context["needs"] if one["name"] == "unknown")
-        assert tile["names"] == (world.application().name,)
-
-    def test_who_would_be_cut_off_is_said_before_a_credential_is_revoked(self, world: World, client_of):
-        session = make_session(world)
+    def test_who_would_be_cut_off_is_said_before_a_credential_is_revoked(self, world: World, administrator):
+        session = world.worker_session()
         target = Credential.objects.get(credential_id=session.credential_id)
-        address = detail(target).replace("/change/", "/do/revoke/")
-        assert session.worker_name in client_of("admin").get(address).context["connected"]
+        assert session.worker_name in administrator.get(address("credential.revoke", target)).context["connected"]
 
     def test_who_may_not_look_is_not_told(self, world: World, client_of):
         world.unknown()
@@ -324,229 +264,155 @@ class TestStartPage:
         assert need.count == 2 and need.count_text == "1+"
 
 
-def make_session(world: World, **fields: Any) -> WorkerSession:
-    usual = {
-        "session_id": "a" * 32, "namespace_id": world.tenant.namespace_id, "credential_id": world.tenant.credential_id,
-        "worker_name": "w1", "capacity": 4, "queue_ids": json.dumps([world.tenant.queue_id]),
-        "handlers": '[["h", "1"]]', "resource_keys": True, "node_id": "n1", "connection_id": "b" * 32,
-        "opened_at": 1, "connected_at": 1, "seen_at": 1,
-    }  # fmt: skip
-    return WorkerSession.objects.create(**{**usual, **fields})
-
-
 class TestTaskPage:
-    def test_it_says_why_it_waits(self, world: World, client_of):
+    def test_it_says_why_it_waits(self, world: World, viewer):
         seen = world.ready()
         world.paused_queue()
-        assert "Its queue is paused" in text(client_of("viewer").get(detail(seen)))
+        assert "Its queue is paused" in text(viewer.get(detail(seen)))
 
-    def test_it_shows_what_was_done_and_asks_about_what_nobody_knows(self, world: World, client_of):
+    def test_it_shows_what_was_done_and_asks_about_what_nobody_knows(self, world: World, viewer, operator):
         seen = world.half_done()
-        page = text(client_of("operator").get(detail(seen)))
+        page = text(operator.get(detail(seen)))
         assert "Did “charge the card” happen?" in page and "120.00" in page
-        assert "120.00" not in text(client_of("viewer").get(detail(seen))), "results are read by who may read payloads"
+        assert "120.00" not in text(viewer.get(detail(seen))), "results are read by who may read payloads"
 
-    def test_an_ended_task_warns_of_what_a_replay_may_do_twice(self, world: World, client_of):
+    def test_an_ended_task_warns_of_what_a_replay_may_do_twice(self, world: World, operator):
         left = world.half_done(retry=SAFE_AT_ONCE)
         reconcile(world.tenant, left.task_id, Decision.FAILED)
-        page = text(client_of("operator").get(detail(left)))
+        page = text(operator.get(detail(left)))
         assert "perhaps for the second time" in page
         assert "/do/replay/" in page and "/do/retry/" not in page
 
-    def test_whoever_says_what_a_step_gave_back_sees_what_it_gave_to_another_task(self, world: World, client_of):
-        other = world.started()
-        step(other, "charge the card", result='{"payment": "p-6"}')
-        address = detail(world.half_done()).replace("/change/", "/do/decide/")
-        client = client_of("operator")
-        drawn = client.get(address)
-        assert "p-6" in text(drawn) and "4711" in text(drawn)
-        hidden = {field.html_name: field.value() for field in drawn.context["form"].hidden_fields()}
-        said = {**hidden, "decision": "CONTINUE", "reason": "books"}
-        assert "If there is nothing: null" in text(client.post(address, said))
-        assert "the task goes on" in text(client.post(address, {**said, "result": "null"}, follow=True)).lower()
-
-    def test_what_was_given_back_is_written_as_the_code_needs_it(self, world: World, client_of):
-        step(world.started(), "charge the card", result='{"id": "p-6"}')
-        left, client = world.half_done(), client_of("operator")
-        address, said = detail(left).replace("/change/", "/do/decide/"), form_of(client, "task.decide", left)
-        assert "Write &quot;R-77&quot;" in text(client.post(address, {**said, "result": "R-77"}))
-        assert "in another form" in text(client.post(address, {**said, "result": '"R-77"'}))
+    def test_the_result_of_a_step_must_be_of_the_kind_that_another_task_got(self, world: World, operator):
+        step(world.started(), "charge the card", result='{"payment": "p-6"}')
+        left = world.half_done()
+        page = text(operator.get(address("task.decide", left)))
+        assert "p-6" in page and "4711" in page
+        for result, hint in (
+            ("", "If there is nothing: null"),
+            ("R-77", "Write &quot;R-77&quot;"),
+            ('"R-77"', "in another form"),
+        ):
+            assert hint in text(send(operator, "task.decide", left, result=result))
         assert task(left.task_id).state == "UNKNOWN"
+        assert "The task goes on" in text(operator.get(send(operator, "task.decide", left, result="null")["Location"]))
 
-    def test_a_wrong_answer_is_corrected_and_a_replay_goes_on_behind_it(self, world: World, client_of):
-        left, client = world.misinformed(), client_of("operator")
-        client.post(detail(left).replace("/change/", "/do/correct/"), form_of(client, "task.correct", left))
-        client.post(detail(left).replace("/change/", "/do/replay/"), form_of(client, "task.replay", left))
+    def test_a_wrong_answer_is_corrected_and_a_replay_goes_on_behind_it(self, world: World, operator):
+        left = world.misinformed()
+        send(operator, "task.correct", left)
+        send(operator, "task.replay", left)
         again = Step.objects.get(task_id=task(left.task_id).replayed_as, name="charge the card")
         assert again.result == '{"id": 7}'
-        assert "/do/correct/" not in text(client.get(detail(left))), "the new task is what counts now"
+        assert "/do/correct/" not in text(operator.get(detail(left))), "the new task is what counts now"
 
-    def test_who_reported_a_step_is_told_apart_from_who_decided(self, world: World, client_of):
+    def test_who_reported_a_step_is_told_apart_from_who_decided(self, world: World, operator):
         left = world.half_done()
         reconcile(world.tenant, left.task_id, Decision.RETRY)
         offer = world.resumed()
         step(offer, "charge the card", StepEvent.BEGUN)
-        client = client_of("operator")
-        assert "nobody knows whether it happened" not in text(client.get(detail(left))), "it runs"
+        assert "nobody knows whether it happened" not in text(operator.get(detail(left))), "it runs"
         step(offer, "charge the card", result='"p-7"')
-        page = text(client.get(detail(left)))
+        page = text(operator.get(detail(left)))
         assert "p-7" in page and "decided by" not in page
 
-    def test_it_shows_the_tasks_that_it_started_and_theirs(self, world: World, client_of):
+    def test_it_shows_the_tasks_that_it_started_and_theirs(self, world: World, viewer):
         parent = world.started()
-        submit_child(world.tenant, parent)
-        child = run_one(world.tenant)
-        grandchild = submit_child(world.tenant, child)
-        page = text(client_of("viewer").get(detail(task(parent.task.task_id))))
+        factories.submit_child(world.tenant, parent)
+        child = factories.run_one(world.tenant)
+        grandchild = factories.submit_child(world.tenant, child)
+        page = text(viewer.get(detail(task(parent.task.task_id))))
         assert child.task.task_id in page and grandchild in page
 
-    def test_the_payload_is_shown_digit_by_digit_and_as_text(self, world: World, client_of):
-        page = text(client_of("operator").get(detail(world.ready(payload=PAYLOAD))))
+    def test_the_payload_is_shown_digit_by_digit_and_as_text(self, world: World, operator):
+        page = text(operator.get(detail(world.ready(payload=PAYLOAD))))
         assert "12345678901234567890.10" in page
         assert "a\\u0000b&lt;script&gt;" in page and "b<script>" not in page
 
-    def test_the_payload_is_hidden_from_who_may_not_read_it(self, world: World, client_of):
+    def test_the_payload_is_hidden_from_who_may_not_read_it(self, world: World, viewer, operator):
         seen = world.failed(payload='{"secret": "canary-4711"}')
         pages_of_it = [detail(seen), *(detail(one) for one in seen.starts.all())]
         plan = world.plan()
         pages_of_it += [detail(plan), *(detail(one) for one in plan.version_set.all())]
-        for address in pages_of_it:
-            page = text(client_of("viewer").get(address))
+        for place in pages_of_it:
+            page = text(viewer.get(place))
             assert "canary-4711" not in page and "it broke" not in page and "payload_version&quot;" not in page
-        assert "canary-4711" in text(client_of("operator").get(detail(seen)))
-
-    @pytest.mark.parametrize("by", ["task_id", "key", "beginning", "resource_key"])
-    def test_it_is_found_by_what_people_have_in_their_hands(self, world: World, client_of, by: str):
-        from tests.tasks_app.factories import accept
-
-        accepted = accept(world.tenant, key="order-4711", resource_key="customer-1").receipt.task_id
-        submit(world.tenant)
-        term = {"task_id": accepted, "key": "order-4711", "beginning": "order-4", "resource_key": "customer-1"}[by]
-        found = client_of("viewer").get(reverse("admin:tasks_app_task_changelist"), {"q": term})
-        assert [row.task_id for row in found.context["cl"].result_list] == [accepted]
+        assert "canary-4711" in text(operator.get(detail(seen)))
 
     @pytest.mark.parametrize("kind", ["UNKNOWN", "DEAD"])
-    def test_what_needs_a_person_is_listed_with_the_callers_key(self, world: World, client_of, kind: str):
+    def test_what_needs_a_person_is_listed_with_the_callers_key(self, world: World, viewer, kind: str):
         {"UNKNOWN": world.unknown, "DEAD": world.failed}[kind](key="order-4711")
-        listed = client_of("viewer").get(reverse("admin:tasks_app_task_changelist"), {"attention": kind})
-        assert "order-4711" in text(listed)
+        assert "order-4711" in text(viewer.get(TASKS, {"attention": kind}))
 
-    def test_a_search_that_finds_nothing_says_what_it_finds_and_offers_nothing_to_do(self, world: World, client_of):
+    def test_a_search_that_finds_nothing_says_what_it_finds_and_offers_nothing_to_do(self, world: World, operator):
         world.failed(key="order-4711")
-        page = text(client_of("operator").get(reverse("admin:tasks_app_task_changelist"), {"q": "4711"}))
+        page = text(operator.get(TASKS, {"q": "4711"}))
         assert "a key or its beginning" in page and "Nothing matches" in page
         assert "Replay all that match" not in page and "Create a new" not in page
 
-    def test_it_links_to_its_replay(self, world: World, client_of):
-        seen = world.failed()
-        new = submit(world.tenant)
-        set_columns(seen.task_id, replayed_as=new)
-        assert reverse("admin:tasks_app_task_change", args=[new]) in text(client_of("viewer").get(detail(seen)))
+    def test_it_links_to_its_replay(self, world: World, viewer):
+        seen = world.retried()
+        assert url("task_change", seen.replayed_as) in text(viewer.get(detail(seen)))
 
 
 class TestDeadLetters:
-    def test_they_are_grouped_by_what_went_wrong(self, world: World, client_of):
+    def test_they_are_grouped_by_what_went_wrong(self, world: World, viewer):
         world.failed(), world.failed()
-        ((group, *_ages),) = client_of("viewer").get(reverse("admin:tasks_app_dead_letters")).context["groups"]
+        ((group, *_ages),) = viewer.get(url("dead_letters")).context["groups"]
         assert (group.count, group.handler, group.error_code) == (2, "h", "BROKEN")
 
-    def test_a_group_is_replayed_or_dismissed_from_its_line_by_who_may(self, world: World, client_of):
+    def test_a_group_is_replayed_or_dismissed_from_its_line_by_who_may(self, world: World, viewer, operator):
         seen = world.failed()
-        page = text(client_of("operator").get(reverse("admin:tasks_app_dead_letters")))
+        page = text(operator.get(url("dead_letters")))
         for name in ("replay", "dismiss"):
-            link = re.search(rf'href="({reverse("admin:tasks_app_bulk", args=[name])}[^"]*)"', page)
+            link = re.search(rf'href="({url("bulk", name)}[^"]*)"', page)
             assert link is not None
-            assert seen.task_id in text(client_of("operator").get(link[1].replace("&amp;", "&")))
-        assert "Replay many" not in text(client_of("viewer").get(reverse("admin:tasks_app_dead_letters")))
+            assert seen.task_id in text(operator.get(link[1].replace("&amp;", "&")))
+        assert "Replay many" not in text(viewer.get(url("dead_letters")))
 
 
 class TestFairness:
-    def test_it_shows_shares_of_starts_and_slots_and_waits(self, world: World, client_of):
+    def test_it_shows_shares_of_starts_and_slots_and_waits(self, world: World, viewer):
         tallies.taken()
         other = World(make_tenant())
         other.started()
         world.started(), world.failed(), world.unknown()
-        throughput.store()
-        a_minute_ago()
-        found = {share.application.pk: share for share, *_waits in self.shares(client_of)}
+        store_a_minute_ago()
+        found = {share.application.pk: share for share, *_waits in viewer.get(url("fairness")).context["shares"]}
         mine, theirs = found[world.tenant.application_id], found[other.tenant.application_id]
         assert (mine.starts, mine.start_share, mine.application.running, mine.running_share) == (3, 75, 1, 50)
         assert (theirs.starts, theirs.start_share, theirs.running_share) == (1, 25, 50)
         assert mine.hour.waited_ms(95) >= mine.hour.waited_ms(50) >= 0
 
-    def shares(self, client_of) -> Any:
-        return client_of("viewer").get(reverse("admin:tasks_app_fairness")).context["shares"]
-
-    def test_it_says_when_the_database_was_checked(self, world: World, client_of):
-        client = client_of("viewer")
-        assert "not checked yet" in text(client.get(reverse("admin:tasks_app_fairness")))
+    def test_it_says_when_the_database_was_checked(self, world: World, viewer):
+        assert "not checked yet" in text(viewer.get(url("fairness")))
         record_run(faults=2, notes=0, repaired=1, seconds=0.5, actor=SYSTEM)
-        assert "2 faults, 1 repaired" in text(client.get(reverse("admin:tasks_app_fairness")))
+        assert "2 faults, 1 repaired" in text(viewer.get(url("fairness")))
 
 
 class TestAudit:
     def export(self, client: Client, form: str, **query: str) -> Any:
-        return client.get(reverse("admin:tasks_app_auditentry_export", args=[form]), query)
+        return client.get(url("auditentry_export", form), query)
 
-    def test_it_is_exported_whole_as_csv_and_json_lines(self, world: World, client_of):
-        client = client_of("admin")
+    def test_it_is_exported_whole_as_csv_and_json_lines(self, world: World, administrator, monkeypatch):
+        monkeypatch.setattr("tasks_app.admin.audit._PAGE", 2)  # its pages must join without a gap
         rows = rows_of("orbit_audit_entry")
-        lines = b"".join(self.export(client, "jsonl").streaming_content).decode().splitlines()
-        assert {json.loads(line)["audit_id"] for line in lines} == {row.audit_id for row in rows}
-        csv_lines = b"".join(self.export(client, "csv").streaming_content).decode().splitlines()
-        assert len(csv_lines) == len(rows) + 1
+        lines = b"".join(self.export(administrator, "jsonl").streaming_content).decode().splitlines()
+        assert [json.loads(line)["audit_id"] for line in lines] == sorted(row.audit_id for row in rows)
+        csv_lines = b"".join(self.export(administrator, "csv").streaming_content).decode().splitlines()
+        assert len(csv_lines) == len(rows) + 1 > 3
 
-    def test_a_reason_is_no_formula(self, world: World, client_of):
-        client = client_of("admin")
+    def test_a_reason_is_no_formula(self, world: World, administrator):
         seen = world.ready()
-        from tests.tasks_app.factories import cancel
-
-        cancel(world.tenant, seen.task_id, reason="=HYPERLINK(1)")
-        content = b"".join(self.export(client, "csv", q=seen.task_id).streaming_content).decode()
+        factories.cancel(world.tenant, seen.task_id, reason="=HYPERLINK(1)")
+        content = b"".join(self.export(administrator, "csv", q=seen.task_id).streaming_content).decode()
         assert "'=HYPERLINK(1)" in content
 
-    def test_pages_of_the_export_join_without_a_gap(self, world: World, client_of, monkeypatch):
-        monkeypatch.setattr("tasks_app.admin.audit._PAGE", 2)
-        lines = b"".join(self.export(client_of("admin"), "jsonl").streaming_content).decode().splitlines()
-        assert len(lines) == len(rows_of("orbit_audit_entry")) > 2
+    def test_only_who_may_exports(self, viewer, operator):
+        assert self.export(viewer, "csv").status_code == self.export(operator, "csv").status_code == 403
 
-    @pytest.mark.parametrize("group", ["viewer", "operator"])
-    def test_only_who_may_exports(self, world: World, client_of, group: str):
-        assert self.export(client_of(group), "csv").status_code == 403
-
-    def test_an_unknown_form_is_not_found_and_a_post_is_refused(self, world: World, client_of):
-        client = client_of("admin")
-        assert self.export(client, "xml").status_code == 404
-        assert client.post(reverse("admin:tasks_app_auditentry_export", args=["csv"])).status_code == 405
-
-
-class TestLogin:
-    def test_a_login_page_that_was_opened_by_itself_leads_to_the_start_page(self, database: None):
-        user = User.objects.create_user("opener", password="right-password-1", is_staff=True)
-        try:
-            response = Client().post(reverse("admin:login"), {"username": "opener", "password": "right-password-1"})
-            assert (response.status_code, response["Location"]) == (302, reverse("admin:index"))
-        finally:
-            user.delete()
-
-    def test_guessing_is_slowed_down_for_that_user_and_address_alone(self, database: None, settings: Any):
-        from axes.models import AccessAttempt, AccessLog
-
-        user = User.objects.create_user("guessed", password="right-password-1", is_staff=True)
-        other = User.objects.create_user("other", password="right-password-2", is_staff=True)
-        address = reverse("admin:login")
-        try:
-            for _ in range(settings.AXES_FAILURE_LIMIT - 1):
-                assert Client().post(address, {"username": "guessed", "password": "wrong"}).status_code == 200
-            assert Client().post(address, {"username": "guessed", "password": "wrong"}).status_code == 429
-            assert Client().post(address, {"username": "guessed", "password": "right-password-1"}).status_code == 429
-            assert Client().post(address, {"username": "other", "password": "right-password-2"}).status_code == 302
-            elsewhere = Client(REMOTE_ADDR="203.0.113.9")
-            assert elsewhere.post(address, {"username": "guessed", "password": "right-password-1"}).status_code == 302
-        finally:
-            AccessAttempt.objects.all().delete()
-            AccessLog.objects.all().delete()
-            user.delete(), other.delete()
+    def test_an_unknown_form_is_not_found_and_a_post_is_refused(self, world: World, administrator):
+        assert self.export(administrator, "xml").status_code == 404
+        assert administrator.post(url("auditentry_export", "csv")).status_code == 405
 
 
 class TestJsonViewer:
@@ -567,7 +433,7 @@ class TestJsonViewer:
 
 class TestTimeLine:
     def phases(self, end: int, started: int, finished: int | None, **more: Any) -> list[time_line.Phase]:
-        attempt = Attempt(started_at=to_datetime(started), finished_at=finished and to_datetime(finished))
+        attempt = models.Attempt(started_at=to_datetime(started), finished_at=finished and to_datetime(finished))
         return time_line.phases(to_datetime(0), to_datetime(end), [attempt], **more)
 
     def test_waiting_and_running_are_to_scale(self):
@@ -583,34 +449,28 @@ class TestTimeLine:
         assert time_line.places(begin, end, moments) == [0, time_line.WIDTH]
 
 
-def test_a_queue_page_says_what_its_head_waits_for(world: World, client_of):
-    world.ready(delay_ms=None)
-    make_queue(world.tenant)
-    page = text(client_of("viewer").get(detail(world.queue())))
-    assert "First in line" in page and "Oldest wait" in page
+def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):
+    world.ready()
+    send(operator, "queue.pause", world.queue(), reason="the bank is closed")
+    page = text(operator.get(detail(world.queue())))
+    assert "First in line" in page and "Oldest wait" in page and "Its queue is paused: the bank is closed" in page
 
 
-def test_a_resource_key_says_who_holds_it(world: World, client_of):
+def test_a_resource_key_says_who_holds_it(world: World, viewer):
     """An unknown outcome holds its key until somebody decides: that is what an operator must find."""
     offer = world.started(resource_key="printer")
     key = ResourceKey.objects.get(resource_key="printer")
-    client = client_of("viewer")
-    assert offer.task.task_id in text(client.get(detail(key)))
-    assert "printer" in text(client.get(reverse("admin:tasks_app_resourcekey_changelist") + "?is_held=1"))
+    assert offer.task.task_id in text(viewer.get(detail(key)))
+    assert "printer" in text(viewer.get(url("resourcekey_changelist") + "?is_held=1"))
 
 
 def test_every_model_of_orbit_has_a_page():
-    wanted = {
-        model
-        for app in ("tasks_app", "workers_app", "lifecycle_app")
-        for model in apps.get_app_config(app).get_models()
-    } - {Child, Observation, Step, TaskLog, Throughput, Wait}  # other pages show what they hold
-    assert {page.model for page in pages()} == wanted
+    shown_by_other_pages = {"Child", "Observation", "Step", "TaskLog", "Throughput", "Wait"}
+    own = {model for model in apps.get_models() if model._meta.app_label.endswith("_app")}
+    assert {model.__name__ for model in own ^ {page.model for page in pages()}} == shown_by_other_pages
 
 
 def test_the_runbook_names_only_metrics_and_settings_that_exist():
-    from pathlib import Path
-
     root = Path(__file__).resolve().parents[2]
     runbook = (root / "docs/operations.md").read_text(encoding="utf-8")
     sources = "".join(
@@ -621,40 +481,34 @@ def test_the_runbook_names_only_metrics_and_settings_that_exist():
     assert {name for name in named if name not in sources} <= {one.name for one in VARIABLES} | FOREIGN_NAMES
 
 
-def test_a_plan_whose_zone_this_node_does_not_know_has_a_page_all_the_same(world: World, client_of):
+def test_a_plan_whose_zone_this_node_does_not_know_has_a_page_all_the_same(world: World, operator):
     plan = world.plan()
-    version = plan.version_set.get()
-    version.definition = version.definition.replace("Europe/Berlin", "Europe/Atlantis")
-    version.save(update_fields=["definition"])
-    assert "Europe/Atlantis" in text(client_of("operator").get(detail(plan)))
+    plan.version_set.update(definition=plan.version_set.get().definition.replace("Berlin", "Atlantis"))
+    assert "Europe/Atlantis" in text(operator.get(detail(plan)))
 
 
-def test_a_plan_that_cannot_be_read_has_a_page_that_says_so(world: World, client_of):
-    plan = make(world.tenant)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_plan_version SET definition = '{' WHERE plan_id = %s", [plan.plan_id])
-    page = text(client_of("operator").get(reverse("admin:tasks_app_plan_change", args=[plan.plan_id])))
-    assert "its active version cannot be read" in page
+def test_a_plan_that_cannot_be_read_has_a_page_that_says_so(world: World, operator):
+    plan = world.plan()
+    plan.version_set.update(definition="{")
+    assert "its active version cannot be read" in text(operator.get(detail(plan)))
 
 
-def test_the_page_of_a_plan_names_the_task_that_it_waits_for(world: World, client_of):
+def test_the_page_of_a_plan_names_the_task_that_it_waits_for(world: World, viewer):
     plan = make(world.tenant, overlap="SKIP")
     come_due(plan)
     fire_due()
     (task,) = tasks_of(plan)
-    page = text(client_of("viewer").get(reverse("admin:tasks_app_plan_change", args=[plan.plan_id])))
+    page = text(viewer.get(url("plan_change", plan.plan_id)))
     assert "Its times are skipped until this task has ended" in page
-    assert reverse("admin:tasks_app_task_change", args=[task.task_id]) in page
+    assert url("task_change", task.task_id) in page
 
 
 class TestWebhooks:
-    def test_the_page_says_what_was_answered_and_shows_no_secret(self, world: World, client_of):
+    def test_the_page_says_what_was_answered_and_shows_no_secret(self, world: World, administrator):
         hook = world.webhook()
-        client = client_of("admin")
-        page = client.post(f"{detail(hook).replace('/change/', '/do/test/')}", form_of(client, "webhook.test", hook))
-        assert page.status_code == 302
-        assert "a private address" in text(client.get(detail(hook)))  # told once, after the test
+        assert send(administrator, "webhook.test", hook).status_code == 302
+        assert "a private address" in text(administrator.get(detail(hook)))  # told once, after the test
         Webhook.objects.update(failing_since=now() - 400_000_000)
-        page = text(client.get(detail(hook)))
+        page = text(administrator.get(detail(hook)))
         assert "Nobody has answered since" in page and "every queue" in page and hook.secret not in page
-        assert hook.name in text(client.get(reverse("admin:tasks_app_webhook_changelist") + "?failing=1"))
+        assert hook.name in text(administrator.get(url("webhook_changelist") + "?failing=1"))

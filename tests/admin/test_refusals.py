@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from django.utils import translation
@@ -13,17 +11,10 @@ from django.utils import translation
 from tasks_app import errors
 from tasks_app.admin import refusals
 from tasks_app.errors import FailedPrecondition, InvalidArgument, OrbitError, QueueFull
-from tests.admin.world import World, address, form_of
+from tests.admin.world import World, address, send, text
 from tests.tasks_app.factories import change_queue, submit
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-@pytest.fixture(autouse=True)
-def restored_language() -> Iterator[None]:
-    """A request in Chinese leaves its language to the thread."""
-    yield
-    translation.deactivate()
 
 
 def in_chinese(error: OrbitError) -> str:
@@ -31,33 +22,22 @@ def in_chinese(error: OrbitError) -> str:
         return refusals.explain(error)
 
 
-def refused(world: World, client_of: Any, language: str) -> str:
-    """The page that an operator gets who replays a task into a full queue."""
-    client = client_of("operator", language=language)
-    target = world.failed()
-    said = form_of(client, "task.replay", target)
-    submit(world.tenant)
-    change_queue(world.tenant, max_unfinished=1)
-    return client.post(address("task.replay", target), said).content.decode()
-
-
 @pytest.mark.parametrize(
     ("language", "words"), [("en", "queue unfinished task limit reached"), ("zh-hans", "队列的未完成任务已达上限")]
 )
 def test_a_full_queue_is_told_in_the_readers_language(world: World, client_of, language: str, words: str):
-    assert words in refused(world, client_of, language)
+    target = world.failed()
+    submit(world.tenant)
+    change_queue(world.tenant, max_unfinished=1)
+    assert words in text(send(client_of("operator", language=language), "task.replay", target))
 
 
 @pytest.mark.parametrize(("language", "words"), [("en", "was replayed before"), ("zh-hans", "此任务已经重放过")])
 def test_a_second_replay_is_told_in_the_readers_language(world: World, client_of, language: str, words: str):
     client = client_of("operator", language=language)
     target = world.failed()
-    first, second = (form_of(client, "task.replay", target) for _ in range(2))
-    client.post(address("task.replay", target), first)
-    target.refresh_from_db()
-    # The page of a moment later: it saw the task as it is now.
-    seen = form_of(client, "task.replay", target)["seen"]
-    assert words in client.post(address("task.replay", target), {**second, "seen": seen}).content.decode()
+    send(client, "task.replay", target)
+    assert words in text(send(client, "task.replay", target))
 
 
 @pytest.mark.parametrize(("language", "words"), [("en", "You may not do this"), ("zh-hans", "您无权执行此操作")])

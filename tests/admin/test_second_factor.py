@@ -1,4 +1,4 @@
-"""A second factor: nobody needs one, and who has one does not get in without it."""
+"""The login: guessing is slowed down, and a user who has a second factor does not get in without it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from axes.models import AccessAttempt
+from axes.models import AccessAttempt, AccessLog
 from django.contrib.auth.models import User
 from django.core.management import call_command
 from django.test import Client
@@ -19,11 +19,11 @@ PASSWORD = "a long enough password"  # noqa: S105
 
 
 @pytest.fixture
-def user(groups: None) -> Iterator[User]:
-    made = User.objects.create_user("on-duty", password=PASSWORD, is_staff=True)
-    yield made
+def user(database: None) -> Iterator[User]:
+    yield User.objects.create_user("on-duty", password=PASSWORD, is_staff=True)
     AccessAttempt.objects.all().delete()
-    made.delete()
+    AccessLog.objects.all().delete()
+    User.objects.filter(username__endswith="-duty").delete()
 
 
 @pytest.fixture
@@ -35,8 +35,20 @@ def written(user: User, tmp_path: Path) -> str:
     return output.read_text(encoding="utf-8")
 
 
-def log_in(code: str = "") -> Any:
-    return Client().post("/admin/login/", {"username": "on-duty", "password": PASSWORD, "code": code})
+def log_in(code: str = "", *, username: str = "on-duty", password: str = PASSWORD, **meta: str) -> Any:
+    return Client(**meta).post("/admin/login/", {"username": username, "password": password, "code": code})
+
+
+def test_a_login_page_that_was_opened_by_itself_leads_to_the_start_page(user: User):
+    answer = log_in()
+    assert (answer.status_code, answer["Location"]) == (302, "/admin/")
+
+
+def test_guessing_is_slowed_down_for_that_user_and_address_alone(user: User):
+    User.objects.create_user("off-duty", password=PASSWORD, is_staff=True)
+    assert [log_in(password="wrong").status_code for _ in range(5)] == [200, 200, 200, 200, 429]
+    assert log_in().status_code == 429
+    assert log_in(username="off-duty").status_code == log_in(REMOTE_ADDR="203.0.113.9").status_code == 302
 
 
 def test_without_the_code_the_password_opens_nothing(user: User, written: str):

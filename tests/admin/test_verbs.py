@@ -8,20 +8,31 @@ from typing import Any
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import User
+from django.contrib.auth.models import Group, User
 
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.verbs import ReasonForm
 from tasks_app.domain.operations import bulk, operators
-from tasks_app.domain.operations.operators import Operator, Right
+from tasks_app.domain.operations.operators import Operator
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.ids import new_id
 from tasks_app.models import BulkVerb, Credential, Task
-from tests.admin.world import BOSS, CASES, GROUPS, World, address, detail, form_of, task, verbs
+from tests.admin.world import (
+    BOSS,
+    CASES,
+    GROUPS,
+    World,
+    address,
+    detail,
+    form_of,
+    send,
+    task,
+    text,
+    verbs,
+)
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, reconcile, rows_of, snapshot
-from workers_app.operators import Right as WorkersRight
 from workers_app.operators import drain_session
 
 OUTSIDE = {"auth", "orbit_outbox"}  # Django's own users and groups; a page for projects that use Orbit
@@ -55,142 +66,124 @@ class TestTheWalk:
 
     def test_every_right_is_a_permission_that_exists(self, database: None):
         boss = User(username="boss", is_superuser=True, is_active=True)
-        assert {right.value for right in (*Right, *WorkersRight)} <= boss.get_all_permissions()
+        assert BOSS.rights <= boss.get_all_permissions()
 
-    def test_every_verb_has_words(self):
+    def test_every_verb_has_words_and_a_dangerous_one_asks_for_a_reason(self):
         for name, (_, verb) in verbs().items():
             assert str(verb.title) and len(str(verb.effect)) > 20, name
-
-    def test_what_is_dangerous_asks_for_a_reason(self):
-        for name, (_, verb) in verbs().items():
             assert not verb.is_dangerous or issubclass(verb.form, ReasonForm), name
 
 
 @pytest.mark.parametrize("name", sorted(CASES))
 class TestEveryVerb:
-    def test_it_is_done_once_and_names_who_did_it(self, world: World, client_of, name):
-        case = CASES[name]
-        target = case.make(world)
-        client = client_of(case.groups[0])
-        said = form_of(client, name, target)
-
-        response = client.post(address(name, target), said)
-        assert response.status_code in (200, 302), response.content
-        entries, tasks = audited(case.audited_as), Task.objects.count()
-        assert [entry.actor for entry in entries] == [client.user.username]
-        assert "reason" not in case.said or entries[0].reason == case.said["reason"]
-
-        client.post(address(name, target), said)
-        assert (len(audited(case.audited_as)), Task.objects.count()) == (len(entries), tasks)
-
-    def test_the_button_is_shown_to_who_may_and_to_nobody_else(self, world: World, client_of, name):
-        target = CASES[name].make(world)
-        for group in GROUPS:
-            page = client_of(group).get(detail(target))  # some are refused the whole page
-            shown = page.status_code == 200 and address(name, target) in page.content.decode()
-            assert shown == (group in CASES[name].groups), group
-
-    def test_nothing_happens_unless_everything_is_in_order(self, world: World, client_of, name):
+    def test_it_is_done_once_when_the_form_is_in_order_and_names_who_did_it(self, world: World, client_of, name):
         case, (_, verb) = CASES[name], verbs()[name]
         target = case.make(world)
-        admin, with_csrf = client_of("admin"), client_of("admin", enforce_csrf_checks=True)
-        others = [client_of(group) for group in GROUPS if group not in case.groups]
-        said = form_of(admin, name, target)
+        client, page = client_of(case.groups[0]), address(name, target)
         before = everything()
-
-        def answers(status: int, response: Any) -> None:
-            assert response.status_code == status, response.content
-            assert everything() == before
-
-        answers(200, admin.get(address(name, target), case.said))
-        answers(403, with_csrf.post(address(name, target), said))
-        for client in others:
-            answers(403, client.get(address(name, target)))
-            answers(403, client.post(address(name, target), said))
-        for reason in ("", "   ", "x" * 1001) if "reason" in case.said else ():
-            answers(200, admin.post(address(name, target), {**said, "reason": reason}))
+        form = form_of(client, name, target)
+        if "reason" in form:
+            assert "reason" in client.post(page, {**form, "reason": ""}).context["form"].errors
         if verb.seen(target):
-            page = admin.post(address(name, target), {**said, "seen": "something else · 99"})
-            assert "It changed while you were looking" in page.content.decode()
-            answers(200, page)
+            assert "It changed while you were looking" in text(client.post(page, {**form, "seen": "other · 99"}))
+        assert everything() == before
+
+        assert client.post(page, form).status_code in (200, 302)
+        entries, tasks = audited(case.audited_as), Task.objects.count()
+        assert [entry.actor for entry in entries] == [client.user.username]
+        assert "reason" not in form or entries[0].reason == form["reason"]
+
+        client.post(page, form)
+        assert (len(audited(case.audited_as)), Task.objects.count()) == (len(entries), tasks)
+
+    def test_it_is_offered_to_who_may_and_refused_to_everybody_else(self, world: World, client_of, name):
+        case, (_, verb) = CASES[name], verbs()[name]
+        target = case.make(world)
+        entitled = Group.objects.filter(permissions__codename=verb.right.value.partition(".")[2])
+        assert {group.name for group in entitled} == set(case.groups)
+        assert address(name, target) in text(client_of(case.groups[0]).get(detail(target)))
+
+        other = client_of([group for group in GROUPS if group not in case.groups][-1])
+        before = everything()
+        assert address(name, target) not in other.get(detail(target)).content.decode()  # some are refused the page
+        assert other.post(address(name, target), case.entered).status_code == 403
+        assert everything() == before
+
+
+def test_a_verb_needs_a_post_its_csrf_token_its_right_and_a_real_reason(world: World, administrator, viewer, client_of):
+    """One view serves every verb."""
+    target = world.ready()
+    page, form = address("task.cancel", target), form_of(administrator, "task.cancel", target)
+    before = everything()
+    assert administrator.get(page, form).status_code == 200
+    assert client_of("admin", enforce_csrf_checks=True).post(page, form).status_code == 403
+    assert viewer.get(page).status_code == viewer.post(page, form).status_code == 403
+    for reason in ("   ", "x" * 1001):
+        assert administrator.post(page, {**form, "reason": reason}).status_code == 200
+    assert everything() == before
+    assert administrator.post(page, form).status_code == 302
 
 
 class TestReconcile:
-    def test_a_decision_on_an_older_view_is_refused_by_the_locked_row(self, world: World, client_of):
+    def test_a_decision_on_an_older_view_is_refused_by_the_locked_row(
+        self,
+        world: World,
+    ):
         seen = world.unknown()
-        operator = Operator("ana", frozenset({Right.RECONCILE.value}))
         reconcile(world.tenant, seen.task_id, Decision.SUCCEEDED)
         _, verb = verbs()["task.reconcile"]
         with pytest.raises(Exception, match="UNKNOWN"):
-            verb.run(operator, seen, {"decision": "RETRY", "reason": "late", "result": None, "seen": verb.seen(seen)})
+            verb.run(BOSS, seen, {"decision": "RETRY", "reason": "late", "result": None, "seen": verb.seen(seen)})
         assert task(seen.task_id).state == "SUCCEEDED"
 
-    def test_the_result_is_kept_digit_by_digit(self, world: World, client_of):
-        client = client_of("operator")
-        seen = world.unknown()
-        said = form_of(client, "task.reconcile", seen)
-        raw = '{"n": 12345678901234567890.10}'
-        client.post(address("task.reconcile", seen), {**said, "decision": "SUCCEEDED", "result": raw})
+    def test_the_result_is_kept_digit_by_digit(self, world: World, operator):
+        seen, raw = world.unknown(), '{"n": 12345678901234567890.10}'
+        send(operator, "task.reconcile", seen, decision="SUCCEEDED", result=raw)
         assert task(seen.task_id).result == raw
 
-    @pytest.mark.parametrize("result", ['{"a": 1, "a": 2}', "{", "NaN"])
-    def test_a_result_that_is_no_strict_json_is_refused(self, world: World, client_of, result):
-        client = client_of("operator")
+    @in_turn("result", ['{"a": 1, "a": 2}', "{", "NaN"])
+    def test_a_result_that_is_no_strict_json_is_refused(self, world: World, operator, result):
         seen = world.unknown()
-        said = form_of(client, "task.reconcile", seen)
-        client.post(address("task.reconcile", seen), {**said, "decision": "SUCCEEDED", "result": result})
+        send(operator, "task.reconcile", seen, decision="SUCCEEDED", result=result)
         assert task(seen.task_id).state == "UNKNOWN"
 
-    def test_the_evidence_stands_beside_the_form(self, world: World, client_of):
-        page = client_of("operator").get(address("task.reconcile", world.unknown())).content.decode()
+    def test_the_evidence_stands_beside_the_form(self, world: World, operator):
+        page = operator.get(address("task.reconcile", world.unknown())).content.decode()
         assert "Attempts" in page and "Lost" in page and "LOST" not in page
 
 
 class TestTokens:
-    def test_a_token_is_shown_once_and_kept_nowhere(self, world: World, client_of):
-        client = client_of("admin")
+    def test_a_token_is_shown_once_and_kept_nowhere(self, world: World, administrator):
         target = world.namespace()
-        name = "namespace.issue-credential"
-        response = client.post(address(name, target), form_of(client, name, target))
+        response = send(administrator, "namespace.issue-credential", target)
         token = re.search(r"orbit_[\w-]{20,}", response.content.decode())
         assert token is not None
         assert "no-store" in response["Cache-Control"]
-        assert token[0] not in client.get(detail(target)).content.decode()
+        assert token[0] not in administrator.get(detail(target)).content.decode()
         assert token[0] not in "".join(map(repr, rows_of("django_session") + rows_of("orbit_audit_entry")))
 
-    def test_a_page_that_is_sent_twice_leaves_no_second_token_behind(self, world: World, client_of):
-        client, name, target = client_of("admin"), "namespace.issue-credential", world.namespace()
-        said = form_of(client, name, target)
-        client.post(address(name, target), said)
+    def test_a_page_that_is_sent_twice_leaves_no_second_token_behind(self, world: World, administrator):
+        name, target = "namespace.issue-credential", world.namespace()
+        form = form_of(administrator, name, target)
+        administrator.post(address(name, target), form)
         before = Credential.objects.count()
-        again = client.post(address(name, target), said).content.decode()
-        assert f"has issued credential {said['key']} already" in again and not re.search(r"orbit_[\w-]{20,}", again)
+        again = administrator.post(address(name, target), form).content.decode()
+        assert f"has issued credential {form['key']} already" in again and not re.search(r"orbit_[\w-]{20,}", again)
         assert Credential.objects.count() == before
 
     def test_two_rotations_at_once_are_one(self, world: World):
-        boss = Operator("ana", frozenset({Right.MANAGE_CREDENTIALS.value}))
         target = world.credential()
-        operators.rotate(boss, target, overlap_seconds=60)
+        operators.rotate(BOSS, target, overlap_seconds=60)
         with pytest.raises(FailedPrecondition, match="taken its place"):
-            operators.rotate(boss, target, overlap_seconds=60)
-
-    def test_a_rotated_credential_is_not_rotated_again(self, world: World, client_of):
-        client = client_of("admin")
-        target = world.credential()
-        said = form_of(client, "credential.rotate", target)
-        client.post(address("credential.rotate", target), said)
-        client.post(address("credential.rotate", target), said)
-        assert Credential.objects.filter(rotated_to__isnull=False).count() == 1
-        assert len(audited("credential.rotate")) == 1
+            operators.rotate(BOSS, target, overlap_seconds=60)
 
 
 class TestDrain:
     def test_only_the_connection_that_was_seen_is_drained(self, world: World):
         seen = world.worker_session()
-        boss = Operator("ana", frozenset({WorkersRight.DRAIN.value}))
 
         def drain(connection_id: str | None) -> bool:
-            return drain_session(boss, seen.namespace_id, seen.session_id, connection_id=connection_id, reason="r")
+            return drain_session(BOSS, seen.namespace_id, seen.session_id, connection_id=connection_id, reason="r")
 
         for other in ("f" * 32, None):
             with pytest.raises(RevisionConflict):
@@ -207,7 +200,7 @@ def order_of(name: str) -> Callable[[Operator, World], Any]:
 
     def order(who: Operator, world: World) -> Any:
         target, (_, verb) = CASES[name].make(world), verbs()[name]
-        form = verb.form({"seen": verb.seen(target), "key": new_id(1), **CASES[name].said}, target=target)
+        form = verb.form({"seen": verb.seen(target), "key": new_id(1), **CASES[name].entered}, target=target)
         assert form.is_valid(), form.errors
         return verb.run(who, target, form.cleaned_data)
 

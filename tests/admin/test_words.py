@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import ast
+import gettext
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -28,13 +28,6 @@ _BLOCK = re.compile(r"{%\s*blocktrans(?:late)?\b([^%]*)%}(.*?){%\s*endblocktrans
 THEME = ("Light", "Dark", "System", "Filters", "Apply Filters", "Reset filters", "Type to search", "Next", "Previous")
 
 
-@pytest.fixture(autouse=True)
-def english() -> Iterator[None]:
-    """The language of the last request of whatever test ran before stays active in the thread."""
-    with translation.override("en"):
-        yield
-
-
 def own_words(model: type[Model]) -> set[str]:
     """Every English word of a model that `name_model` hands to the catalogue."""
     meta = model._meta
@@ -47,13 +40,9 @@ def own_words(model: type[Model]) -> set[str]:
 
 
 def words_of_code(path: Path) -> set[str]:
-    found = set()
-    for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in MARKERS and node.args:
-            argument = node.args[0]
-            if isinstance(argument, ast.Constant) and isinstance(argument.value, str):
-                found.add(argument.value)
-    return found
+    calls = [node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call)]
+    marked = [call.args[0] for call in calls if call.args and getattr(call.func, "id", None) in MARKERS]
+    return {one.value for one in marked if isinstance(one, ast.Constant)}
 
 
 def words_of_template(path: Path) -> set[str]:
@@ -82,20 +71,13 @@ def own() -> set[str]:
 
 def untranslated(words: set[str]) -> set[str]:
     with translation.override("zh-hans"):
-        return {word for word in words if _in_chinese(word) == word}
-
-
-def _in_chinese(word: str) -> str:
-    single = translation.gettext(word)
-    return single if single != word else translation.ngettext(word, word, 1)
-
-
-def test_many_words_are_looked_at():
-    assert len(own()) > 300
+        return {word for word in words if translation.gettext(word) == translation.ngettext(word, word, 1) == word}
 
 
 def test_every_own_word_is_translated():
-    assert not untranslated(own())
+    words = own()
+    assert len(words) > 300
+    assert not untranslated(words)
 
 
 def test_models_and_their_columns_are_shown_in_the_readers_language():
@@ -112,8 +94,6 @@ def test_what_the_theme_says_is_translated():
 @pytest.mark.parametrize(("place", "many"), [("locale", 300), ("sdk/orbit_sdk/contrib/django/locale", 30)])
 def test_the_compiled_catalogue_is_that_of_the_text(place: str, many: int):
     """The .mo is committed: a fresh machine has no compiler for it."""
-    import gettext
-
     folder = ROOT / place / "zh_Hans/LC_MESSAGES"
     with (folder / "django.mo").open("rb") as compiled:
         catalogue = gettext.GNUTranslations(compiled)

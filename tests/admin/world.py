@@ -30,25 +30,13 @@ from tasks_app.models import Application, Credential, Namespace, Plan, Queue, Ta
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import RetryMode
 from tasks_app.strict_json import parse_document
-from tests.tasks_app.factories import (
-    Tenant,
-    claim_one,
-    finish,
-    lose,
-    make_credential,
-    now,
-    pause,
-    reconcile,
-    start,
-    start_knowing_steps,
-    step,
-    submit,
-    wait,
-)
+from tests.tasks_app import factories
+from tests.tasks_app.factories import Tenant, claim_one, finish, lose, now, pause, reconcile, step, submit, wait
 from workers_app.models import WorkerSession
 from workers_app.operators import Right as WorkersRight
 
 GROUPS = ("viewer", "operator", "admin")
+START, TASKS = "/admin/", "/admin/tasks_app/task/"
 BOSS = Operator("boss", frozenset(right.value for right in (*Right, *WorkersRight)))
 
 
@@ -84,7 +72,7 @@ class World:
     def resumed(self) -> Any:
         """The next attempt of a task with recorded steps."""
         offer = claim_one(self.tenant, knows_steps=True)
-        start_knowing_steps(self.tenant, offer)
+        factories.start_knowing_steps(self.tenant, offer)
         return offer
 
     def waiting(self) -> Task:
@@ -109,9 +97,7 @@ class World:
 
     def started(self, **fields: Any) -> Any:
         submit(self.tenant, **fields)
-        offer = claim_one(self.tenant)
-        start(self.tenant, offer)
-        return offer
+        return factories.run_one(self.tenant)
 
     def queue(self) -> Queue:
         return Queue.objects.select_related("namespace").get(queue_id=self.tenant.queue_id)
@@ -131,19 +117,18 @@ class World:
         return Namespace.objects.get(namespace_id=self.tenant.namespace_id)
 
     def credential(self) -> Credential:
-        return Credential.objects.get(credential_id=make_credential(self.tenant).credential_id)
+        return Credential.objects.get(credential_id=factories.make_credential(self.tenant).credential_id)
 
-    def worker_session(self) -> WorkerSession:
+    def worker_session(self, **columns: Any) -> WorkerSession:
         """Of a worker that is connected."""
         moment = now()
-        made = WorkerSession.objects.create(
-            session_id=new_id(moment), namespace_id=self.tenant.namespace_id, credential_id=self.tenant.credential_id,
-            worker_name="w1", capacity=4, queue_ids=json.dumps([self.tenant.queue_id]), handlers='[["h", "1"]]',
-            resource_keys=True, node_id="n1", connection_id=new_id(moment), opened_at=moment, connected_at=moment,
-            seen_at=moment,
-        )  # fmt: skip
-        made.refresh_from_db()
-        return made
+        usual = {
+            "session_id": new_id(moment), "namespace_id": self.tenant.namespace_id, "worker_name": "w1", "capacity": 4,
+            "credential_id": self.tenant.credential_id, "queue_ids": json.dumps([self.tenant.queue_id]),
+            "handlers": '[["h", "1"]]', "resource_keys": True, "node_id": "n1", "connection_id": new_id(moment),
+            "opened_at": moment, "connected_at": moment, "seen_at": moment,
+        }  # fmt: skip
+        return WorkerSession.objects.get(pk=WorkerSession.objects.create(**usual | columns).pk)
 
     def webhook(self, **columns: Any) -> Webhook:
         """At an address that no node may call."""
@@ -181,12 +166,12 @@ def task(task_id: str) -> Task:
 
 @dataclass(frozen=True)
 class Case:
-    """How a verb is tried: what it is done to, what is said, who may, and what the audit then holds."""
+    """How a verb is tried: what it is done to, what is entered, who may, and what the audit then holds."""
 
     make: Callable[[World], Model]
     audited_as: str
     groups: tuple[str, ...]
-    said: dict[str, Any]
+    entered: dict[str, Any]
 
 
 OPERATORS = ("operator", "admin")
@@ -251,11 +236,25 @@ def address(name: str, target: Model) -> str:
 
 
 def form_of(client: Client, name: str, target: Model) -> dict[str, Any]:
-    """What the page's form would send: the hidden fields as they were drawn, and what the case says."""
+    """What the page's form would send: the hidden fields as they were rendered, and what the case enters."""
     form = client.get(address(name, target)).context["form"]
     hidden = {field.html_name: field.value() or "" for field in form.hidden_fields()}
-    return {**hidden, **CASES[name].said}
+    return {**hidden, **CASES[name].entered}
+
+
+def send(client: Client, name: str, target: Model, **changes: Any) -> Any:
+    """Opens the page of a verb and sends its form."""
+    return client.post(address(name, target), {**form_of(client, name, target), **changes})
 
 
 def detail(target: Model) -> str:
     return reverse(f"admin:{target._meta.app_label}_{target._meta.model_name}_change", args=[target.pk])
+
+
+def url(name: str, *args: str) -> str:
+    return reverse(f"admin:tasks_app_{name}", args=args)
+
+
+def text(response: Any) -> str:
+    assert response.status_code == 200, response.content
+    return response.content.decode()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 from django.db import OperationalError, connection
@@ -19,7 +20,7 @@ from tasks_app.domain.operations.observation import Observation
 from tasks_app.endings import Report
 from tasks_app.transactions import unit
 from tests.tasks_app import factories
-from tests.tasks_app.factories import Tenant
+from tests.tasks_app.factories import Tenant, due, now, run_one, submit
 from tests.tasks_app.test_plans import come_due, make
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -43,6 +44,16 @@ def scrape() -> dict[str, dict[tuple[tuple[str, str], ...], float]]:
     return found
 
 
+def by(label: str, samples: dict[Any, float]) -> dict[str, float]:
+    return {dict(labels)[label]: value for labels, value in samples.items()}
+
+
+def queue_with(tenant: Tenant, tasks: int, name: str | None = None) -> str:
+    queue_id = tenant.queue(name)
+    factories.submit_together(tenant, *[{"queue_id": queue_id}] * tasks)
+    return queue_id
+
+
 @pytest.fixture
 def lines() -> Iterator[list[logging.LogRecord]]:
     """What is logged by the events of tasks_app."""
@@ -58,7 +69,7 @@ def lines() -> Iterator[list[logging.LogRecord]]:
 
 
 def starving_lines(records: list[logging.LogRecord]) -> list[tuple[str, int]]:
-    return [(one.getMessage(), one.__dict__["priority"]) for one in records if "starves" in one.getMessage()]
+    return [(one.getMessage(), one.priority) for one in records if "starves" in one.getMessage()]
 
 
 def test_a_look_is_taken_once_however_many_nodes_ask():
@@ -69,7 +80,7 @@ def test_a_look_is_taken_once_however_many_nodes_ask():
     assert observation.latest() == first
 
 
-def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch: pytest.MonkeyPatch):
+def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch):
     """Its look took so long that another node began one of its own."""
     real = observation._observe
 
@@ -82,21 +93,21 @@ def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch: pytest.MonkeyPatch
     assert not observation.observe_if_due()
 
 
-def test_a_long_look_is_followed_by_a_long_rest(monkeypatch: pytest.MonkeyPatch):
+def test_a_long_look_is_followed_by_a_long_rest(monkeypatch):
     real = observation._observe
     monkeypatch.setattr(observation, "_observe", lambda before: replace(real(before), seconds=7.0))
     observation.observe_if_due()
     (row,) = factories.rows_of("orbit_observation")
-    assert row.due_at - factories.now() > (7 * observation.REST_FACTOR - 10) * factories.SECOND
+    assert row.due_at - now() > (7 * observation.REST_FACTOR - 10) * factories.SECOND
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
 def test_the_backlog_stands_at_metrics_by_queue_and_priority(policy: str):
     tenant = factories.make_tenant(policy=policy, application="shop")
     for priority, seconds_ago in ((9, 700), (9, 5), (1, 3)):
-        factories.due(factories.submit(tenant, priority=priority), seconds_ago=seconds_ago)
-    factories.submit(tenant, priority=9, delay_ms=60_000)
-    factories.run_one(tenant)
+        due(submit(tenant, priority=priority), seconds_ago=seconds_ago)
+    submit(tenant, priority=9, delay_ms=60_000)
+    run_one(tenant)
     look_again()
     found = scrape()
     (namespace,) = factories.rows_of("orbit_namespace", "namespace_id = %s", [tenant.namespace_id])
@@ -114,15 +125,15 @@ def test_the_backlog_stands_at_metrics_by_queue_and_priority(policy: str):
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
-def test_a_starving_priority_is_told_when_it_begins_and_when_it_ends(policy: str, lines: list[logging.LogRecord]):
+def test_a_starving_priority_is_told_when_it_begins_and_when_it_ends(policy: str, lines):
     tenant = factories.make_tenant(policy=policy)
-    factories.due(factories.submit(tenant, priority=3), seconds_ago=660)
-    factories.due(factories.submit(tenant, priority=9), seconds_ago=10)
+    due(submit(tenant, priority=3), seconds_ago=660)
+    due(submit(tenant, priority=9), seconds_ago=10)
     assert look_again().starving[0].priority == 3
     assert scrape()["orbit_starving_tiers"][()] == 1
     look_again()
     assert starving_lines(lines) == [("a priority starves", 3)]
-    assert lines[-1].__dict__["queue_id"] == tenant.queue_id
+    assert lines[-1].queue_id == tenant.queue_id
     factories.claim_ids(tenant, limit=2)
     look_again()
     assert starving_lines(lines) == [("a priority starves", 3), ("a priority starves no longer", 3)]
@@ -131,60 +142,45 @@ def test_a_starving_priority_is_told_when_it_begins_and_when_it_ends(policy: str
     assert len(starving_lines(lines)) == 2
 
 
-def test_many_that_starve_at_once_do_not_flood_the_log(
-    tenant: Tenant, lines: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
-):
+def test_many_that_starve_at_once_do_not_flood_the_log(tenant: Tenant, lines, monkeypatch):
     monkeypatch.setattr(observation, "STARVING_LOGGED", 2)
     for priority in range(5):
-        factories.due(factories.submit(tenant, priority=priority), seconds_ago=1000)
+        due(submit(tenant, priority=priority), seconds_ago=1000)
     look_again()
     assert len(starving_lines(lines)) == 2
-    assert lines[-1].__dict__["count"] == 3
+    assert lines[-1].count == 3
 
 
-def test_queues_beyond_those_that_are_named_are_summed(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_queues_beyond_those_that_are_named_are_summed(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(observation, "QUEUES_NAMED", 1)
     for size in (3, 2, 1):
-        queue = tenant.queue()
-        for _ in range(size):
-            factories.due(factories.submit(tenant, queue_id=queue), seconds_ago=size)
+        queue_with(tenant, size)
     look_again()
     found = scrape()
-    by_queue = {dict(labels)["queue"]: value for labels, value in found["orbit_backlog_tasks"].items()}
+    by_queue = by("queue", found["orbit_backlog_tasks"])
     assert sorted(by_queue.values()) == [3, 3]
     assert by_queue["other"] == 3
-    assert {dict(labels)["queue"]: value for labels, value in found["orbit_queue_unfinished"].items()}["other"] == 3
+    assert by("queue", found["orbit_queue_unfinished"])["other"] == 3
 
 
-def test_a_queue_that_is_itself_called_other_is_in_the_sum_and_no_series_is_there_twice(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_queue_that_is_itself_called_other_is_in_the_sum_and_no_series_is_there_twice(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(observation, "QUEUES_NAMED", 2)
     for table in ("application", "namespace"):
         execute(f"UPDATE orbit_{table} SET name = 'other'")
     for name, size in (("other", 3), ("long", 2), ("short", 1)):
-        queue = tenant.queue(name)
-        for _ in range(size):
-            factories.due(factories.submit(tenant, queue_id=queue), seconds_ago=1)
+        queue_with(tenant, size, name)
     look_again()
-    families = list(ObservationCollector().collect())
-    for family in families:
+    for family in ObservationCollector().collect():
         assert len({tuple(sample.labels.items()) for sample in family.samples}) == len(family.samples), family.name
     found = scrape()
-    assert {dict(labels)["queue"]: value for labels, value in found["orbit_backlog_tasks"].items()} == {
-        "long": 2, "other": 4,
-    }  # fmt: skip
-    assert {dict(labels)["application"]: value for labels, value in found["orbit_application_unfinished"].items()} == {
-        "other": 6
-    }
+    assert by("queue", found["orbit_backlog_tasks"]) == {"long": 2, "other": 4}
+    assert by("application", found["orbit_application_unfinished"]) == {"other": 6}
 
 
-def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(
-    lines: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
-):
+def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(lines, monkeypatch):
     tenant = factories.make_tenant(policy="STRICT")  # its claim index has the urgent ones first
-    urgent, starving = factories.submit(tenant, priority=9), factories.submit(tenant, priority=1)
-    factories.due(starving, seconds_ago=5000)
+    urgent, starving = submit(tenant, priority=9), submit(tenant, priority=1)
+    due(starving, seconds_ago=5000)
     look_again()
     monkeypatch.setattr(observation, "ROWS_MAX", 1)
     assert [tier.priority for tier in look_again().tiers] == [9], urgent
@@ -195,14 +191,9 @@ def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(
     assert [what for what, _ in starving_lines(lines)] == ["a priority starves", "a priority starves no longer"]
 
 
-def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-):
+def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(observation, "ROWS_MAX", 4)
-    short, long = tenant.queue(), tenant.queue()
-    for queue, size in ((short, 2), (long, 10)):
-        for _ in range(size):
-            factories.submit(tenant, queue_id=queue)
+    short, long = queue_with(tenant, 2), queue_with(tenant, 10)
     found = look_again()
     assert {tier.queue_id: tier.waiting for tier in found.tiers} == {short: 2, long: 2}
     assert found.cut == 8
@@ -211,28 +202,28 @@ def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(
 
 
 def test_tasks_in_back_off_are_told_from_those_delayed_on_purpose(tenant: Tenant):
-    factories.submit(tenant, retry=factories.SAFE)
-    factories.finish(factories.run_one(tenant), Report.FAILED, retry_after_ms=3_600_000)
-    again = factories.submit(tenant, retry=factories.SAFE)
-    factories.finish(factories.run_one(tenant), Report.FAILED, retry_after_ms=3_600_000)
-    factories.submit(tenant, delay_ms=60_000)
+    submit(tenant, retry=factories.SAFE)
+    factories.finish(run_one(tenant), Report.FAILED, retry_after_ms=3_600_000)
+    again = submit(tenant, retry=factories.SAFE)
+    factories.finish(run_one(tenant), Report.FAILED, retry_after_ms=3_600_000)
+    submit(tenant, delay_ms=60_000)
     factories.cancel(tenant, again)
     found = statistics.of_queue(tenant.principal, tenant.queue_id)
     assert (found.counts["SCHEDULED"], found.backing_off) == (2, 1)
     look_again()
-    shown = {dict(labels)["why"]: value for labels, value in scrape()["orbit_queue_scheduled"].items()}
+    shown = by("why", scrape()["orbit_queue_scheduled"])
     assert shown == {"delayed": 1, "back_off": 1}
 
 
-def test_counters_that_drifted_are_seen_until_they_are_mended(tenant: Tenant, lines: list[logging.LogRecord]):
-    factories.submit(tenant)
-    factories.run_one(tenant)
+def test_counters_that_drifted_are_seen_until_they_are_mended(tenant: Tenant, lines):
+    submit(tenant)
+    run_one(tenant)
     execute("UPDATE orbit_queue SET unfinished = unfinished + 2, running = running + 1")
     execute("UPDATE orbit_application SET unfinished = unfinished + 5, running = running + 1")
     look_again(), look_again()
-    drift = {dict(labels)["counter"]: value for labels, value in scrape()["orbit_counter_drift"].items()}
+    drift = by("counter", scrape()["orbit_counter_drift"])
     assert drift == {"unfinished": 2, "running": 1, "application_unfinished": 3, "application_running": 0}
-    assert sorted(one.__dict__["id"] for one in lines if "counters are wrong" in one.getMessage()) == sorted(
+    assert sorted(one.id for one in lines if "counters are wrong" in one.getMessage()) == sorted(
         [tenant.queue_id, tenant.application_id]
     )
     execute("UPDATE orbit_queue SET unfinished = unfinished - 2, running = running - 1")
@@ -241,7 +232,7 @@ def test_counters_that_drifted_are_seen_until_they_are_mended(tenant: Tenant, li
     assert set(scrape()["orbit_counter_drift"].values()) == {0}
 
 
-def test_every_queue_is_compared_in_its_turn(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+def test_every_queue_is_compared_in_its_turn(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(observation, "DRIFT_QUEUES", 1)
     queues = sorted([tenant.queue_id, tenant.queue(), tenant.queue()])
     execute("UPDATE orbit_queue SET unfinished = 1")
@@ -252,26 +243,24 @@ def test_every_queue_is_compared_in_its_turn(tenant: Tenant, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("what", ["task", "lease", "plan"])
-def test_what_should_have_happened_is_told_until_it_happens(tenant: Tenant, lines: list[logging.LogRecord], what: str):
+def test_what_should_have_happened_is_told_until_it_happens(tenant: Tenant, lines, what: str):
     """Nothing sweeps and nothing fires here."""
-    task_id = factories.submit(tenant, delay_ms=60_000 if what == "task" else None)
+    task_id = submit(tenant, delay_ms=60_000 if what == "task" else None)
     if what == "lease":
-        factories.run_one(tenant)
+        run_one(tenant)
     look_again()
     assert lines == []
     if what == "task":
-        factories.due(task_id, seconds_ago=100)
+        due(task_id, seconds_ago=100)
     elif what == "lease":
-        factories.set_columns(task_id, lease_until=factories.now() - 100 * factories.SECOND)
+        factories.set_columns(task_id, lease_until=now() - 100 * factories.SECOND)
     else:
         come_due(make(tenant), ago_us=100 * factories.SECOND)
     look_again(), look_again()
     late = scrape()["orbit_needs_person_oldest_seconds"][(("kind", "late_applications"),)]
     assert late >= 100
     name = factories.application_row(tenant).name
-    assert [(one.getMessage(), one.__dict__["applications"]) for one in lines] == [
-        ("what is due does not happen", [name])
-    ]
+    assert [(one.getMessage(), one.applications) for one in lines] == [("what is due does not happen", [name])]
     execute("DELETE FROM orbit_plan")
     factories.sweep()
     look_again()
@@ -279,25 +268,25 @@ def test_what_should_have_happened_is_told_until_it_happens(tenant: Tenant, line
 
 
 def test_what_waits_for_a_person_is_counted_by_kind(tenant: Tenant):
-    factories.submit(tenant)
-    factories.lose(factories.run_one(tenant))
+    submit(tenant)
+    factories.lose(run_one(tenant))
     factories.pause(tenant)
     look_again()
-    found = {dict(labels)["kind"]: value for labels, value in scrape()["orbit_needs_person"].items()}
+    found = by("kind", scrape()["orbit_needs_person"])
     assert set(found) == set(observation.needs()) >= {"unknown_operations", "silent_workers", "dead_letters"}
     assert (found["unknown_tasks"], found["paused_queues"]) == (1, 1)
     assert sum(found.values()) == 2
 
 
 def test_a_scrape_reads_one_row_of_the_database_and_no_task(tenant: Tenant):
-    factories.submit(tenant)
+    submit(tenant)
     look_again()
     with CaptureQueriesContext(connection) as asked:
         scrape()
     assert ["orbit_observation" in query["sql"] for query in asked] == [True]
 
 
-def test_a_database_that_is_away_takes_only_its_own_series_away(monkeypatch: pytest.MonkeyPatch):
+def test_a_database_that_is_away_takes_only_its_own_series_away(monkeypatch):
     look_again()
 
     def fail() -> None:

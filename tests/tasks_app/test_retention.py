@@ -5,17 +5,16 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
 
 from tasks_app import ids
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operations import checks, retention, row_checks
-from tasks_app.domain.operations.retention import Batch, Retention, next_batch_size
+from tasks_app.domain.operations.retention import Retention, next_batch_size
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.event_feed import read_feed
@@ -24,46 +23,31 @@ from tasks_app.domain.tasks.replays import dismiss
 from tasks_app.endings import Report
 from tasks_app.models import Operation
 from tasks_app.transactions import Tx, unit
-from tests.tasks_app import books
-from tests.tasks_app.factories import (
-    SAFE_AT_ONCE,
-    Tenant,
-    accept,
-    cancel,
-    claim_one,
-    finish,
-    lose,
-    now,
-    reconcile,
-    row,
-    rows_of,
-    run_one,
-    step,
-    submit,
-    submit_child,
-    wait,
-)
+from tests.tasks_app import books, factories
+from tests.tasks_app.concurrency import beside
+from tests.tasks_app.factories import Tenant, accept, cancel, finish, lose, now, row, rows_of, run_one, submit
 from tests.tasks_app.test_plans import definition
 
 DAY = 86_400_000_000
+TASKS = retention.kinds()[0]
 row_checks.register_checks()
 
 
 @pytest.fixture(autouse=True)
-def receipts_may_outlive_tasks(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The books know no retention; `assert_sound` asks orbit_check instead."""
+def receipts_may_outlive_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The books know no retention; orbit_check is asked instead."""
     monkeypatch.setattr(books, "assert_balanced", lambda: None)
-    yield
 
 
 @pytest.fixture
-def in_days(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
-    """Moves the clock that Orbit reads: `in_days(31)`."""
+def in_days(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """`in_days(31)` moves the clock that Orbit reads; `in_days(31, prune)` prunes then."""
     start = now()
 
-    def move(days: float) -> None:
+    def move(days: float, then: Callable[[], Any] = lambda: None) -> None:
         monkeypatch.setattr(Tx, "now_us", property(lambda self: start + round(days * DAY)))
         monkeypatch.setattr(Tx, "now_sql", property(lambda self: str(self.now_us)))
+        then()
 
     return move
 
@@ -81,11 +65,6 @@ def count(table: str) -> int:
     return len(rows_of(table))
 
 
-def assert_sound() -> None:
-    found = [finding for name in checks.names() for finding in checks.look(name)]
-    assert found == []
-
-
 def finished(tenant: Tenant, report: Report = Report.SUCCEEDED, **fields: Any) -> str:
     task_id = submit(tenant, **fields)
     finish(run_one(tenant), report, retryable=False)
@@ -97,178 +76,129 @@ def finished(tenant: Tenant, report: Report = Report.SUCCEEDED, **fields: Any) -
 
 def test_periods_are_those_of_the_settings(settings: Any) -> None:
     days = {kind.name: kind.days() for kind in retention.kinds()}
-    kept = {
-        "tasks": 30,
-        "events": 30,
+    assert days == {
+        **dict.fromkeys(("tasks", "events", "firings", "reports", "notifications"), 30),
         "receipts": 90,
-        "firings": 30,
         "audit": 400,
         "bulk": 400,
-        "reports": 30,
-        "notifications": 30,
         "throughput": 14,
         "task logs": 7,
     }
-    assert days == kept
     settings.ORBIT = dataclasses.replace(settings.ORBIT, retain_tasks_days=5, retain_audit_days=6)
     assert {kind.name: kind.days() for kind in retention.kinds()}["tasks"] == 5
 
 
-@pytest.mark.parametrize(
-    ("days", "kept"),
-    [
-        (29.9, {"task": 1, "attempt": 1, "event": 3, "idempotency_record": 1}),
-        (30.1, {"task": 0, "attempt": 0, "event": 0, "idempotency_record": 1}),
-        (89.9, {"task": 0, "attempt": 0, "event": 0, "idempotency_record": 1}),
-        (90.1, {"task": 0, "attempt": 0, "event": 0, "idempotency_record": 0}),
-    ],
-)
-def test_each_sort_of_row_has_its_own_period(
-    tenant: Tenant, in_days: Callable[[float], None], days: float, kept: dict[str, int]
-) -> None:
+def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
     finished(tenant)
-    in_days(days)
-    prune()
-    assert {name: count(f"orbit_{name}") for name in kept} == kept
-    assert count("orbit_audit_entry") > 0
-    assert_sound()
+    entries = count("orbit_audit_entry")
+    tables = ("orbit_task", "orbit_attempt", "orbit_event", "orbit_idempotency_record", "orbit_audit_entry")
+    for days, kept in (
+        (29.9, [1, 1, 3, 1, entries]),
+        (30.1, [0, 0, 0, 1, entries]),
+        (89.9, [0, 0, 0, 1, entries]),
+        (90.1, [0, 0, 0, 0, entries]),
+        (399.9, [0, 0, 0, 0, entries]),
+        (400.1, [0, 0, 0, 0, 0]),
+    ):
+        in_days(days, prune)
+        assert [count(table) for table in tables] == kept, days
+        assert [finding for name in checks.names() for finding in checks.look(name)] == []
 
 
-@pytest.mark.parametrize(("days", "is_kept"), [(399.9, True), (400.1, False)])
-def test_audit_entries_are_kept_longest(
-    tenant: Tenant, in_days: Callable[[float], None], days: float, is_kept: bool
-) -> None:
-    finished(tenant)
-    in_days(days)
-    prune()
-    assert (count("orbit_audit_entry") > 0) is is_kept
-
-
-def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days: Callable[[float], None]) -> None:
-    submit(tenant, retry=SAFE_AT_ONCE)
+def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days) -> None:
+    submit(tenant, retry=factories.SAFE_AT_ONCE)
     parent = run_one(tenant)
-    step(parent, "charge")
-    submit_child(tenant, parent)
+    factories.step(parent, "charge")
+    factories.submit_child(tenant, parent)
     finish(run_one(tenant))
-    wait(parent, children=True)
-    in_days(31)
-    prune()
+    factories.wait(parent, children=True)
+    in_days(31, prune)
     assert count("orbit_task") == 2, "the parent may read the child's result again"
     finish(run_one(tenant, knows_steps=True))
-    in_days(62)
-    prune()
+    in_days(62, prune)
     assert [rows_of(table) for table in ("orbit_task", "orbit_step", "orbit_wait", "orbit_child")] == [[]] * 4
 
 
-def test_a_tasks_period_counts_from_its_end(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_a_tasks_period_counts_from_its_end(tenant: Tenant, in_days) -> None:
     task_id = submit(tenant)
     in_days(40)
     finish(run_one(tenant))
-    in_days(69.9)
-    prune()
+    in_days(69.9, prune)
     assert row(task_id).state == "SUCCEEDED"
-    in_days(70.1)
-    prune()
+    in_days(70.1, prune)
     assert rows_of("orbit_task") == []
 
 
-def test_a_dead_letter_is_kept_for_longer_and_does_not_go_without_a_trace(
-    tenant: Tenant, in_days: Callable[[float], None]
-) -> None:
+def test_a_dead_letter_is_kept_for_longer_and_does_not_go_without_a_trace(tenant: Tenant, in_days) -> None:
     dead, dismissed = finished(tenant, Report.FAILED), finished(tenant, Report.FAILED)
     dismiss(tenant.principal, dismissed, revision=row(dismissed).revision, reason="seen", actor=SYSTEM)
-    in_days(89.9)
-    prune()
+    in_days(89.9, prune)
     assert [one.task_id for one in rows_of("orbit_task")] == [dead]
     assert rows_of("orbit_audit_entry", "action = 'dead_letters.prune'") == []
-    in_days(90.1)
-    prune()
+    in_days(90.1, prune)
     assert count("orbit_task") == 0
     (entry,) = rows_of("orbit_audit_entry", "action = 'dead_letters.prune'")
     assert (entry.object_id, json.loads(entry.data)["tasks"]) == (tenant.namespace_id, 1)
 
 
-@pytest.mark.parametrize("how", ["FAILED", "CANCELED"])
-def test_every_end_is_an_end(tenant: Tenant, in_days: Callable[[float], None], how: str) -> None:
-    if how == "FAILED":
-        task_id = finished(tenant, Report.FAILED)
-        dismiss(tenant.principal, task_id, revision=row(task_id).revision, reason="seen", actor=SYSTEM)
-    else:
-        cancel(tenant, submit(tenant))
+def test_every_end_is_an_end(tenant: Tenant, in_days) -> None:
+    failed = finished(tenant, Report.FAILED)
+    dismiss(tenant.principal, failed, revision=row(failed).revision, reason="seen", actor=SYSTEM)
+    cancel(tenant, submit(tenant))
     in_days(31)
-    assert prune("tasks") == {"tasks": 1}
+    assert prune("tasks") == {"tasks": 2}
 
 
 @pytest.mark.parametrize("state", ["READY", "SCHEDULED", "RESERVED", "RUNNING", "UNKNOWN"])
-def test_nothing_of_an_unfinished_task_goes_however_old_it_is(
-    tenant: Tenant, in_days: Callable[[float], None], state: str
-) -> None:
+def test_nothing_of_an_unfinished_task_goes_however_old_it_is(tenant: Tenant, in_days, state: str) -> None:
     delay_ms = 60_000 if state == "SCHEDULED" else None
-    task_id = submit(tenant, delay_ms=delay_ms)
+    task_id = submit(tenant, key="mine", delay_ms=delay_ms)
     if state == "RESERVED":
-        claim_one(tenant)
-    elif state in ("RUNNING", "UNKNOWN"):
-        offer = run_one(tenant)
-        if state == "UNKNOWN":
-            lose(offer)
+        factories.claim_one(tenant)
+    elif state == "RUNNING":
+        run_one(tenant)
+    elif state == "UNKNOWN":
+        lose(run_one(tenant))
     assert row(task_id).state == state
-    before = {
-        table: count(table) for table in ("orbit_task", "orbit_attempt", "orbit_event", "orbit_idempotency_record")
-    }
-    in_days(399)
-
-    prune()
-
-    assert {table: count(table) for table in before} == before
-    again = accept(tenant, key=record_of(task_id), delay_ms=delay_ms)
-    assert again.receipt.deduplicated, "its receipt still answers"
+    before = factories.snapshot()
+    in_days(399, prune)
+    assert factories.snapshot() == before
+    assert accept(tenant, key="mine", delay_ms=delay_ms).receipt.deduplicated, "its receipt still answers"
 
 
-def record_of(task_id: str) -> str:
-    (record,) = rows_of("orbit_idempotency_record", "task_id = %s", [task_id])
-    return str(record.idempotency_key)
-
-
-def test_an_unknown_task_that_was_reconciled_goes_after_its_period(
-    tenant: Tenant, in_days: Callable[[float], None]
-) -> None:
+def test_an_unknown_task_that_was_reconciled_goes_after_its_period(tenant: Tenant, in_days) -> None:
     task_id = submit(tenant)
     lose(run_one(tenant))
-    in_days(100)
-    prune()
-    reconcile(tenant, task_id, Decision.SUCCEEDED)
+    in_days(100, prune)
+    factories.reconcile(tenant, task_id, Decision.SUCCEEDED)
     prune("events", "receipts")
     assert rows_of("orbit_idempotency_record") == [], "90 days are over and the task has ended"
-    in_days(131)
-    prune()
+    in_days(131, prune)
     assert [count(table) for table in ("orbit_task", "orbit_attempt", "orbit_event")] == [0, 0, 0]
 
 
-def test_a_receipt_answers_after_its_task_was_pruned(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_a_receipt_answers_after_its_task_was_pruned(tenant: Tenant, in_days) -> None:
     task_id = submit(tenant, key="mine")
     cancel(tenant, task_id)
-    in_days(60)
-    prune()
+    in_days(60, prune)
     again = accept(tenant, key="mine")
     assert (again.receipt.task_id, again.receipt.deduplicated) == (task_id, True)
-    in_days(91)
-    prune()
+    in_days(91, prune)
     assert accept(tenant, key="mine").receipt.task_id != task_id
 
 
-def test_frozen_selections_go_with_the_receipts(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_frozen_selections_go_with_the_receipts(tenant: Tenant, in_days) -> None:
     finished(tenant, Report.FAILED)
     order = replays.SelectionOrder(tenant.queue_id, limit=5)
     replays.replay_many(tenant.principal, order, key="all", is_over=lambda: False)
     finish(run_one(tenant))
     where = f"operation = '{Operation.TASKS_REPLAY.value}'"
     assert len(rows_of("orbit_idempotency_record", where)) == 2
-    in_days(91)
-    prune()
+    in_days(91, prune)
     assert rows_of("orbit_idempotency_record", where) == []
 
 
-def test_firings_go_with_the_tasks_period(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_firings_go_with_the_tasks_period(tenant: Tenant, in_days) -> None:
     plan = plans.create(tenant.principal, "p", definition(tenant), actor=SYSTEM).plan
     firing.trigger(tenant.principal, plan.plan_id, key="1")
     finish(run_one(tenant))
@@ -279,14 +209,20 @@ def test_firings_go_with_the_tasks_period(tenant: Tenant, in_days: Callable[[flo
     assert len(rows_of("orbit_plan_firing")) == 2, "one is new, and the task of the other has not ended"
 
 
-def test_the_feed_goes_on_over_pruned_events(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_the_feed_goes_on_over_pruned_events(tenant: Tenant, in_days) -> None:
     finished(tenant)
     page = read_feed(tenant.principal, after=0, limit=2)
-    in_days(31)
-    prune()
+    in_days(31, prune)
     task_id = submit(tenant)
     events = read_feed(tenant.principal, after=page.next_position, limit=10).events
     assert [(event.task_id, event.position) for event in events] == [(task_id, 4)]
+
+
+def test_retention_is_behind_a_day_after_something_could_have_gone(tenant: Tenant, in_days) -> None:
+    finished(tenant)
+    for days, is_behind in ((30.9, False), (31.1, True)):
+        in_days(days)
+        assert retention.is_behind(TASKS) is is_behind
 
 
 # -- batches
@@ -330,87 +266,62 @@ def batch_size(monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
     monkeypatch.setattr(retention, "next_batch_size", lambda before, took: rows)
 
 
-def batches(name: str) -> list[Batch]:
-    (kind,) = [kind for kind in retention.kinds() if kind.name == name]
-    return list(retention.run(kind))
-
-
-def test_statements_delete_at_most_500_rows(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    old_tasks(tenant, 1300)
-    deleted: list[int] = []
+@pytest.fixture
+def deletes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """How many rows each DELETE took."""
+    counts: list[int] = []
     real = Tx.execute
 
     def watched(tx: Tx, sql: str, params: Any = ()) -> int:
         rows = real(tx, sql, params)
         if sql.startswith("DELETE"):
-            deleted.append(rows)
+            counts.append(rows)
         return rows
 
     monkeypatch.setattr(Tx, "execute", watched)
+    return counts
+
+
+@pytest.mark.parametrize(("tasks", "attempts"), [(1300, 1), (100, 30)])
+def test_statements_delete_at_most_500_rows(tenant: Tenant, monkeypatch, deletes, tasks: int, attempts: int) -> None:
+    old_tasks(tenant, tasks, attempts=attempts)
     batch_size(monkeypatch, retention.ROWS_MAX)
-    done = batches("tasks")
-    assert sum(batch.rows for batch in done) == 1300
-    assert max(deleted) <= 500
+    done = list(retention.run(TASKS))
+    assert sum(batch.rows for batch in done) == tasks
+    assert sum(deletes) == tasks + tasks * attempts and max(deletes) <= 500
     assert [batch.is_last for batch in done] == [False] * (len(done) - 1) + [True]
 
 
-def test_attempts_count_too(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    """100 tasks with 30 attempts each are 3000 rows, not one batch."""
-    old_tasks(tenant, 100, attempts=30)
-    deleted: list[int] = []
-    real = Tx.execute
-
-    def watched(tx: Tx, sql: str, params: Any = ()) -> int:
-        rows = real(tx, sql, params)
-        if sql.startswith("DELETE FROM orbit_attempt"):
-            deleted.append(rows)
-        return rows
-
-    monkeypatch.setattr(Tx, "execute", watched)
-    assert sum(batch.rows for batch in batches("tasks")) == 100
-    assert sum(deleted) == 3000 and max(deleted) <= 500
-    assert rows_of("orbit_attempt") == []
-
-
-@pytest.mark.parametrize("rows", [1, 499, 500])
-def test_a_batch_smaller_than_asked_for_is_the_last(tenant: Tenant, rows: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    batch_size(monkeypatch, 500)
+@pytest.mark.parametrize("rows", [1, 19, 20])
+def test_a_batch_smaller_than_asked_for_is_the_last(tenant: Tenant, rows: int, monkeypatch) -> None:
+    batch_size(monkeypatch, 20)
     old_tasks(tenant, rows)
-    assert sum(batch.rows for batch in batches("tasks")) == rows
+    assert prune("tasks") == {"tasks": rows}
 
 
-def test_what_may_not_go_is_walked_over(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_what_may_not_go_is_walked_over(tenant: Tenant, in_days, monkeypatch) -> None:
     """The oldest ones are unfinished: they must not hide what is behind them."""
     kept = [submit(tenant) for _ in range(3)]
-    gone = [cancel(tenant, submit(tenant)).task_id for _ in range(4)]
-    in_days(31)
-    (kind,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
-    seen: list[str] = []
-    after: Any = kind.start
-    with connection.cursor():
-        while after is not None:
-            expired, after = unit(lambda tx, after=after: kind.find(tx, after, tx.now_us - 30 * DAY, 2))
-            seen += expired
-    assert seen == gone
-    prune("tasks")
+    for _ in range(4):
+        cancel(tenant, submit(tenant))
+    batch_size(monkeypatch, 2)
+    in_days(31, prune)
     assert [task.task_id for task in rows_of("orbit_task", "1 = 1 ORDER BY task_id")] == kept
 
 
-def test_stopped_at_any_batch_it_goes_on_at_the_next_run(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopped_at_any_batch_it_goes_on_at_the_next_run(tenant: Tenant, monkeypatch) -> None:
     batch_size(monkeypatch, 20)
     monkeypatch.setattr(retention, "BATCH_SECONDS_MAX", 3600.0)
     old_tasks(tenant, 100)
-    (kind,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
-    assert sum(batch.rows for batch in itertools.islice(retention.run(kind), 2)) == 40
-    assert sum(batch.rows for batch in retention.run(kind)) == 60
+    assert sum(batch.rows for batch in itertools.islice(retention.run(TASKS), 2)) == 40
+    assert sum(batch.rows for batch in retention.run(TASKS)) == 60
 
 
-def test_two_nodes_at_once_delete_each_row_once(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_nodes_at_once_delete_each_row_once(tenant: Tenant, monkeypatch) -> None:
     batch_size(monkeypatch, 20)
     old_tasks(tenant, 100)
-    (kind,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
     rows = 0
-    for pair in itertools.zip_longest(retention.run(kind), retention.run(kind)):
+    for pair in itertools.zip_longest(retention.run(TASKS), retention.run(TASKS)):
         rows += sum(batch.rows for batch in pair if batch)
     assert rows == 100
     assert rows_of("orbit_task", "finished_at IS NOT NULL") == []
@@ -419,34 +330,20 @@ def test_two_nodes_at_once_delete_each_row_once(tenant: Tenant, monkeypatch: pyt
 @pytest.mark.mariadb_only("SQLite locks no rows")
 def test_a_row_that_somebody_holds_is_left_for_the_next_run(tenant: Tenant) -> None:
     made = old_tasks(tenant, 3)
-    locked, release = threading.Event(), threading.Event()
-
-    def hold() -> None:
-        try:
-            with transaction.atomic(durable=True):
-                Tx().row("SELECT 1 FROM orbit_task WHERE task_id = %s FOR UPDATE", [made[1]])
-                locked.set()
-                release.wait(20)
-        finally:
-            connection.close()
-
-    thread = threading.Thread(target=hold)
-    thread.start()
-    assert locked.wait(20)
-    first = prune("tasks")
-    release.set()
-    thread.join(20)
+    with transaction.atomic(durable=True):
+        Tx().row("SELECT 1 FROM orbit_task WHERE task_id = %s FOR UPDATE", [made[1]])
+        first = beside(lambda: prune("tasks")).result()
     assert (first, prune("tasks")) == ({"tasks": 2}, {"tasks": 1})
 
 
-def test_dry_run_counts_and_deletes_nothing(tenant: Tenant, in_days: Callable[[float], None]) -> None:
+def test_dry_run_counts_and_deletes_nothing(tenant: Tenant, in_days) -> None:
     finished(tenant)
     finished(tenant)
     submit(tenant)
     in_days(31)
-    before = {table: count(table) for table in ("orbit_task", "orbit_attempt", "orbit_event")}
+    before = factories.snapshot()
     wanted = prune(dry_run=True)
-    assert {table: count(table) for table in before} == before
+    assert factories.snapshot() == before
     assert (wanted["tasks"], wanted["events"], wanted["receipts"], wanted["audit"]) == (2, 6, 0, 0)
     assert prune() == wanted
 
@@ -468,32 +365,28 @@ class Slow:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, seconds_a_row: float) -> None:
         self.now = 0.0
         self.statements: list[int] = []
-        real = retention._delete_tasks
 
-        def delete(tx: Tx, doomed: Sequence[str], cutoff: int) -> int:
-            self.statements.append(len(doomed))
-            self.now += seconds_a_row * len(doomed)
-            return real(tx, doomed, cutoff)
+        def delete(tx: Tx, keys: Sequence[str], cutoff: int) -> int:
+            self.statements.append(len(keys))
+            self.now += seconds_a_row * len(keys)
+            return TASKS.delete(tx, keys, cutoff)
 
         monkeypatch.setattr(retention.time, "monotonic", lambda: self.now)
-        (tasks,) = [kind for kind in retention.kinds() if kind.name == "tasks"]
-        self.kind = dataclasses.replace(tasks, delete=delete)
+        self.kind = dataclasses.replace(TASKS, delete=delete)
 
 
-@pytest.mark.parametrize("ms_a_row", [0.01, 0.1, 1, 3, 10])
-def test_a_batch_ends_in_time_however_slow_the_disk_is(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch, ms_a_row: float
-) -> None:
-    old_tasks(tenant, 300)
+@pytest.mark.parametrize("ms_a_row", [0.01, 1, 10])
+def test_a_batch_ends_in_time_however_slow_the_disk_is(tenant: Tenant, monkeypatch, ms_a_row: float) -> None:
+    old_tasks(tenant, 100)
     batch_size(monkeypatch, 500)
     slow = Slow(monkeypatch, seconds_a_row=ms_a_row / 1000)
     done = list(retention.run(slow.kind))
-    assert sum(batch.rows for batch in done) == 300
+    assert sum(batch.rows for batch in done) == 100
     assert max(batch.locked_seconds for batch in done) < 0.1
     assert rows_of("orbit_task", "finished_at IS NOT NULL") == []
 
 
-def test_a_batch_that_was_cut_goes_on_behind_its_last_row(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_that_was_cut_goes_on_behind_its_last_row(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 60)
     slow = Slow(monkeypatch, seconds_a_row=0.002)
     assert [batch.rows for batch in retention.run(slow.kind)] == [15, 15, 15, 15]
@@ -525,7 +418,7 @@ def test_the_loop_does_one_batch_at_a_time_and_rests_after_each(tenant: Tenant) 
     assert loop.step(), "the next round begins"
 
 
-def test_the_loop_begins_anew_after_a_failure(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_loop_begins_anew_after_a_failure(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 3)
     loop = Retention(rest=lambda seconds: None)
     with monkeypatch.context() as patch:

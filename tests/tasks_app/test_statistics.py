@@ -2,35 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
 
 from tasks_app.domain.operations import statistics
-from tasks_app.transactions import Tx
 from tests.support.plans import explain
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 
 
 @pytest.mark.mariadb_only("EXPLAIN names the index of each step")
-def test_every_look_at_the_tasks_of_a_queue_is_answered_from_an_index_alone(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-):
-    for number in range(10):
-        factories.submit(tenant, priority=number)
-    asked: list[tuple[str, Any]] = []
-    for name in ("row", "rows"):
-        real = getattr(Tx, name)
-
-        def ask(self: Tx, sql: str, params: Any = (), real: Any = real) -> Any:
-            asked.append((sql, params))
-            return real(self, sql, params)
-
-        monkeypatch.setattr(Tx, name, ask)
-    statistics.of_queue(tenant.principal, tenant.queue_id)
-    monkeypatch.undo()
-    steps = [step for sql, params in asked if "orbit_task" in sql for step in explain(sql, params)]
+def test_every_look_at_the_tasks_of_a_queue_is_answered_from_an_index_alone(tenant: Tenant):
+    factories.submit_together(tenant, *({"priority": number} for number in range(10)))
+    with CaptureQueriesContext(connection) as asked:
+        statistics.of_queue(tenant.principal, tenant.queue_id)
+    steps = [step for query in asked if "orbit_task" in query["sql"] for step in explain(query["sql"], ())]
     of_tasks = [step for step in steps if step["table"] == "orbit_task"]
     assert len(of_tasks) >= 4
     for step in of_tasks:

@@ -12,7 +12,16 @@ from tasks_app.endings import Report
 from tasks_app.states import EventType
 from tasks_app.tallies import MINUTE_US
 from tasks_app.transactions import unit
-from tests.tasks_app.factories import SECOND, Tenant, claim_one, finish, make_tenant, now, rows_of, start, submit
+from tests.tasks_app.factories import (
+    SECOND,
+    Tenant,
+    finish,
+    make_tenant,
+    now,
+    rows_of,
+    run_one,
+    submit,
+)
 
 HOUR, DAY, WEEK = PERIODS
 
@@ -30,9 +39,7 @@ def move(minutes: int) -> None:
 def test_what_happens_to_a_task_is_seen_a_minute_later(tenant: Tenant):
     for outcome in (Report.SUCCEEDED, Report.FAILED):
         submit(tenant)
-        offer = claim_one(tenant)
-        start(tenant, offer)
-        finish(offer, outcome)
+        finish(run_one(tenant), outcome)
     throughput.store()
     throughput.store()  # nothing is counted twice
     move(1)

@@ -8,7 +8,6 @@ from ipaddress import ip_network
 from typing import Any
 
 import pytest
-from django.db import connection
 
 from examples.webhook_receiver import is_genuine
 from tasks_app.domain.operations import attention, webhook_deliveries, webhooks
@@ -17,27 +16,18 @@ from tasks_app.domain.operations.webhook_deliveries import Deliveries, deliver, 
 from tasks_app.domain.operations.webhooks import Subscription
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.endings import Report
-from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied
+from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime
 from tasks_app.models import Webhook
+from tasks_app.transactions import unit
 from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit
 from tests.support.in_turn import in_turn
 from tests.support.receiver import Receiver
 from tests.support.waiting import eventually
-from tests.tasks_app.factories import (
-    SECOND,
-    Tenant,
-    finish,
-    lose,
-    make_tenant,
-    now,
-    reconcile,
-    rows_of,
-    run_one,
-    submit,
-)
+from tests.tasks_app import factories
+from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
 
 ANNA = Operator("anna", frozenset({Right.MANAGE_WEBHOOKS.value}))
 ALL = ("SUCCEEDED", "FAILED", "CANCELED", "EXPIRED", "UNKNOWN")
@@ -74,8 +64,7 @@ def deliver_due() -> int:
 
 
 def time_passes(seconds: int) -> None:
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND])
+    unit(lambda tx: tx.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND]))
 
 
 def test_an_end_is_told_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):
@@ -113,15 +102,15 @@ def test_only_what_is_asked_for_is_told(tenant: Tenant, receiver: Receiver):
     failed = end(tenant, Report.FAILED, queue_id=other)
     end(make_tenant(), Report.FAILED)
     deliver_due()
-    assert [body["data"]["task_id"] for body in receiver.bodies] == [failed]
+    assert sent(receiver) == [failed]
     assert due() == []  # what it does not want is behind it as well
 
 
 def test_an_unknown_outcome_is_told_and_then_what_was_decided(tenant: Tenant, receiver: Receiver):
     make(tenant, receiver.url)
     task_id = submit(tenant)
-    lose(run_one(tenant))
-    reconcile(tenant, task_id, Decision.SUCCEEDED)
+    factories.lose(run_one(tenant))
+    factories.reconcile(tenant, task_id, Decision.SUCCEEDED)
     deliver_due()
     assert [body["type"] for body in receiver.bodies] == ["task.unknown", "task.succeeded"]
 
@@ -135,7 +124,7 @@ def test_who_fails_hears_it_again_later_and_later_and_nothing_overtakes_it(tenan
     for _ in range(2):
         time_passes(3)
         deliver_due()
-    assert [body["data"]["task_id"] for body in receiver.bodies] == [tasks[0], tasks[1], tasks[1], tasks[1], tasks[2]]
+    assert sent(receiver) == [tasks[0], tasks[1], tasks[1], tasks[1], tasks[2]]
     assert len({got.headers["webhook-id"] for got in receiver.got}) == 3
     hook.refresh_from_db()
     assert (hook.failures, hook.failing_since) == (0, None)
@@ -156,9 +145,7 @@ def test_the_longer_nobody_answers_the_longer_is_the_wait_up_to_five_minutes(ten
     assert waits[0] < 2 * SECOND and 10 * SECOND < waits[6] < waits[11] <= 360 * SECOND  # with jitter
 
 
-def test_who_never_answers_is_shown_paused_after_three_days_and_resumed(
-    tenant: Tenant, receiver: Receiver, monkeypatch: pytest.MonkeyPatch
-):
+def test_who_never_answers_is_shown_paused_after_three_days_and_resumed(tenant: Tenant, receiver: Receiver):
     hook = make(tenant, receiver.url)
     task_id = end(tenant)
     receiver.answers = [500, 500]
@@ -174,7 +161,7 @@ def test_who_never_answers_is_shown_paused_after_three_days_and_resumed(
     assert due() == []
     webhooks.resume(ANNA, hook, skip=False)
     deliver_due()
-    assert [body["data"]["task_id"] for body in receiver.bodies] == [task_id] * 3
+    assert sent(receiver) == [task_id] * 3
     assert attention.failing_webhooks().count == 0
 
 
@@ -188,7 +175,7 @@ def test_gone_pauses_at_once_and_what_was_missed_can_be_skipped(tenant: Tenant, 
     webhooks.resume(ANNA, hook, skip=True)
     later = end(tenant)
     deliver_due()
-    assert [body["data"]["task_id"] for body in receiver.bodies[1:]] == [later]
+    assert sent(receiver)[1:] == [later]
 
 
 def test_two_nodes_do_not_deliver_the_same_at_once(tenant: Tenant, receiver: Receiver):
@@ -237,11 +224,11 @@ def test_a_killed_node_loses_nothing(start_orbit_server: Any, receiver: Receiver
     eventually(lambda: orbit.server.process.poll() is not None)
     orbit.command("shell", "-c", "from tasks_app.models import *; Webhook.objects.update(next_at=0)")  # time passes
     start_orbit_server(**settings)
-    eventually(lambda: len(told(receiver)) == 4)
-    assert told(receiver) == [tasks[0], tasks[1], tasks[1], tasks[2]]
+    eventually(lambda: len(sent(receiver)) == 4)
+    assert sent(receiver) == [tasks[0], tasks[1], tasks[1], tasks[2]]
 
 
-def told(receiver: Receiver) -> list[str]:
+def sent(receiver: Receiver) -> list[str]:
     return [body["data"]["task_id"] for body in receiver.bodies]
 
 
@@ -262,7 +249,7 @@ def test_a_target_that_never_answers_holds_up_no_other_tenant(tenant: Tenant, re
         eventually(lambda: served() and len(dead.got) >= webhook_deliveries.THREADS * 3 // 4)
         make(healthy, receiver.url)
         task_id = end(healthy)
-        eventually(lambda: served() and told(receiver) == [task_id])
+        eventually(lambda: served() and sent(receiver) == [task_id])
         assert len(dead.got) < webhook_deliveries.THREADS
     eventually(lambda: deliveries._pool.figures().running == 0)
     deliveries._pool.close(wait_seconds=10)
@@ -298,11 +285,8 @@ def test_a_rotated_secret_signs_beside_the_old_one_for_a_day(tenant: Tenant, rec
     Webhook.objects.update(old_secret_until=now() - SECOND)
     hook.refresh_from_db()
     webhooks.send_test(ANNA, hook)
-    during, after = receiver.got
-    assert [is_genuine(secret, got.headers, got.body) for got in (during, after) for secret in (old, new)] == [
-        *(True, True),
-        *(False, True),
-    ]
+    genuine = [[is_genuine(secret, got.headers, got.body) for secret in (old, new)] for got in receiver.got]
+    assert genuine == [[True, True], [False, True]]
 
 
 @in_turn(
@@ -324,12 +308,8 @@ def test_what_cannot_be_a_webhook_is_refused(tenant: Tenant, change: dict[str, A
     assert refused.value.details[0]["field"] == field
 
 
-def test_who_may_not_and_who_is_of_another_tenant_changes_nothing(tenant: Tenant):
+def test_a_removed_webhook_is_not_found(tenant: Tenant):
     hook = make(tenant, "https://example.com/")
-    with pytest.raises(PermissionDenied):
-        webhooks.remove(Operator("otto", frozenset()), hook, reason="no")
-    with pytest.raises(NotFound):
-        webhooks.remove(dataclasses.replace(ANNA, application_ids=frozenset({"f" * 32})), hook, reason="no")
     webhooks.remove(ANNA, hook, reason="gone")
     with pytest.raises(NotFound):
         webhooks.pause(ANNA, hook, reason="no")

@@ -111,6 +111,7 @@ def test_placeholders_are_the_same_in_both_languages():
     text = (ROOT / "locale/zh_Hans/LC_MESSAGES/django.po").read_text(encoding="utf-8")
     for source, wanted in re.findall(r'^msgid "(.+)"\nmsgstr "(.+)"$', text, re.M):
         assert sorted(re.findall(r"%\(\w+\)s", source)) == sorted(re.findall(r"%\(\w+\)s", wanted)), source
+        assert "%(" not in source or "%" not in re.sub(r"%\(\w+\)s|%%", "", wanted), "a percent sign must be doubled"
 
 
 @pytest.mark.parametrize(

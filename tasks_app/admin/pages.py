@@ -44,7 +44,7 @@ class NamespaceAdmin(OrbitModelAdmin):
 @admin.register(CredentialQueue)
 class CredentialQueueAdmin(OrbitModelAdmin):
     tenant_path = "credential__namespace_id"
-    list_display = ("credential", "queue__namespace__application")
+    list_display = ("credential", "queue")
     list_select_related = ("credential", "queue__namespace__application")
 
 

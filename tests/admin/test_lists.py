@@ -17,7 +17,16 @@ from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.models import Attempt, IdempotencyRecord, Namespace, Node, NodeState, Task
 from tests.admin.world import TASKS, World, text, url
-from tests.tasks_app.factories import accept, change_queue, make_queue, make_tenant, now, set_columns, submit
+from tests.tasks_app.factories import (
+    accept,
+    change_queue,
+    make_credential,
+    make_queue,
+    make_tenant,
+    now,
+    set_columns,
+    submit,
+)
 
 
 def listed(client: Client, query: str = "", model: str = "task") -> Any:
@@ -205,3 +214,8 @@ def test_a_list_says_whose_rows_they_are_without_a_query_for_each(world: World, 
     assert numbers[0] == numbers[1], "but for the numbers in the menu, which are counted now and then"
     owners = Namespace.objects.filter(namespace_id__in=[one.namespace_id for one in (world.tenant, *others)])
     assert all(str(owner) in page and owner.application.name in str(owner) for owner in owners)
+
+
+def test_the_scopes_of_credentials_name_their_queues(world: World, administrator):
+    make_credential(world.tenant, queue_ids=[world.tenant.queue_id])
+    assert str(world.queue()) in text(administrator.get(url("credentialqueue_changelist")))

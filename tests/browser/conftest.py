@@ -48,16 +48,11 @@ def browser() -> Iterator[Any]:
     from playwright.sync_api import sync_playwright
 
     # Playwright keeps a loop in this thread, and Django then takes every query here for one from a coroutine.
-    before = os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")
-    os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = "true"
-    with sync_playwright() as playwright:
+    with pytest.MonkeyPatch.context() as patch, sync_playwright() as playwright:
+        patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "true")
         opened = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         yield opened
         opened.close()
-    if before is None:
-        del os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"]
-    else:
-        os.environ["DJANGO_ALLOW_ASYNC_UNSAFE"] = before
 
 
 @pytest.fixture
@@ -84,7 +79,7 @@ def enter(page: Any, username: str, password: str) -> None:
 
 @pytest.fixture
 def log_in(browser: Any, site_url: str) -> Iterator[Callable[..., Any]]:
-    """`log_in("operator")`: the start page as a member of that group sees it; `by_form`: having logged in as people do.
+    """`log_in("operator", address)`: that page as a member of the group sees it; `by_form`: through the login form.
 
     The form costs two pages more, and is the same for everybody.
     """
@@ -92,7 +87,13 @@ def log_in(browser: Any, site_url: str) -> Iterator[Callable[..., Any]]:
     users: list[int] = []
 
     def start(
-        group: str, *, width: str = "desktop", language: str = "en", dark: bool = False, by_form: bool = False
+        group: str,
+        at: str = "/admin/",
+        *,
+        width: str = "desktop",
+        language: str = "en",
+        dark: bool = False,
+        by_form: bool = False,
     ) -> Any:
         user = User.objects.create_user(f"{group}-{len(users)}", password=PASSWORD, is_staff=True)
         user.groups.add(Group.objects.get(name=group))
@@ -118,7 +119,7 @@ def log_in(browser: Any, site_url: str) -> Iterator[Callable[..., Any]]:
             client.force_login(user)
             session = client.cookies[settings.SESSION_COOKIE_NAME].value
             context.add_cookies([{"name": settings.SESSION_COOKIE_NAME, "value": session, "url": site_url}])
-            page.goto("/admin/")
+            page.goto(at)
         return page
 
     yield start

@@ -1,87 +1,116 @@
-"""No page keeps a person out: axe-core finds nothing serious on any page, in either language, at either width."""
+"""Every page fits the window, throws nothing, and has no fault that axe-core calls serious: in every look."""
 
 from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Callable, Iterator
+import re
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from django.urls import reverse
 
-from tests.admin.world import CASES, World, address, detail, pages, verbs
+from tests.admin.world import CASES, START, TASKS, World, address, detail, pages, url
 from tests.browser.conftest import WIDTHS
+from tests.tasks_app.factories import make_tenant, step
 
 pytestmark = pytest.mark.slow
 
-SERIOUS = {"serious", "critical"}
-PLACES = (
-    "admin:index",
-    "admin:tasks_app_dead_letters",
-    "admin:tasks_app_queue_backlog",
-    "admin:tasks_app_fairness",
-    "admin:password_change",
-)
-
-
-def _addresses(world: World, *, with_tables: bool) -> Iterator[str]:
-    """Every place, three tasks, each form that a verb may have; `with_tables`: every verb, list and one row of each."""
-    shown = [world.unknown(), world.failed(), world.ready()]
-    asked = CASES if with_tables else {verb.form: name for name, (_, verb) in verbs().items() if name in CASES}.values()
-    targets = {name: CASES[name].make(world) for name in asked}
-    yield from (reverse(name) for name in PLACES)
-    for page in pages() if with_tables else ():
-        meta = page.model._meta
-        yield reverse(f"admin:{meta.app_label}_{meta.model_name}_changelist")
-        row = page.model._default_manager.first()
-        if row is not None:
-            yield detail(row)
-    yield from map(detail, shown)
-    yield from (address(name, target) for name, target in targets.items())
-
-
-def faults(page: Any) -> list[str]:
-    """What axe-core calls serious or critical, each with the first element that shows it."""
-    axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs the extra `browser`").Axe()
-    found = axe.run(page, options={"resultTypes": ["violations"]}).response["violations"]
-    return [
-        f"{fault['id']}: {fault['help']} ({len(fault['nodes'])}): {fault['nodes'][0]['html'][:200]}"
-        for fault in found
-        if fault["impact"] in SERIOUS
-    ]
-
-
-# Each language, width and colour once, tables (all drawn alike) in one look. ORBIT_TEST_LONG=1: each with each.
+# Each language, width and colour once. ORBIT_TEST_LONG=1: each with each, and no page is left out as a repetition.
 LONG = "ORBIT_TEST_LONG" in os.environ
 LOOKS = (
     list(itertools.product(["en", "zh-hans"], WIDTHS, [False, True]))
     if LONG
     else [("en", "desktop", False), ("zh-hans", "phone", True)]
 )
+OVERFLOW = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
+SERIOUS_FAULTS = """async exclude => (await axe.run({exclude}, {resultTypes: ["violations"]})).violations
+    .filter(fault => ["serious", "critical"].includes(fault.impact))
+    .map(fault => `${fault.id}: ${fault.help} (${fault.nodes.length}): ${fault.nodes[0].html.slice(0, 200)}`)"""
+MENU = "#nav-sidebar-apps"  # the same on every page
+
+
+def places(world: World) -> dict[str, str]:
+    """The pages that have a layout of their own, by the name of their picture."""
+    step(world.started(), "charge the card", result='"p-6"')
+    misinformed, unknown, failed, half_done = world.misinformed(), world.unknown(), world.failed(), world.half_done()
+    return {
+        "start": START,
+        "unknown": f"{TASKS}?attention=UNKNOWN",
+        "task": detail(unknown),
+        "reconcile": address("task.reconcile", unknown),
+        "half-done": detail(half_done),
+        "decide": address("task.decide", half_done),
+        "correct": address("task.correct", misinformed),
+        "nothing": f"{TASKS}?q=4711",
+        "dead-letters": url("dead_letters"),
+        "dead-letter": detail(failed),
+        "waiting": detail(world.ready(priority=3)),
+        "backlog": url("queue_backlog"),
+        "fairness": url("fairness"),
+        "queue": detail(world.queue()),
+        "plan": detail(world.plan()),
+        "credential": detail(world.credential()),
+        "audit": url("auditentry_changelist"),
+        "password": reverse("admin:password_change"),
+    }
+
+
+def generated_pages(*, with_tables: bool) -> Iterator[str]:
+    """Every verb; `with_tables`: every list too, and one row of each."""
+    yield from (address(name, case.make(World(make_tenant()))) for name, case in CASES.items())
+    for page in pages() if with_tables else ():
+        yield page.address("changelist")
+        yield from map(detail, page.model._default_manager.all()[:1])
+
+
+def kinds_of_elements(html: str) -> set[tuple[Any, ...]]:
+    """What axe-core can judge of each element: tag, type, classes, the names of its attributes, and if it is empty."""
+    return {
+        (
+            tag,
+            *re.findall(r'\s((?:type|role)="\w+"|[\w:@.-]+(?==))', attributes),
+            *re.sub(
+                r"\b(field|column|model|app)-\w+", "", "".join(re.findall(r'\sclass="([^"]*)', attributes))
+            ).split(),
+            bool(end),
+        )
+        for tag, attributes, end in re.findall(r'<(\w+)((?:"[^"]*"|[^">])*)>(\s*</)?', html)
+    }
+
+
+def faults(page: Any, *excluded: str) -> list[str]:
+    """What axe-core calls serious or critical, each with the first element that shows it."""
+    page.evaluate(pytest.importorskip("axe_playwright_python.base", reason="needs the extra `browser`").AXE_SCRIPT)
+    return page.evaluate(SERIOUS_FAULTS, list(excluded))
 
 
 @pytest.mark.parametrize(("language", "width", "dark"), LOOKS)
-@pytest.mark.parametrize("half", [0, 1])  # so that two processes share the work
 @pytest.mark.timeout(900)
-def test_no_page_has_a_serious_fault(
-    world: World, log_in: Callable[..., Any], language: str, width: str, dark: bool, half: int
-):
+def test_no_page_has_a_fault(world: World, log_in, picture, language: str, width: str, dark: bool):
+    named = places(world)
     page = log_in("admin", language=language, width=width, dark=dark)
-    found: dict[str, list[str]] = {}
-    for place in list(_addresses(world, with_tables=LONG or language == "en"))[half::2]:
-        page.goto(place)
-        seen = faults(page)
-        if seen:
-            found[place] = seen
-    assert not found, "\n".join(f"{place}: {one}" for place, many in found.items() for one in many)
+    found, seen = {}, set()
+    for name, place in named.items():
+        seen |= kinds_of_elements(page.goto(place).text())
+        picture(page, f"{name}-{width}-{language}")
+        assert page.evaluate(OVERFLOW) <= 0, f"{name} is wider than the window"
+        found[name] = faults(page) if name == "start" else faults(page, MENU)
+    # The others are made from the same templates: one is examined only if it has a new kind of element.
+    for place in generated_pages(with_tables=LONG or language == "en"):
+        kinds = kinds_of_elements(page.request.get(place, fail_on_status_code=True).text())
+        if LONG or not kinds <= seen:
+            seen |= kinds
+            page.goto(place)
+            found[place] = faults(page, MENU)
+    assert page.faults == []
+    assert {place: some for place, some in found.items() if some} == {}
 
 
-@pytest.mark.parametrize("language", ["en", "zh-hans"])
-def test_the_login_page_has_no_serious_fault(browser: Any, site_url: str, language: str):
-    context = browser.new_context(base_url=site_url, locale="zh-CN" if language == "zh-hans" else "en-GB")
-    page = context.new_page()
-    page.goto("/admin/login/")
-    found = faults(page)
-    context.close()
-    assert found == []
+@pytest.mark.parametrize("locale", ["en-GB", "zh-CN"])
+def test_the_login_page_has_no_serious_fault(browser: Any, site_url: str, locale: str):
+    with browser.new_context(base_url=site_url, locale=locale) as context:
+        page = context.new_page()
+        page.goto("/admin/login/")
+        assert faults(page) == []

@@ -49,18 +49,19 @@ def page(browser: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
     context.close()
 
 
-def test_the_first_page_says_what_is_wrong_since_when_whose_it_is_and_whether_it_gets_better(page: Any):
+def test_the_first_page_says_what_is_wrong_and_leads_to_pages_that_are_whole_and_quick(page: Any):
     answers = dict(text.split("\n")[:2] for text in page.locator(".orbit-verdict > div").all_inner_texts())
     assert answers["Is anything wrong?"] == "Yes"
     assert re.search("day|week", answers["Since when?"])
     assert re.fullmatch(r"\w+, \w+, \w+", answers["Which application?"])
     assert answers["Is it getting better?"] in ("Yes", "About the same", "No, it gets worse")
 
-
-def test_wherever_the_first_page_leads_nothing_is_cut_off_and_nobody_waits(page: Any):
     links = page.eval_on_selector_all("a[href]:not(details a)", "links => links.map(link => link.getAttribute('href'))")
     found = {link for link in links if re.match(r"/admin/(\w+/\w+/|$)|\?", link)}
     found |= {f"/admin/tasks_app/task/?q={words}" for words in SEARCHES}
+    assert len(found) > 30
+    if SITE is None:  # only time tells one application's page from another's, or one search from another
+        found = set({re.sub(r"(application|q)=.*", "", link): link for link in sorted(found)}.values())
     slow = {}
     for link in sorted(found):
         address = f"/admin/{link}" if link.startswith("?") else link
@@ -68,7 +69,6 @@ def test_wherever_the_first_page_leads_nothing_is_cut_off_and_nobody_waits(page:
         if milliseconds > SERVER_MS_MAX:
             slow[address] = milliseconds
         assert page.evaluate(CUT_OFF) == 0, address
-    assert len(found) > 30
     assert slow == {} or SITE is None
 
 

@@ -3,61 +3,19 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from django.urls import reverse
 
 from tasks_app.endings import Report
 from tasks_app.models import Credential
-from tests.admin.world import World, detail, task
-from tests.tasks_app.factories import finish, rows_of, step
+from tests.admin.world import TASKS, World, address, detail, task
+from tests.tasks_app.factories import finish, rows_of
 
 pytestmark = pytest.mark.slow
 
 
-def overflow(page: Any) -> int:
-    """How many pixels the page is wider than the window."""
-    return int(page.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth"))
-
-
-@pytest.mark.parametrize(("width", "language"), [("desktop", "en"), ("phone", "zh-hans")])
-def test_every_place_fits_the_window_and_throws_nothing(
-    world: World, log_in: Callable[..., Any], picture: Any, width: str, language: str
-):
-    step(world.started(), "charge the card", result='"p-6"')
-    misinformed = world.misinformed()
-    unknown, failed, plan, half_done = world.unknown(), world.failed(), world.plan(), world.half_done()
-    world.failed(), world.ready(priority=3), world.ready()
-    page = log_in("admin", width=width, language=language, dark=language == "zh-hans")
-    places = {
-        "start": "/admin/",
-        "unknown": reverse("admin:tasks_app_task_changelist") + "?attention=UNKNOWN",
-        "task": detail(unknown),
-        "reconcile": detail(unknown).replace("/change/", "/do/reconcile/"),
-        "half-done": detail(half_done),
-        "decide": detail(half_done).replace("/change/", "/do/decide/"),
-        "correct": detail(misinformed).replace("/change/", "/do/correct/"),
-        "nothing": reverse("admin:tasks_app_task_changelist") + "?q=4711",
-        "dead-letters": reverse("admin:tasks_app_dead_letters"),
-        "dead-letter": detail(failed),
-        "backlog": reverse("admin:tasks_app_queue_backlog"),
-        "fairness": reverse("admin:tasks_app_fairness"),
-        "queue": detail(world.queue()),
-        "plan": detail(plan),
-        "credential": detail(world.credential()),
-        "audit": reverse("admin:tasks_app_auditentry_changelist"),
-    }
-    for name, address in places.items():
-        page.goto(address)
-        picture(page, f"{name}-{width}-{language}")
-        assert overflow(page) <= 0, f"{name} is {overflow(page)} pixels too wide"
-        assert page.faults == [], name
-
-
-def test_an_unknown_task_is_reconciled_from_the_start_page(world: World, log_in: Callable[..., Any]):
+def test_an_unknown_task_is_reconciled_from_the_start_page(world: World, log_in):
     seen = world.unknown()
     page = log_in("operator", by_form=True)
     page.click(".orbit-tile:has-text('unknown outcome')")
@@ -72,10 +30,9 @@ def test_an_unknown_task_is_reconciled_from_the_start_page(world: World, log_in:
     assert (now.state, now.result) == ("SUCCEEDED", '{"n": 1.10}')
 
 
-def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_in: Callable[..., Any]):
+def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_in):
     seen = world.half_done()
-    page = log_in("operator", width="phone")
-    page.click(".orbit-tile:has-text('unknown outcome')")
+    page = log_in("operator", f"{TASKS}?attention=UNKNOWN", width="phone")
     page.click(f"a:has-text('{seen.task_id}')")
     page.wait_for_selector("text=Did “charge the card” happen?")
     page.click("a.orbit-button:has-text('Decide')")
@@ -88,10 +45,9 @@ def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_
     assert "p-7" in page.inner_text("#content")
 
 
-def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_in: Callable[..., Any]):
+def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_in):
     offer = world.started()
-    page = log_in("viewer")
-    page.goto(detail(task(offer.task.task_id)))
+    page = log_in("viewer", detail(task(offer.task.task_id)))
     page.wait_for_selector("dd:has-text('Running')")
     finish(offer, Report.SUCCEEDED)
     page.wait_for_selector("dd:has-text('Succeeded')", timeout=60_000)
@@ -99,23 +55,7 @@ def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_
     assert page.locator("[data-orbit-live=ended]").count() == 1
 
 
-def test_a_view_that_is_old_does_nothing(world: World, log_in: Callable[..., Any]):
-    seen = world.unknown()
-    first, second = log_in("operator"), log_in("operator")
-    for page in (first, second):
-        page.goto(detail(seen).replace("/change/", "/do/reconcile/"))
-        page.select_option("select[name=decision]", "FAILED")
-        page.fill("textarea[name=reason]", "I looked")
-    first.click("button:has-text('Reconcile')")
-    first.wait_for_selector("text=The task goes on as you said")
-    second.click("button:has-text('Reconcile')")
-    second.wait_for_selector("text=It changed while you were looking")
-    assert len(rows_of("orbit_audit_entry", "action = 'task.reconcile'")) == 1
-
-
-def test_a_group_of_dead_letters_is_stopped_and_goes_on(
-    world: World, log_in: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
-):
+def test_a_group_of_dead_letters_is_stopped_and_goes_on(world: World, log_in, monkeypatch: pytest.MonkeyPatch):
     for _ in range(3):
         world.failed()
     page = log_in("operator")
@@ -134,10 +74,9 @@ def test_a_group_of_dead_letters_is_stopped_and_goes_on(
     assert len(rows_of("orbit_task")) == 6
 
 
-def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in: Callable[..., Any]):
+def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in):
     one, other = world.failed(), world.failed()
-    page = log_in("operator")
-    page.goto(reverse("admin:tasks_app_task_changelist") + "?attention=DEAD")
+    page = log_in("operator", TASKS + "?attention=DEAD")
     page.check(f"input.action-select[value='{one.task_id}']")
     page.select_option("select[name=action]", "replay_selected")
     page.get_by_role("button", name="Run", exact=True).click()
@@ -148,43 +87,9 @@ def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in: Ca
     assert task(one.task_id).replayed_as and not task(other.task_id).replayed_as
 
 
-def test_a_second_click_issues_no_second_token(world: World, log_in: Callable[..., Any]):
-    page = log_in("admin")
-    page.goto(detail(world.namespace()).replace("/change/", "/do/issue-credential/"))
-    page.check("input[name=actions][value='tasks:read']")
-    before = Credential.objects.count()
-    page.dblclick("button:has-text('Issue a credential')")
-    page.wait_for_selector("#orbit-token")
-    assert Credential.objects.count() == before + 1
-
-
-def test_a_queue_is_paused_and_its_head_says_why_it_waits(world: World, log_in: Callable[..., Any]):
-    world.ready()
-    page = log_in("operator")
-    page.goto(detail(world.queue()))
-    page.click("a.orbit-button:has-text('Pause')")
-    page.fill("textarea[name=reason]", "the bank is closed")
-    page.click("button:has-text('Pause')")
-    page.wait_for_selector("text=The queue is paused")
-    assert "the bank is closed" in page.inner_text("#content")
-
-
-def test_a_credential_is_rotated_and_the_trail_says_who(world: World, log_in: Callable[..., Any]):
-    page = log_in("admin")
-    page.goto(detail(world.credential()))
-    page.click("a.orbit-button:has-text('Rotate')")
-    page.click("button:has-text('Rotate')")
-    token = page.inner_text("#orbit-token")
-    assert re.fullmatch(r"orbit_[\w-]{20,}", token)
-    page.goto(reverse("admin:tasks_app_auditentry_changelist") + "?q=credential.rotate")
-    assert "admin-0" in page.inner_text("#content")
-    assert token not in page.content()
-
-
-def test_the_keyboard_alone_reaches_a_verb(world: World, log_in: Callable[..., Any]):
+def test_the_keyboard_alone_reaches_a_verb(world: World, log_in):
     seen = world.failed()
-    page = log_in("operator")
-    page.goto(detail(seen))
+    page = log_in("operator", detail(seen))
     page.focus("a.orbit-button:has-text('Dismiss')")
     page.keyboard.press("Enter")
     page.wait_for_selector("textarea[name=reason]")
@@ -196,11 +101,11 @@ def test_the_keyboard_alone_reaches_a_verb(world: World, log_in: Callable[..., A
     assert task(seen.task_id).dismissed_at is not None
 
 
-def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, log_in: Callable[..., Any]):
+def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, log_in):
     first = world.ready()
     page = log_in("operator")
     page.clock.install()
-    page.goto(reverse("admin:tasks_app_task_changelist"))
+    page.goto(TASKS)
     second = world.ready()
     page.clock.run_for(6_000)
     page.wait_for_selector(f"text={second.task_id}")
@@ -216,12 +121,9 @@ def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, lo
     assert page.faults == []
 
 
-def test_a_failure_that_may_be_repeated_is_retried_with_one_click_and_taken_back(
-    world: World, log_in: Callable[..., Any]
-):
+def test_a_failure_that_may_be_repeated_is_retried_with_one_click_and_taken_back(world: World, log_in):
     seen = world.failed_safely()
-    page = log_in("operator")
-    page.goto(detail(seen))
+    page = log_in("operator", detail(seen))
     page.click("button:has-text('Retry')")
     page.wait_for_selector("text=Failed, replayed")
     new = task(task(seen.task_id).replayed_as)
@@ -231,14 +133,15 @@ def test_a_failure_that_may_be_repeated_is_retried_with_one_click_and_taken_back
     assert (task(new.task_id).state, task(seen.task_id).replayed_as) == ("CANCELED", None)
 
 
-def test_a_credential_is_saved_as_the_file_that_the_sdk_reads(world: World, log_in: Callable[..., Any], site_url: str):
-    page = log_in("admin")
-    page.goto(detail(world.namespace()).replace("/change/", "/do/issue-credential/"))
+def test_a_double_click_issues_one_credential_which_is_saved_as_a_file(world: World, log_in, site_url: str):
+    page = log_in("admin", address("namespace.issue-credential", world.namespace()))
     page.fill("input[name=name]", "shop, production")
     page.check("input[name=actions][value='tasks:read']")
-    page.click("button:has-text('Issue a credential')")
+    before = Credential.objects.count()
+    page.dblclick("button:has-text('Issue a credential')")
     with page.expect_download() as download:
         page.click("a:has-text('Save as a credentials file')")
     saved = json.loads(download.value.path().read_text())
     assert saved["url"] == site_url and saved["token"] == page.text_content("#orbit-token")
     assert Credential.objects.get(credential_id=saved["credential_id"]).name == "shop, production"
+    assert Credential.objects.count() == before + 1

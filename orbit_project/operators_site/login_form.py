@@ -1,6 +1,6 @@
 """The login form of the admin site: a password, and a one-time code for users who have a second factor.
 
-It stands here and not among the site's pages: the theme imports it while it makes the site that those register with.
+It is not among the site's pages because the theme imports it while creating the site that those pages register with.
 """
 
 from __future__ import annotations

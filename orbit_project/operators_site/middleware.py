@@ -20,7 +20,7 @@ API_PREFIX: Final = "/v1/"
 
 
 class _PagesOnly(MiddlewareMixin):
-    """What stands beside it in a class is left out for calls of the API."""
+    """Mixin that skips a middleware for calls of the API."""
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         if request.path_info.startswith(API_PREFIX):

@@ -50,7 +50,7 @@ def _key(task: Task) -> str:
 
 
 def _members(task: Task) -> dict[str, Any]:
-    """What a submit says, but for the payload and for times, which have passed."""
+    """The members of the request, without the payload and without times, which have passed."""
     members: dict[str, Any] = {
         "queue_id": task.queue_id,
         "handler": task.handler.handler,

@@ -33,7 +33,7 @@ RATES: Final = {
 
 
 def overview(request: HttpRequest) -> dict[str, Any]:
-    """What `orbit/overview.html` shows, as the address asks: `period`, `by`, and one `application` or `queue`."""
+    """The context of `orbit/overview.html` for the query string: `period`, `by`, and one `application` or `queue`."""
     asked = {name: request.GET.get(name) for name in ("period", "by", "application", "queue")}
     period = next((one for one in throughput.PERIODS if one.name == asked["period"]), throughput.PERIODS[0])
     by = asked["by"] if asked["by"] in GROUPS else "application"
@@ -69,7 +69,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
 
 
 def trend(now: Figures, before: Figures, unknown: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-    """Whether it gets better, and the figures that say so. `unknown`: the outcomes that became so, now and before.
+    """Whether things are getting better, with the figures. `unknown`: new unknown outcomes, now and before.
 
     Only a change beyond chance counts: one after none does, thirteen after ten does not.
     """

@@ -12,7 +12,7 @@ from tasks_app.instants import to_datetime
 
 
 def sentence(waiting: Waiting) -> str:
-    """For people: the gate that holds and when or how it opens."""
+    """What holds the task back, and when or how that ends."""
     detail = {name: _shown(name, value) for name, value in waiting.detail.items()}
     return _texts(waiting.detail)[waiting.reason] % detail
 

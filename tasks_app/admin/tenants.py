@@ -13,7 +13,7 @@ from tasks_app.domain.operations import operators
 from tasks_app.domain.operations.attention import only_of
 from tasks_app.models import Namespace
 
-NOBODYS: Final = ""  # rows of Orbit itself, such as its nodes: they name no tenant
+NOBODYS: Final = ""  # the `tenant_path` of rows that belong to no tenant, such as nodes
 _REMEMBERED: Final = "_orbit_application_ids"
 
 

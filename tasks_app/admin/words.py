@@ -1,7 +1,7 @@
 """Translated names of models and columns.
 
-Models name their columns in English, for everybody; only the operators' site translates them, here, when it is
-registered. Nothing of it reaches migrations, which look at what a model was declared with.
+Models are declared in English. The admin site makes their names translatable when it registers them; migrations do not
+notice, because they read what a model was declared with.
 """
 
 from __future__ import annotations

@@ -262,7 +262,7 @@ def old_tasks(tenant: Tenant, number: int, *, attempts: int = 1) -> list[str]:
 
 
 def batch_size(monkeypatch: pytest.MonkeyPatch, rows: int) -> None:
-    monkeypatch.setattr(retention, "ROWS_AT_FIRST", rows)
+    monkeypatch.setattr(retention, "FIRST_BATCH_ROWS", rows)
     monkeypatch.setattr(retention, "next_batch_size", lambda before, took: rows)
 
 
@@ -397,7 +397,7 @@ def test_a_statement_is_as_large_as_fits_into_half_of_the_time_that_is_left() ->
     assert retention.next_size(20, took=0.002, left=0.020) == 40  # twice as many, though 100 would fit
     assert retention.next_size(100, took=0.010, left=0.010) == 50
     assert retention.next_size(400, took=0.001, left=0.020) == retention.ROWS_MAX
-    assert retention.next_size(20, took=0.024, left=0.001) == retention.FIRST_ROWS == 5
+    assert retention.next_size(20, took=0.024, left=0.001) == retention.FIRST_STATEMENT_ROWS == 5
     assert retention.next_size(20, took=0.0, left=0.020) == 40
 
 

@@ -63,10 +63,10 @@ def seconds_ago(seconds: int) -> int:
 
 
 def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
-    """`UNKNOWN` or `DEAD` tasks and since when the oldest of them is so; read from the index of exactly those.
+    """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
 
-    What was accepted first is not what has needed somebody for longest: a task may run for days before it is lost. So
-    the rows of the first and the last `AGED_MAX` are read, and no more: the rows of all would be thousands.
+    The task that was accepted first need not have waited longest: a task may run for days before it is lost. So the
+    rows of the first and the last `AGED_MAX` are read; reading all of them could mean thousands.
     """
     found: Counter[str] = Counter()
     oldest: list[int] = []

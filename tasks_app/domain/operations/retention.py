@@ -44,8 +44,8 @@ from tasks_app.transactions import Tx, database_now_us, reading, unit
 
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
-ROWS_AT_FIRST: Final = 100  # of the first batch
-FIRST_ROWS: Final = 5  # of the first statement of a batch: nobody knows yet how slow it is
+FIRST_BATCH_ROWS: Final = 100
+FIRST_STATEMENT_ROWS: Final = 5  # nobody knows yet how slow the statements of this batch are
 BATCH_SECONDS_MAX: Final = 0.025  # no statement begins later than that in a batch; a batch may hold its locks for 0.1 s
 REST_RATIO: Final = 4  # resting time for working time
 REST_SECONDS_MIN, REST_SECONDS_MAX = 0.01, 2.0
@@ -212,7 +212,7 @@ class Batch:
 
 def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
     """Yields each batch of a kind once it is committed. The caller rests between two, and may stop at any time."""
-    cutoff, size, after = cutoff_of(kind.days()), ROWS_AT_FIRST, kind.start
+    cutoff, size, after = cutoff_of(kind.days()), FIRST_BATCH_ROWS, kind.start
     while after is not None:
         began = time.monotonic()
         with reading() as tx:
@@ -235,7 +235,7 @@ def _delete_while_quick(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int)
     """Deletes until all keys are done or `BATCH_SECONDS_MAX` are over; returns (rows deleted, keys done, seconds)."""
     began = at = time.monotonic()
     rows = done = 0
-    size = FIRST_ROWS
+    size = FIRST_STATEMENT_ROWS
     while True:
         some = keys[done : done + size]
         rows += kind.delete(tx, some, cutoff)
@@ -250,7 +250,7 @@ def _delete_while_quick(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int)
 def next_size(rows: int, *, took: float, left: float) -> int:
     """How many rows fit into half of the seconds left, at the last statement's speed; at most twice as many."""
     fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
-    return max(FIRST_ROWS, min(ROWS_MAX, 2 * rows, fitting))
+    return max(FIRST_STATEMENT_ROWS, min(ROWS_MAX, 2 * rows, fitting))
 
 
 def next_batch_size(rows: int, *, took: float) -> int:

@@ -1,6 +1,6 @@
 """Second factors of admin users: codes of an authenticator app, and spare codes.
 
-It is optional, and given and taken by `manage.py orbit_operator`. The login asks for it, which is the only way in.
+They are optional, and managed by `manage.py orbit_operator`. The login form, the only way in, asks for the code.
 django-otp keeps the secrets, refuses a code that was used, and slows down guessing.
 """
 
@@ -42,7 +42,7 @@ def is_right(user: Any, code: str) -> bool:
 
 
 def give(user: Any, *, actor: Actor) -> Given:
-    """A new one, in place of any before."""
+    """Makes a new second factor that replaces any earlier one."""
 
     def run(tx: Tx) -> Given:
         _take(user)
@@ -57,7 +57,7 @@ def give(user: Any, *, actor: Actor) -> Given:
 
 
 def take(user: Any, *, actor: Actor) -> bool:
-    """False if there was none."""
+    """Removes the second factor; False if there was none."""
 
     def run(tx: Tx) -> bool:
         if not _take(user):

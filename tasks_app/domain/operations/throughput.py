@@ -53,7 +53,7 @@ def store() -> None:
         try:
             unit(partial(add, counted=some))
         except CommitOutcomeUnknown:
-            continue  # rather too few than twice
+            continue  # better to lose these counts than to add them twice
         except BaseException:
             tallies.give_back(some | dict(counted))
             raise
@@ -158,7 +158,7 @@ def overview(
     with reading() as tx:
         end = tx.now_us - tx.now_us % span_us
         begin = end - period.seconds * US_PER_SECOND
-        # Of a week ago only whole hours are kept: those that the same time touches.
+        # Only whole hours are kept of a week ago: take those that overlap the period.
         week_ago = [at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end)]
         week_ago = [week_ago[0] - week_ago[0] % hour_us, week_ago[1] + -week_ago[1] % hour_us]
         spans = [period.span_seconds, begin, end, *params]

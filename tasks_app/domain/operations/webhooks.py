@@ -48,7 +48,7 @@ class Subscription:
 
 
 def url_fault(url: str) -> str | None:
-    """Why a webhook cannot be at that address; None if it can."""
+    """What is wrong with the URL of a webhook; None if nothing is."""
     expected = f"must be http://host/… or https://host/…, ASCII, at most {WEBHOOK_URL_LENGTH_MAX} characters"
     try:
         parts = urlsplit(url)
@@ -108,7 +108,7 @@ def pause(operator: Operator, hook: Webhook, *, reason: str) -> None:
 
 
 def resume(operator: Operator, hook: Webhook, *, skip: bool) -> None:
-    """Goes on where it stopped, or with what happens from now on (`skip`). Also tries a failing one at once."""
+    """Continues where it stopped, or with new events only (`skip`). A failing webhook is tried again at once."""
     now = instants.process_now_us()
     columns = {"paused_at": None, "failing_since": None, "failures": 0, "next_at": now}
     _change(operator, hook, "webhook.resume", columns | ({"since": now} if skip else {}), data={"skip": skip})

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import httpx2
 import pytest
 import yaml
+from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from tasks_app.domain.operations import observation
 from tests.support.api import Api
-from tests.support.fixtures import RunningOrbit
-from tests.support.server import ROOT
+from tests.support.databases import connect
+from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.server import ROOT, ServerProcess
 from tests.support.waiting import eventually
 
 DEPLOY = ROOT / "docs/deploy"
@@ -27,14 +30,12 @@ RULES = [
     for rule in group["rules"]
 ]
 RUNBOOK = (ROOT / "docs/operations.md").read_text()
-LOOK_SECONDS_MAX = 60.0
+METRICS_TOKEN = "a-token-of-metrics-only"
 
-OF_PROMETHEUS = {"up": {"job", "instance"}}
+Series = dict[str, list[dict[str, str]]]  # name: the labels of its samples
+
 ADDED_BY_PROMETHEUS = {"job", "instance"}
-FUNCTIONS = {
-    "sum", "max", "min", "topk", "rate", "increase", "histogram_quantile", "time", "label_values", "absent",
-    "vector",
-}  # fmt: skip
+FUNCTIONS = {"sum", "max", "min", "topk", "rate", "increase", "histogram_quantile", "time", "absent", "vector"}
 WORDS = {"by", "on", "and", "unless", "or", "group_left"}
 TOKEN = re.compile(
     r"""(?P<space>\s+)|(?P<text>"(?:[^"\\]|\\.)*")|(?P<range>\[(?:\d+[smhd]|\$__rate_interval)\])"""
@@ -46,7 +47,6 @@ TOKEN = re.compile(
 class Query:
     """What a PromQL expression names: (metric, label, values it is compared with) and labels to group by."""
 
-    text: str
     metrics: frozenset[str]
     labels: frozenset[str]
     matched: tuple[tuple[str, str, str], ...]
@@ -83,7 +83,7 @@ def read(text: str) -> Query:
                 last_metric = word
     assert not open_, text
     assert metrics or text == "time()", text
-    return Query(text, frozenset(metrics), frozenset(labels), tuple(matched))
+    return Query(frozenset(metrics), frozenset(labels), tuple(matched))
 
 
 def queries() -> dict[str, str]:
@@ -103,47 +103,47 @@ def queries() -> dict[str, str]:
 
 
 @pytest.fixture(scope="module")
-def exposed(metrics_node: RunningOrbit) -> dict[str, list[dict[str, str]]]:
-    """Every series of a node that has seen a little of everything: name -> the labels of its samples."""
-    found: dict[str, list[dict[str, str]]] = {}
-    for family in text_string_to_metric_families(scrape(metrics_node)):
+def node() -> Iterator[RunningOrbit]:
+    """A node of its own that has observed a waiting task and a run of `orbit_check`. No test changes it."""
+    settings = {"ORBIT_METRICS_TOKEN": METRICS_TOKEN, "ORBIT_TRUSTED_PROXIES": "127.0.0.1"}
+    with make_site() as site, ServerProcess(site.database_url, **settings) as server:
+        orbit = RunningOrbit(site, server)
+        orbit.command("orbit_check")
+        with Api(orbit.url, orbit.aged.token) as api:
+            api.submit(api.make_queue(name="observed")["queue_id"]).expect(201)
+        with contextlib.closing(connect(site.database_url)) as database:
+            cursor = database.cursor()
+            cursor.execute("UPDATE orbit_observation SET due_at = 0")  # no rest after the first observation
+            observed = "SELECT 1 FROM orbit_observation WHERE data LIKE '%\"observed\"%'"
+            eventually(lambda: cursor.execute(observed) and cursor.fetchall())
+        yield orbit
+
+
+@pytest.fixture(scope="module")
+def families(node: RunningOrbit) -> list[Metric]:
+    return list(text_string_to_metric_families(httpx2.get(node.url + "/metrics", trust_env=False).text))
+
+
+@pytest.fixture(scope="module")
+def exposed(families: list[Metric]) -> Series:
+    found: Series = {}
+    for family in families:
         for sample in family.samples:
             found.setdefault(sample.name, []).append(sample.labels)
     return found
 
 
-def scrape(orbit: RunningOrbit) -> str:
-    return httpx2.get(orbit.url + "/metrics", trust_env=False).text
-
-
-@pytest.fixture(scope="module")
-def metrics_node(orbit_server: RunningOrbit) -> Iterator[RunningOrbit]:
-    """A node with a task in line that nobody takes, once its maintenance has looked and the books were checked."""
-    orbit_server.manage("orbit_check", check=False)
-    with Api(orbit_server.url, orbit_server.aged.token) as api:
-        queue = api.post("/v1/queues", {"name": "for-metrics"}, key="for-metrics").expect(201).data["queue"]
-        task = {"handler": "nobody", "handler_version": "v1", "payload_version": "v1", "payload": {}}
-        api.post("/v1/tasks", {"queue_id": queue["queue_id"], **task}, key="for-metrics").expect(201)
-    eventually(lambda: 'queue="for-metrics"' in scrape(orbit_server), LOOK_SECONDS_MAX)
-    eventually(lambda: "orbit_check_faults" in scrape(orbit_server), LOOK_SECONDS_MAX)
-    yield orbit_server
-
-
 @pytest.mark.slow
-def test_the_dashboard_and_the_rules_name_only_series_and_labels_that_a_node_exposes(
-    exposed: dict[str, list[dict[str, str]]],
-):
+@pytest.mark.processes
+def test_the_dashboard_and_the_rules_name_only_series_and_labels_that_a_node_exposes(exposed: Series):
     wrong = []
     for where, text in queries().items():
         query = read(text)
         known = set(ADDED_BY_PROMETHEUS)
         for metric in query.metrics:
-            if metric in OF_PROMETHEUS:
-                known |= OF_PROMETHEUS[metric]
-            elif metric not in exposed:
+            if metric not in exposed and metric != "up":  # which is Prometheus's own
                 wrong.append(f"{where}: no series {metric}")
-            else:
-                known |= {label for labels in exposed[metric] for label in labels}
+            known |= {label for labels in exposed.get(metric, ()) for label in labels}
         wrong += [f"{where}: no label {label}" for label in query.labels - known]
     for variable in DASHBOARD["templating"]["list"]:
         if variable["type"] == "query":
@@ -154,7 +154,8 @@ def test_the_dashboard_and_the_rules_name_only_series_and_labels_that_a_node_exp
 
 
 @pytest.mark.slow
-def test_values_that_are_asked_for_by_name_are_values_that_a_node_shows(exposed: dict[str, list[dict[str, str]]]):
+@pytest.mark.processes
+def test_values_that_are_asked_for_by_name_are_values_that_a_node_shows(exposed: Series):
     open_sets = {"application", "queue", "job"}
     wrong = []
     for where, text in queries().items():
@@ -167,8 +168,8 @@ def test_values_that_are_asked_for_by_name_are_values_that_a_node_shows(exposed:
 
 
 @pytest.mark.slow
-def test_names_and_labels_keep_to_their_rules(exposed: dict[str, list[dict[str, str]]], metrics_node: RunningOrbit):
-    families = list(text_string_to_metric_families(scrape(metrics_node)))
+@pytest.mark.processes
+def test_names_and_labels_keep_to_their_rules(exposed: Series, families: list[Metric]):
     for family in families:
         if family.name.startswith(("python_", "process_")):
             continue
@@ -221,17 +222,15 @@ def test_what_cannot_be_promql_is_refused(text: str):
 
 
 @pytest.mark.slow
-def test_a_token_opens_the_metrics_to_other_machines_and_nothing_else_does(
-    start_orbit_server: Callable[..., RunningOrbit],
-):
+@pytest.mark.processes
+def test_a_token_opens_the_metrics_to_other_machines_and_nothing_else_does(node: RunningOrbit):
     """A trusted proxy on loopback says that the caller is elsewhere."""
-    orbit = start_orbit_server(ORBIT_METRICS_TOKEN="a-token-of-metrics-only", ORBIT_TRUSTED_PROXIES="127.0.0.1")
 
     def status(**headers: str) -> int:
         sent: dict[str, Any] = {"X-Forwarded-For": "192.0.2.7", **headers}
-        return httpx2.get(orbit.url + "/metrics", headers=sent, trust_env=False).status_code
+        return httpx2.get(node.url + "/metrics", headers=sent, trust_env=False).status_code
 
     assert status() == 404
     assert status(Authorization="Bearer wrong") == 404
-    assert status(Authorization=f"Bearer {orbit.aged.token}") == 404
-    assert status(Authorization="Bearer a-token-of-metrics-only") == 200
+    assert status(Authorization=f"Bearer {node.aged.token}") == 404
+    assert status(Authorization=f"Bearer {METRICS_TOKEN}") == 200

@@ -16,11 +16,10 @@ PAYLOAD, RESULT, REASON = "payload-canary-71c2", "result-canary-9f3e", "error-ca
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", ["INFO", "DEBUG"])
 def test_every_line_is_json_with_its_ids_and_without_payloads_or_tokens(
-    level: str, start_orbit_server: Callable[..., RunningOrbit]
+    start_orbit_server: Callable[..., RunningOrbit],
 ):
-    orbit = start_orbit_server(ORBIT_LOG_FORMAT="json", ORBIT_LOG_LEVEL=level)
+    orbit = start_orbit_server(ORBIT_LOG_FORMAT="json", ORBIT_LOG_LEVEL="DEBUG")  # which has the lines of every level
     trace_id = secrets.token_hex(16)
     wrong_token = "orbit_" + secrets.token_hex(24)
     with Api(orbit.url, orbit.aged.token) as api, WorkerSocket(orbit.websocket_url, orbit.aged.token) as worker:
@@ -47,16 +46,16 @@ def test_every_line_is_json_with_its_ids_and_without_payloads_or_tokens(
     lines = [json.loads(line) for line in text.splitlines() if not line.startswith("orbit node ")]
     for line in lines:
         assert {"event", "level", "logger", "timestamp"} <= line.keys(), line
-    session = next(line for line in lines if line["event"] == "session opened")
+    by_default = [line for line in lines if line["level"] != "debug"]
+    session = next(line for line in by_default if line["event"] == "session opened")
     assert session["session_id"] == worker.welcome["session_id"]
     attempts = {(line["event"], line.get("attempt_id")): line for line in lines if "attempt_id" in line}
-    if level == "DEBUG":
-        for offer in (good, bad):
-            for event in ("attempt started", "attempt reported"):
-                line = attempts[event, offer["attempt_id"]]
-                assert line["task_id"] == offer["task"]["task_id"]
-                assert line["session_id"] == worker.welcome["session_id"]
-    by_request = {line["request_id"]: line for line in lines if "request_id" in line and "code" in line}
+    for offer in (good, bad):
+        for event in ("attempt started", "attempt reported"):
+            line = attempts[event, offer["attempt_id"]]
+            assert line["task_id"] == offer["task"]["task_id"]
+            assert line["session_id"] == worker.welcome["session_id"]
+    by_request = {line["request_id"]: line for line in by_default if "request_id" in line and "code" in line}
     assert by_request[refused.json["request_id"]]["trace_id"] == trace_id
     assert by_request[refused.json["request_id"]]["code"] == "INVALID_ARGUMENT"
     assert by_request[unauthenticated.json["request_id"]]["code"] == "UNAUTHENTICATED"

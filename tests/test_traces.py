@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import http.server
-import os
 import secrets
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -14,8 +11,9 @@ from typing import Any
 import pytest
 
 from orbit_project.traces import are_wanted
-from tests.support.api import Api
+from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit
+from tests.support.python import run_python
 from tests.support.server import ROOT, orbit_environ
 from tests.support.waiting import eventually
 
@@ -94,24 +92,11 @@ def test_submit_claim_and_run_are_one_trace(start_orbit_server: Callable[..., Ru
     trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
     with Api(orbit.url, orbit.aged.token) as api:
         queue = api.make_queue()
-        sent = api.post(
-            "/v1/tasks",
-            {
-                "queue_id": queue["queue_id"],
-                "handler": "echo",
-                "handler_version": "v1",
-                "payload_version": "v1",
-                "payload": {"s": SECRET},
-            },
-            key="k",
-            headers={"traceparent": f"00-{trace_id}-{span_id}-01"},
-        ).expect(201)
+        body = task_request(queue["queue_id"], payload={"s": SECRET})
+        sent = api.post("/v1/tasks", body, key="k", headers={"traceparent": f"00-{trace_id}-{span_id}-01"}).expect(201)
         task_id = sent.data["task"]["task_id"]
-    done = subprocess.run(
-        [sys.executable, "-c", WORKER, str(orbit.aged.path), orbit.url, queue["queue_id"], task_id],
-        env={"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT / "sdk"), **receiver.environ},
-        capture_output=True, text=True, timeout=90, check=False,
-    )  # fmt: skip
+    arguments = (str(orbit.aged.path), orbit.url, queue["queue_id"], task_id)
+    done = run_python("-c", WORKER, *arguments, env=receiver.environ, cwd=ROOT, timeout=90)
     assert done.returncode == 0, done.stderr
     names = ("orbit POST /v1/tasks", "orbit claim", "orbit attempt")
     eventually(lambda: set(names) <= set(receiver.of(trace_id)), 30)
@@ -158,18 +143,15 @@ def test_without_the_variables_nothing_of_opentelemetry_is_imported():
         "from orbit_project.traces import start_if_wanted; start_if_wanted();"
         "sys.exit(any(name.split('.')[0] == 'opentelemetry' for name in sys.modules))"
     )
-    environ = {"PATH": os.environ["PATH"], "ORBIT_DEBUG": "1", "PYTHONPATH": f"{ROOT}:{ROOT / 'sdk'}"}
-    done = subprocess.run([sys.executable, "-c", program], env=environ, cwd=ROOT, timeout=60, check=False)
-    assert done.returncode == 0
+    assert run_python("-c", program, env={"ORBIT_DEBUG": "1"}, cwd=ROOT, timeout=60).returncode == 0
 
 
 def test_traces_that_are_wanted_without_the_extra_stop_a_node_with_what_to_install(tmp_path: Any):
     (tmp_path / "opentelemetry").mkdir()
     (tmp_path / "opentelemetry/__init__.py").write_text("raise ImportError(name='opentelemetry')")
-    environ = orbit_environ(
-        f"sqlite:///{tmp_path}/x.sqlite3", OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:9", PYTHONPATH=str(tmp_path)
-    )
-    serve = [sys.executable, str(ROOT / "manage.py"), "orbit_serve", "--bind", "127.0.0.1:0"]
-    done = subprocess.run(serve, env=environ, capture_output=True, text=True, timeout=120, check=False)
+    environ = orbit_environ(f"sqlite:///{tmp_path}/x.sqlite3", OTEL_EXPORTER_OTLP_ENDPOINT="http://127.0.0.1:9")
+    program = "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); runpy.run_path('manage.py', run_name='__main__')"
+    serve = ("orbit_serve", "--bind", "127.0.0.1:0")
+    done = run_python("-c", program, str(tmp_path), *serve, env=environ, cwd=ROOT, timeout=120)
     assert done.returncode == 1
     assert "opentelemetry is not installed: install requirements/otel.txt" in done.stderr

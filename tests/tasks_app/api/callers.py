@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,7 +18,20 @@ from tests.support.api import Answer, Verbs
 from tests.tasks_app.api.openapi_conformance import assert_documented
 from tests.tasks_app.factories import Tenant
 
+ABSENT = "0" * 32  # an id that was never issued
 _keys = itertools.count(1)
+
+
+def task_body(queue: str, **members: Any) -> dict[str, Any]:
+    """A submit that is valid as it stands, for the handler that `factories` works with."""
+    usual = {"queue_id": queue, "handler": "h", "handler_version": "1", "payload_version": "1", "payload": {"n": 1}}
+    return usual | members
+
+
+def plan_definition(queue: str, *, task: dict[str, Any] | None = None, **members: Any) -> dict[str, Any]:
+    """The definition of a plan that is valid as it stands: every hour the task of `task_body`."""
+    usual = {"schedule": {"interval_ms": 3_600_000}, "misfire": "SKIP", "overlap": "ALLOW"}
+    return usual | {"task": task_body(queue, **(task or {}))} | members
 
 
 @dataclass
@@ -31,24 +44,11 @@ class Caller(Verbs):
 
     @classmethod
     def of(
-        cls,
-        tenant: Tenant,
-        *,
-        actions: Iterable[str] = Action.values,
-        queue_ids: list[str] | None = None,
-        expires_in_seconds: int | None = None,
+        cls, tenant: Tenant, *, actions: Iterable[str] = Action.values, queue_ids: list[str] | None = None
     ) -> Caller:
         """A caller with a new credential of the tenant."""
-        issued = unit(
-            lambda tx: issue_credential(
-                tx,
-                namespace_id=tenant.namespace_id,
-                actions=actions,
-                queue_ids=queue_ids,
-                expires_in_seconds=expires_in_seconds,
-                actor=SYSTEM,
-            )  # fmt: skip
-        )
+        rights = {"namespace_id": tenant.namespace_id, "actions": actions, "queue_ids": queue_ids}
+        issued = unit(lambda tx: issue_credential(tx, **rights, actor=SYSTEM))
         return cls(issued.token, tenant)
 
     def call(
@@ -69,24 +69,14 @@ class Caller(Verbs):
             environ.setdefault("HTTP_AUTHORIZATION", f"Bearer {self.token}")
         if key is not None:
             environ["HTTP_IDEMPOTENCY_KEY"] = key
-        sent = content.encode() if isinstance(content, str) else content
-        if sent is not None and content_type is not None:
+        if content is not None and content_type is not None:
             environ["CONTENT_TYPE"] = content_type
-        response = self.client.generic(method, path, sent or b"", content_type=content_type or "", **environ)
+        response = self.client.generic(method, path, content or b"", content_type=content_type or "", **environ)
         assert_documented(method, response.request["PATH_INFO"], response.status_code, response.content)
         return Answer(response.status_code, response.headers, response.content)
 
     def task_body(self, **members: Any) -> dict[str, Any]:
-        """A submit that is valid as it stands, for the tenant's queue and the handler that `factories` works with."""
-        assert self.tenant is not None
-        return {
-            "queue_id": self.tenant.queue_id,
-            "handler": "h",
-            "handler_version": "1",
-            "payload_version": "1",
-            "payload": {"n": 1},
-            **members,
-        }
+        return task_body(self.tenant.queue_id, **members)
 
     def submit(self, *, key: str | None = None, **members: Any) -> Answer:
         return self.post("/v1/tasks", self.task_body(**members), key=key or f"k-{next(_keys)}")
@@ -95,20 +85,22 @@ class Caller(Verbs):
         """The task of a submit that was accepted."""
         return dict(self.submit(**members).expect(201).data["task"])
 
-    def plan_definition(self, *, task: dict[str, Any] | None = None, **members: Any) -> dict[str, Any]:
-        """The definition of a plan that is valid as it stands: every hour the task of `task_body`."""
-        return {
-            "schedule": {"interval_ms": 3_600_000},
-            "misfire": "SKIP",
-            "overlap": "ALLOW",
-            "task": self.task_body(**(task or {})),
-            **members,
-        }
+    def plan_definition(self, **members: Any) -> dict[str, Any]:
+        return plan_definition(self.tenant.queue_id, **members)
 
     def planned(self, name: str = "nightly", **members: Any) -> dict[str, Any]:
         """A plan that was made; `members` are those of its definition."""
         body = {"name": name, "definition": self.plan_definition(**members)}
         return dict(self.post("/v1/plans", body).expect(201).data["plan"])
+
+    def items(self, path: str) -> list[dict[str, Any]]:
+        return list(self.get(path).expect(200).data["items"])
+
+    def pages(self, path: str) -> Iterator[dict[str, Any]]:
+        """The `data` of each page of a list, asked for when it is needed; `path` has a query."""
+        yield (data := self.get(path).expect(200).data)
+        while data["next_cursor"] is not None:
+            yield (data := self.get(f"{path}&cursor={data['next_cursor']}").expect(200).data)
 
     def plan(self, plan_id: str) -> dict[str, Any]:
         return dict(self.get(f"/v1/plans/{plan_id}").expect(200).data["plan"])

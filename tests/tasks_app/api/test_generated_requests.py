@@ -1,14 +1,14 @@
 """Requests that schemathesis makes up from the OpenAPI document: none is answered with 500, nor with what the document
-does not say: within the process, and over sockets through a real node."""
+does not say. They go over sockets through a real node."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import schemathesis
-from django.core.handlers.wsgi import WSGIHandler
 from hypothesis import HealthCheck, given, seed, settings
 from schemathesis import Case, GenerationMode
 from schemathesis.checks import not_a_server_error
@@ -19,71 +19,48 @@ from schemathesis.specs.openapi.checks import (
 )
 
 from tests.support.api import Api
-from tests.support.fixtures import RunningOrbit
-from tests.tasks_app import factories
-from tests.tasks_app.api.callers import Caller
+from tests.support.fixtures import RunningOrbit, make_site
+from tests.support.server import ServerProcess
+from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.api.openapi_conformance import document
-from tests.tasks_app.factories import Tenant
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 TAGS = {"tasks", "events", "queues", "dead letters", "plans"}
 CHECKS = [not_a_server_error, status_code_conformance, content_type_conformance, response_schema_conformance]
-
-
 EXAMPLES = 200 if os.environ.get("ORBIT_TEST_LONG") else 12
-WAITS_MS_MAX = 50  # a node keeps an answer back for as long as the request says
-
-Identities = dict[str, str]
-
-
-def every_operation(app: Any = None) -> pytest.MarkDecorator:
-    """Each operation of the document, to be sent to `app`, or to a base address if there is none."""
-    found = schemathesis.openapi.from_dict(document())
-    found.app = app
-    ours = [operation for result in found.get_all_operations() if TAGS & set((operation := result.ok()).tags or ())]
-    return pytest.mark.parametrize("operation", ours, ids=lambda operation: operation.label)
+WAIT_MS_MAX = 50  # a node holds an answer back for as long as the request says
+OPERATIONS = [result.ok() for result in schemathesis.openapi.from_dict(document()).get_all_operations()]
 
 
-every_mode = pytest.mark.parametrize(
-    "mode", [GenerationMode.POSITIVE, GenerationMode.NEGATIVE], ids=["valid", "invalid"]
-)
+@pytest.fixture(scope="module")
+def node() -> Iterator[RunningOrbit]:
+    """A node of its own, so that its database can be checked after all those requests."""
+    with make_site() as site, ServerProcess(site.database_url) as server:
+        yield (running := RunningOrbit(site, server))
+        running.command("orbit_check")
 
 
-def send_many(operation: Any, mode: GenerationMode, known: Identities, *, token: str, **target: Any) -> None:
+@pytest.mark.parametrize("mode", [GenerationMode.POSITIVE, GenerationMode.NEGATIVE], ids=["valid", "invalid"])
+@pytest.mark.parametrize("operation", [one for one in OPERATIONS if TAGS & set(one.tags)], ids=lambda one: one.label)
+def test_no_request_is_answered_with_500_or_with_what_is_not_documented(
+    operation: Any, mode: GenerationMode, node: RunningOrbit
+):
+    with Api(node.url, node.aged.token) as api:
+        queue_id = api.make_queue()["queue_id"]
+        plan = api.post("/v1/plans", {"name": queue_id, "definition": plan_definition(queue_id)}).data["plan"]
+        task = api.submit(queue_id).data["task"]
+    known = {"task_id": task["task_id"], "queue_id": queue_id, "plan_id": plan["plan_id"]}
+
     @seed(1)
     @settings(max_examples=EXAMPLES, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     @given(operation.as_strategy(generation_mode=mode))
     def send(case: Case) -> None:
-        # Made-up ids lead nowhere: some requests meet what is there.
-        if mode is GenerationMode.POSITIVE:
+        if mode is GenerationMode.POSITIVE:  # made-up ids lead nowhere
             for name in known.keys() & (case.path_parameters or {}).keys():
                 case.path_parameters[name] = known[name]
         wait_ms = (case.query or {}).get("wait_ms")
-        if isinstance(wait_ms, int) and wait_ms > WAITS_MS_MAX:
-            case.query["wait_ms"] = WAITS_MS_MAX
-        case.call_and_validate(headers={"Authorization": f"Bearer {token}"}, checks=CHECKS, **target)
+        if isinstance(wait_ms, int) and wait_ms > WAIT_MS_MAX:
+            case.query["wait_ms"] = WAIT_MS_MAX
+        case.call_and_validate(node.url, headers={"Authorization": f"Bearer {node.aged.token}"}, checks=CHECKS)
 
     send()
-
-
-@every_mode
-@every_operation(WSGIHandler())
-def test_no_request_is_answered_with_500_or_with_what_is_not_documented(
-    operation: Any, mode: GenerationMode, tenant: Tenant
-):
-    known = {
-        "task_id": factories.submit(tenant),
-        "queue_id": tenant.queue_id,
-        "plan_id": Caller(tenant.token, tenant).planned()["plan_id"],
-    }
-    send_many(operation, mode, known, token=tenant.token)
-
-
-@every_mode
-@every_operation()
-def test_a_node_answers_none_with_500_or_with_what_is_not_documented(
-    operation: Any, mode: GenerationMode, orbit_server: RunningOrbit, api: Api
-):
-    queue_id = api.make_queue()["queue_id"]
-    known = {"task_id": api.submit(queue_id).expect(201).data["task"]["task_id"], "queue_id": queue_id}
-    send_many(operation, mode, known, token=orbit_server.aged.token, base_url=orbit_server.url)

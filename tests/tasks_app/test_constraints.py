@@ -5,7 +5,9 @@ One row per rule that breaks this rule and no other. A constraint that has no su
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import pytest
@@ -14,30 +16,8 @@ from django.contrib.auth import get_user_model
 from django.db import IntegrityError, models, transaction
 
 from tasks_app import limits
-from tasks_app.models import (
-    Application,
-    Attempt,
-    AuditEntry,
-    BulkOperation,
-    Credential,
-    CredentialQueue,
-    Event,
-    Handler,
-    IdempotencyRecord,
-    Namespace,
-    Node,
-    OperatorTenant,
-    Plan,
-    PlanFiring,
-    PlanVersion,
-    Queue,
-    ResourceKey,
-    Step,
-    Task,
-    TaskLog,
-    Webhook,
-)
-from tasks_app.states import ENDS, TaskState
+from tasks_app import models as orbit
+from tasks_app.states import ENDS
 from tasks_app.transactions import violated
 from tests.support.in_turn import in_turn
 
@@ -51,66 +31,64 @@ def an_id(number: int) -> str:
 
 # A valid row of each table. Those of tasks are READY; `STATES` says what else the other states need.
 VALID: dict[type[models.Model], Row] = {
-    Application: {"application_id": an_id(1), "name": "app", "created_at": AT},
-    Namespace: {
+    orbit.Application: {"application_id": an_id(1), "name": "app", "created_at": AT},
+    orbit.Namespace: {
         "namespace_id": an_id(2), "application_id": an_id(1), "name": "ns", "environment": "test", "policy": "AGED",
         "created_at": AT,
     },
-    Queue: {
+    orbit.Queue: {
         "queue_id": an_id(3), "namespace_id": an_id(2), "application_id": an_id(1), "name": "queue", "created_at": AT,
         "updated_at": AT,
     },
-    Credential: {
+    orbit.Credential: {
         "credential_id": an_id(4), "namespace_id": an_id(2), "token_digest": b"d" * 32, "token_prefix": "orbit_abc",
         "actions": "tasks:read", "created_at": AT,
     },
-    CredentialQueue: {"credential_id": an_id(4), "queue_id": an_id(3)},
-    Handler: {"namespace_id": an_id(2), "handler": "h", "handler_version": "1", "with_steps": False},
-    ResourceKey: {"namespace_id": an_id(2), "resource_key": "k"},
-    Task: {
+    orbit.CredentialQueue: {"credential_id": an_id(4), "queue_id": an_id(3)},
+    orbit.Handler: {"namespace_id": an_id(2), "handler": "h", "handler_version": "1", "with_steps": False},
+    orbit.ResourceKey: {"namespace_id": an_id(2), "resource_key": "k"},
+    orbit.Task: {
         "task_id": an_id(5), "namespace_id": an_id(2), "application_id": an_id(1), "queue_id": an_id(3),
         "handler_id": 1, "payload_version": "1", "payload": "1", "priority": 0, "tier": 0, "state": "READY",
         "max_attempts": 3, "retry_mode": "SAFE", "available_at": AT, "created_at": AT, "updated_at": AT,
     },
-    Attempt: {
+    orbit.Attempt: {
         "attempt_id": an_id(6), "task_id": an_id(5), "number": 1, "fencing_token": 1, "session_id": an_id(7),
         "worker_name": "w", "node_id": "n", "state": "RUNNING", "started_at": AT,
     },
-    Step: {
+    orbit.Step: {
         "step_id": an_id(14), "task_id": an_id(5), "name": "charge", "number": 1, "state": "DONE", "attempt": 1,
         "done_at": AT,
     },
-    IdempotencyRecord: {
+    orbit.IdempotencyRecord: {
         "record_id": an_id(8), "namespace_id": an_id(2), "operation": "task.submit", "idempotency_key": "key",
         "digest": b"d" * 32, "task_id": an_id(5), "queue_id": an_id(3), "created_at": AT,
     },
-    Event: {
+    orbit.Event: {
         "event_id": an_id(9), "namespace_id": an_id(2), "task_id": an_id(5), "queue_id": an_id(3), "type": "ACCEPTED",
         "revision": 1, "state": "READY", "created_at": AT, "position": 1,
     },
-    AuditEntry: {
+    orbit.AuditEntry: {
         "audit_id": an_id(10), "actor_kind": "SYSTEM", "actor": "orbit", "action": "task.submit", "object_type": "task",
         "object_id": an_id(5), "created_at": AT,
     },
-    Plan: {
+    orbit.Plan: {
         "plan_id": an_id(11), "namespace_id": an_id(2), "name": "plan", "activated_at": AT, "created_at": AT,
         "updated_at": AT,
     },
-    PlanVersion: {"plan_id": an_id(11), "version": 1, "definition": "{}", "created_at": AT},
-    PlanFiring: {
-        "plan_id": an_id(11), "version": 1, "fire_time": AT, "status": "SKIPPED", "created_at": AT,
-    },
-    BulkOperation: {
+    orbit.PlanVersion: {"plan_id": an_id(11), "version": 1, "definition": "{}", "created_at": AT},
+    orbit.PlanFiring: {"plan_id": an_id(11), "version": 1, "fire_time": AT, "status": "SKIPPED", "created_at": AT},
+    orbit.BulkOperation: {
         "bulk_id": an_id(13), "form_key": "key", "verb": "REPLAY", "actor": "ana", "reason": "r", "selection": "[]",
         "results": "{}", "selected": 2, "created_at": AT, "updated_at": AT,
     },
-    TaskLog: {"attempt_id": an_id(6), "content": "a line\n", "written_at": AT},
-    Webhook: {
+    orbit.TaskLog: {"attempt_id": an_id(6), "content": "a line\n", "written_at": AT},
+    orbit.Webhook: {
         "webhook_id": an_id(15), "namespace_id": an_id(2), "name": "chat", "url": "https://example.com/",
         "states": "FAILED", "secret": "s", "since": AT, "position": 0, "next_at": AT, "changed_at": AT,
     },
-    OperatorTenant: {"user_id": 1, "application_id": an_id(1)},
-    Node: {
+    orbit.OperatorTenant: {"user_id": 1, "application_id": an_id(1)},
+    orbit.Node: {
         "node_id": "node", "incarnation": an_id(12), "state": "SERVING", "roles": "web", "version": "1",
         "started_at": AT, "heartbeat_at": AT,
     },
@@ -132,6 +110,16 @@ STATES: dict[str, Row] = {
     "CANCELED": {"state": "CANCELED", "finished_at": AT},
     "EXPIRED": {"state": "EXPIRED", "finished_at": AT},
 }
+
+
+def exactly_in(states: Collection[str], column: str, value: Any) -> list[Row]:
+    """A task of every state that breaks the rule "`column` is set in these states and in no other"."""
+    return [{**row, column: None if state in states else value} for state, row in STATES.items()]
+
+
+def only_in(states: Collection[str], column: str, value: Any) -> list[Row]:
+    return [{**row, column: value} for state, row in STATES.items() if state not in states]
+
 
 # What breaks each CHECK and nothing else, and, for those of a range, what just does not.
 QUEUE_AND_APPLICATION: dict[str, list[Row]] = {
@@ -191,26 +179,11 @@ BROKEN: dict[str, list[Row]] = {
         {"attempt_timeout_ms": limits.ATTEMPT_TIMEOUT_MS_MIN - 1},
         {"attempt_timeout_ms": limits.ATTEMPT_TIMEOUT_MS_MAX + 1},
     ],
-    "task_lease_iff_leased": [
-        *({**STATES[state], "lease_until": None} for state in ("RESERVED", "RUNNING")),
-        *({**row, "lease_until": AT} for state, row in STATES.items() if state not in ("RESERVED", "RUNNING")),
-    ],
-    "task_attempt_id_iff_leased": [
-        *({**STATES[state], "attempt_id": None} for state in ("RESERVED", "RUNNING")),
-        *({**row, "attempt_id": an_id(6)} for state, row in STATES.items() if state not in ("RESERVED", "RUNNING")),
-    ],
-    "task_session_iff_leased": [
-        *({**STATES[state], "session_id": None} for state in ("RESERVED", "RUNNING")),
-        *({**row, "session_id": an_id(7)} for state, row in STATES.items() if state not in ("RESERVED", "RUNNING")),
-    ],
-    "task_started_at_iff_running": [
-        {**RUNNING, "started_at": None},
-        *({**row, "started_at": AT} for state, row in STATES.items() if state != "RUNNING"),
-    ],
-    "task_finished_at_iff_ended": [
-        *({**STATES[state], "finished_at": None} for state in sorted(ENDS)),
-        *({**row, "finished_at": AT} for state, row in STATES.items() if TaskState(state) not in ENDS),
-    ],
+    "task_lease_iff_leased": exactly_in(("RESERVED", "RUNNING"), "lease_until", AT),
+    "task_attempt_id_iff_leased": exactly_in(("RESERVED", "RUNNING"), "attempt_id", an_id(6)),
+    "task_session_iff_leased": exactly_in(("RESERVED", "RUNNING"), "session_id", an_id(7)),
+    "task_started_at_iff_running": exactly_in(("RUNNING",), "started_at", AT),
+    "task_finished_at_iff_ended": exactly_in(ENDS, "finished_at", AT),
     "task_visible_at_iff_yielded": [{"lane": 3}, {"visible_at": AT}, {"state": "SCHEDULED", "visible_at": AT}],
     "task_lane_fits_state": [
         {"lane": 4},
@@ -220,22 +193,12 @@ BROKEN: dict[str, list[Row]] = {
     ],
     "task_keyed_lane_needs_resource": [{"lane": 1}, {"lane": 2}],
     "task_ready_with_resource_is_not_open": [{"resource_id": 1, "lane": 0}],
-    "task_cancel_requested_only_once_started": [
-        {**STATES[state], "cancel_requested_at": AT} for state in ("SCHEDULED", "READY", "RESERVED")
-    ],
-    "task_result_only_when_succeeded": [
-        {**row, "result": "1"} for state, row in STATES.items() if state != "SUCCEEDED"
-    ],
+    "task_cancel_requested_only_once_started": only_in(("RUNNING", "UNKNOWN", *ENDS), "cancel_requested_at", AT),
+    "task_result_only_when_succeeded": only_in(("SUCCEEDED",), "result", "1"),
     "task_error_code_iff_error": [{"error": "{}"}, {"error_code": "X"}],
     "task_failed_has_error": [{**FAILED, "error": None, "error_code": None}],
-    "task_replayed_only_from_an_unsuccessful_end": [
-        {**row, "replayed_as": an_id(99)}
-        for state, row in STATES.items()
-        if state not in ("FAILED", "EXPIRED", "CANCELED")
-    ],
-    "task_dismissed_only_when_failed": [
-        {**row, "dismissed_at": AT} for state, row in STATES.items() if state != "FAILED"
-    ],
+    "task_replayed_only_from_an_unsuccessful_end": only_in(("FAILED", "EXPIRED", "CANCELED"), "replayed_as", an_id(99)),
+    "task_dismissed_only_when_failed": only_in(("FAILED",), "dismissed_at", AT),
     "task_log_dropped_not_negative": [{"dropped": -1}],
     "step_state_known": [{"state": "LOST", "done_at": None}],
     "step_done_at_iff_done": [{"done_at": None}, {"state": "OPEN"}],
@@ -267,19 +230,19 @@ BROKEN: dict[str, list[Row]] = {
 }  # fmt: skip
 # The very edge of the ranges is allowed.
 ALLOWED: dict[type[models.Model], list[Row]] = {
-    Application: [{"start_rate_starts": 1, "start_rate_per_ms": 1}, {"max_unfinished": 0, "max_running": 0}],
-    Queue: [
+    orbit.Application: [{"start_rate_starts": 1, "start_rate_per_ms": 1}, {"max_unfinished": 0, "max_running": 0}],
+    orbit.Queue: [
         {"start_rate_starts": limits.START_RATE_STARTS_MAX, "start_rate_per_ms": limits.START_RATE_PER_MS_MAX,
          "start_level": limits.START_RATE_STARTS_MAX * limits.START_RATE_PER_MS_MAX * 1000},
         {"weight": 100, "default_priority": -9, "retry_priority": "LOWER"},
         {"paused": True, "pause_reason": "tired"},
     ],
-    Namespace: [
+    orbit.Namespace: [
         {"policy": "STRICT", "default_priority": -9, "resource_limit": limits.RESOURCE_LIMIT_MAX},
         {"policy": "STRICT", "default_priority": 9, "weekly_limit": 0},
     ],
-    Credential: [{"expires_at": AT + 1}],
-    Task: [
+    orbit.Credential: [{"expires_at": AT + 1}],
+    orbit.Task: [
         *STATES.values(),
         {"priority": 9, "tier": 0},
         {"priority": -9, "tier": 9},
@@ -298,43 +261,34 @@ ALLOWED: dict[type[models.Model], list[Row]] = {
         {**FAILED, "replayed_as": an_id(99), "dismissed_at": AT},
         {"error": "{}", "error_code": "X"},
     ],
-    Attempt: [
+    orbit.Attempt: [
         {"state": "LOST", "finished_at": AT, "late_report": "{}", "late_report_at": AT},
         {"progress_percent": 0},
         {"progress_percent": 100},
     ],
-    IdempotencyRecord: [{"task_id": None, "queue_id": None, "selection": "[]"}],
-    Plan: [{"paused": True}, {"active_version": 2, "versions": 2, "next_fire_at": AT}],
-    PlanFiring: [{"status": "ACCEPTED", "task_id": an_id(5)}, {"status": "REFUSED", "error": "{}"}],
+    orbit.IdempotencyRecord: [{"task_id": None, "queue_id": None, "selection": "[]"}],
+    orbit.Plan: [{"paused": True}, {"active_version": 2, "versions": 2, "next_fire_at": AT}],
+    orbit.PlanFiring: [{"status": "ACCEPTED", "task_id": an_id(5)}, {"status": "REFUSED", "error": "{}"}],
 }  # fmt: skip
 
 MODELS = [model for model in apps.get_app_config("tasks_app").get_models() if model._meta.constraints]
-CHECKS = [
-    (model, constraint)
-    for model in MODELS
-    for constraint in model._meta.constraints
-    if isinstance(constraint, models.CheckConstraint)
-]
-UNIQUES = [
-    (model, constraint)
-    for model in MODELS
-    for constraint in model._meta.constraints
-    if isinstance(constraint, models.UniqueConstraint)
-]
+CONSTRAINTS = [(model, constraint) for model in MODELS for constraint in model._meta.constraints]
+CHECKS = [(model, check) for model, check in CONSTRAINTS if isinstance(check, models.CheckConstraint)]
+UNIQUES = [(model, unique) for model, unique in CONSTRAINTS if isinstance(unique, models.UniqueConstraint)]
 
 
-class Undo(Exception):
-    """Rolls the inserted row back."""
+@contextlib.contextmanager
+def inserted(model: type[models.Model], *rows: Row) -> Iterator[None]:
+    """Valid rows with these changes exist inside the block."""
+    with transaction.atomic():
+        for row in rows:
+            model(**{**VALID[model], **row}).save(force_insert=True)
+        yield
+        transaction.set_rollback(True)
 
 
 def insert(model: type[models.Model], *rows: Row) -> None:
-    """Inserts valid rows with these changes, and takes them back."""
-    try:
-        with transaction.atomic():
-            for row in rows:
-                model(**{**VALID[model], **row}).save(force_insert=True)
-            raise Undo
-    except Undo:
+    with inserted(model, *rows):
         pass
 
 
@@ -385,14 +339,14 @@ def test_a_value_that_reads_like_a_constraint_is_not_taken_for_one(database: Non
     """The server quotes the duplicate value: a user chose it."""
     name = "' for key 'queue_name_unique'"
     with pytest.raises(IntegrityError) as refused:
-        insert(Application, {"name": name}, {"application_id": an_id(9), "name": name})
+        insert(orbit.Application, {"name": name}, {"application_id": an_id(9), "name": name})
     assert violated(refused.value, "application_name_unique")
     assert not violated(refused.value, "queue_name_unique")
 
 
 def test_a_primary_key_and_a_column_declared_unique_are_known_too(database: None):
     with pytest.raises(IntegrityError) as refused:
-        insert(Application, {}, {"name": "another"})
+        insert(orbit.Application, {}, {"name": "another"})
     assert violated(refused.value, "PRIMARY")
     users = get_user_model().objects
     with pytest.raises(IntegrityError) as refused, transaction.atomic():
@@ -403,7 +357,7 @@ def test_a_primary_key_and_a_column_declared_unique_are_known_too(database: None
 
 def test_what_a_column_cannot_hold_is_no_broken_constraint(database: None):
     with pytest.raises(IntegrityError) as refused:
-        insert(Application, {"name": None})
+        insert(orbit.Application, {"name": None})
     assert not violated(refused.value)
 
 
@@ -413,12 +367,9 @@ _numbers = itertools.count(1_000)
 def _another(model: type[models.Model], *, number: int, but: list[str]) -> Row:
     """A row that shares nothing with the valid one that could be an identity, but for the columns in `but`."""
     row: Row = {}
-    identities = {
-        model._meta.get_field(field).attname
-        for constraint in model._meta.constraints
-        if isinstance(constraint, models.UniqueConstraint)
-        for field in constraint.fields
-    } | {model._meta.pk.attname}
+    identities = {model._meta.pk.attname}
+    for owner, unique in UNIQUES:
+        identities |= {model._meta.get_field(field).attname for field in unique.fields if owner is model}
     for name in identities - set(but):
         value = VALID[model].get(name)
         if isinstance(value, bool):

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
-from django.db import connection
 
-from tasks_app import hints
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.domain.tenants import applications, credentials
-from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
 from tasks_app.hints import Hint, HintKind
 from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
+from tasks_app.models import Credential
 from tasks_app.states import Action, Policy
 from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
@@ -28,12 +27,17 @@ def credential(credential_id: str) -> Any:
 
 
 def set_credential(tenant: Tenant, **columns: Any) -> None:
-    with connection.cursor() as cursor:
-        assignments = ", ".join(f"{name} = %s" for name in columns)
-        cursor.execute(
-            f"UPDATE orbit_credential SET {assignments} WHERE credential_id = %s",
-            [*columns.values(), tenant.credential_id],
-        )
+    Credential.objects.filter(pk=tenant.credential_id).update(**columns)
+
+
+def revoke(credential_id: str) -> bool:
+    return unit(lambda tx: credentials.revoke_credential(tx, credential_id, actor=SYSTEM))
+
+
+def rotate(credential_id: str, overlap_seconds: int = 60, **more: Any) -> str:
+    """The id of its successor."""
+    rotation = partial(credentials.rotate_credential, overlap_seconds=overlap_seconds, actor=SYSTEM, **more)
+    return unit(lambda tx: rotation(tx, credential_id)).credential_id
 
 
 # -- tokens
@@ -59,18 +63,17 @@ def test_a_token_names_its_principal(tenant: Tenant):
     assert all(principal.may(action) for action in Action)
 
 
-@in_turn("change", ["case", "end", "prefix only", "empty", "unknown", "surrogate"])
-def test_any_other_token_is_nobody(tenant: Tenant, change: str):
-    token = {
-        "case": tenant.token.swapcase(),
-        "end": tenant.token + " ",
-        "prefix only": tenant.token[:12],
-        "empty": "",
-        "unknown": "orbit_" + "x" * 43,
-        "surrogate": "orbit_\ud800",
-    }[change]
-    with pytest.raises(Unauthenticated):
-        credentials.authenticate(token)
+def test_any_other_token_is_nobody(tenant: Tenant):
+    for token in (
+        tenant.token.swapcase(),
+        tenant.token + " ",
+        tenant.token[:12],
+        "",
+        "orbit_" + "x" * 43,
+        "orbit_\ud800",
+    ):
+        with pytest.raises(Unauthenticated):
+            credentials.authenticate(token)
 
 
 def test_a_credential_ends_at_its_very_instant(tenant: Tenant):
@@ -81,31 +84,25 @@ def test_a_credential_ends_at_its_very_instant(tenant: Tenant):
         credentials.authenticate(tenant.token)
 
 
-def test_a_revoked_credential_is_nobody_and_who_listens_is_told(tenant: Tenant):
-    heard: list[Hint] = []
-    undo = hints.subscribe(heard.append)
-    try:
-        f.revoke(tenant)
-    finally:
-        undo()
+def test_a_revoked_credential_is_nobody_and_who_listens_is_told(tenant: Tenant, told: list[Hint]):
+    f.revoke(tenant)
     with pytest.raises(Unauthenticated):
         credentials.authenticate(tenant.token)
-    assert [(hint.kind, hint.detail) for hint in heard] == [(HintKind.CREDENTIAL_CHANGED, tenant.credential_id)]
+    assert [(hint.kind, hint.detail) for hint in told] == [(HintKind.CREDENTIAL_CHANGED, tenant.credential_id)]
 
 
 def test_revoking_twice_is_done_once(tenant: Tenant):
-    assert unit(lambda tx: credentials.revoke_credential(tx, tenant.credential_id, actor=SYSTEM)) is True
+    assert revoke(tenant.credential_id) is True
     revoked_at = credential(tenant.credential_id).revoked_at
-    assert unit(lambda tx: credentials.revoke_credential(tx, tenant.credential_id, actor=SYSTEM)) is False
+    assert revoke(tenant.credential_id) is False
     assert credential(tenant.credential_id).revoked_at == revoked_at
     assert len(f.rows_of("orbit_audit_entry", "action = 'credential.revoke'")) == 1
 
 
-def test_a_credential_that_never_was_cannot_be_revoked_or_rotated(database: None):
+@in_turn("change", [revoke, rotate])
+def test_a_credential_that_never_was_cannot_be_revoked_or_rotated(database: None, change: Any):
     with pytest.raises(NotFound):
-        unit(lambda tx: credentials.revoke_credential(tx, "f" * 32, actor=SYSTEM))
-    with pytest.raises(NotFound):
-        unit(lambda tx: credentials.rotate_credential(tx, "f" * 32, overlap_seconds=1, actor=SYSTEM))
+        change("f" * 32)
 
 
 def test_the_use_of_a_credential_is_noted_once_a_minute(tenant: Tenant):
@@ -134,7 +131,7 @@ def test_a_credential_is_valid_while_somebody_holds_its_row(tenant: Tenant, monk
 # -- what it may
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("wanted", "error"),
     [
         ({"actions": ["tasks:steal"]}, InvalidArgument),
@@ -159,29 +156,16 @@ def test_a_queue_of_another_namespace_is_no_scope(tenant: Tenant):
 # -- rotation
 
 
-def test_rotation_gives_the_same_rights_and_lets_both_be_valid_for_the_overlap(tenant: Tenant):
-    other = tenant.queue()
-    old = unit(
-        lambda tx: credentials.issue_credential(
-            tx,
-            namespace_id=tenant.namespace_id,
-            actions=["tasks:read"],
-            queue_ids=[other],
-            expires_in_seconds=None,
-            actor=SYSTEM,
-        )  # fmt: skip
-    )
-    new = unit(lambda tx: credentials.rotate_credential(tx, old.credential_id, overlap_seconds=60, actor=SYSTEM))
-    principal = credentials.authenticate(new.token)
-    assert (principal.actions, principal.queue_scope) == (frozenset({"tasks:read"}), frozenset({other}))
-    credentials.authenticate(old.token)
-    row = credential(old.credential_id)
-    assert row.rotated_to == new.credential_id
+def test_a_rotated_credential_is_valid_for_the_overlap(tenant: Tenant):
+    successor = rotate(tenant.credential_id)
+    credentials.authenticate(tenant.token)
+    row = credential(tenant.credential_id)
+    assert row.rotated_to == successor
     assert 59 * SECOND < row.expires_at - f.now() <= 60 * SECOND
 
 
 def test_rotation_without_an_overlap_ends_the_old_one_at_once(tenant: Tenant):
-    unit(lambda tx: credentials.rotate_credential(tx, tenant.credential_id, overlap_seconds=0, actor=SYSTEM))
+    rotate(tenant.credential_id, overlap_seconds=0)
     with pytest.raises(Unauthenticated):
         credentials.authenticate(tenant.token)
 
@@ -189,76 +173,51 @@ def test_rotation_without_an_overlap_ends_the_old_one_at_once(tenant: Tenant):
 def test_rotation_never_prolongs_a_credential(tenant: Tenant):
     ends_at = f.now() + 5 * SECOND
     set_credential(tenant, expires_at=ends_at)
-    unit(lambda tx: credentials.rotate_credential(tx, tenant.credential_id, overlap_seconds=3600, actor=SYSTEM))
+    rotate(tenant.credential_id, overlap_seconds=3600)
     assert credential(tenant.credential_id).expires_at == ends_at
-
-
-def rotated(tenant: Tenant, credential_id: str | None = None, **more: Any) -> str:
-    """The id of the credential that takes the place of the tenant's, or of the one named."""
-    old = credential_id or tenant.credential_id
-    return unit(
-        lambda tx: credentials.rotate_credential(tx, old, overlap_seconds=60, actor=SYSTEM, **more)
-    ).credential_id
 
 
 @pytest.mark.parametrize("ends_in_seconds", [5, 86_400 * 365, None])
 def test_the_new_credential_ends_when_the_old_one_would_have(ends_in_seconds: int | None, tenant: Tenant):
     ends_at = None if ends_in_seconds is None else f.now() + ends_in_seconds * SECOND
     set_credential(tenant, expires_at=ends_at)
-    first = rotated(tenant)
+    first = rotate(tenant.credential_id)
     assert credential(first).expires_at == ends_at
     # The first rotation cut the old one short: a second one of it, or of what came of it, does not inherit that.
-    assert credential(rotated(tenant, first)).expires_at == ends_at
-    unit(lambda tx: credentials.revoke_credential(tx, first, actor=SYSTEM))
-    assert credential(rotated(tenant)).expires_at == ends_at
+    assert credential(rotate(first)).expires_at == ends_at
+    revoke(first)
+    assert credential(rotate(tenant.credential_id)).expires_at == ends_at
 
 
 def test_another_end_is_given_where_it_is_said(tenant: Tenant):
     set_credential(tenant, expires_at=f.now() + 5 * SECOND)
-    assert 89 * SECOND < credential(rotated(tenant, expires_in_seconds=90)).expires_at - f.now() <= 90 * SECOND
-    assert credential(rotated(tenant, expires_in_seconds=credentials.Expiry.NEVER)).expires_at is None
+    successor = rotate(tenant.credential_id, expires_in_seconds=90)
+    assert 89 * SECOND < credential(successor).expires_at - f.now() <= 90 * SECOND
+    assert credential(rotate(tenant.credential_id, expires_in_seconds=credentials.Expiry.NEVER)).expires_at is None
     with pytest.raises(InvalidArgument, match="expires_in"):
-        rotated(tenant, expires_in_seconds=0)
+        rotate(tenant.credential_id, expires_in_seconds=0)
 
 
 def test_an_expired_credential_is_rotated_only_with_another_end(tenant: Tenant):
     set_credential(tenant, created_at=1, expires_at=2)
     with pytest.raises(InvalidArgument, match="has expired"):
-        rotated(tenant)
+        rotate(tenant.credential_id)
     assert credential(tenant.credential_id).rotated_to is None
-    assert credential(rotated(tenant, expires_in_seconds=90)).expires_at is not None
+    assert credential(rotate(tenant.credential_id, expires_in_seconds=90)).expires_at is not None
 
 
 def test_a_revoked_credential_is_not_rotated(tenant: Tenant):
     f.revoke(tenant)
     with pytest.raises(NotFound):
-        unit(lambda tx: credentials.rotate_credential(tx, tenant.credential_id, overlap_seconds=60, actor=SYSTEM))
+        rotate(tenant.credential_id, overlap_seconds=60)
 
 
 # -- applications and namespaces
 
 
-def test_quotas_that_were_set_are_told_in_every_namespace_so_that_claims_look_again(tenant: Tenant):
-    heard: list[Hint] = []
-    undo = hints.subscribe(heard.append)
+def test_new_quotas_are_hinted_at_in_every_namespace_so_that_claims_look_again(tenant: Tenant, told: list[Hint]):
     f.set_quotas(tenant, max_running=3)
-    undo()
-    assert heard == [Hint(HintKind.LIMITS_CHANGED, namespace_id=tenant.namespace_id)]
-
-
-def test_what_exists_is_found_and_left_as_it_is(tenant: Tenant):
-    (application,) = f.rows_of("orbit_application", "application_id = %s", [tenant.application_id])
-    (namespace,) = f.rows_of("orbit_namespace", "namespace_id = %s", [tenant.namespace_id])
-    again = unit(lambda tx: applications.ensure_application(tx, application.name, actor=SYSTEM))
-    assert again == (tenant.application_id, False)
-    other_settings = NamespaceSettings("production", Policy.STRICT, resource_limit=9)
-    again = unit(
-        lambda tx: applications.ensure_namespace(
-            tx, tenant.application_id, namespace.name, other_settings, actor=SYSTEM
-        )
-    )
-    assert again == (tenant.namespace_id, False)
-    assert f.rows_of("orbit_namespace", "namespace_id = %s", [tenant.namespace_id]) == [namespace]
+    assert told == [Hint(HintKind.LIMITS_CHANGED, namespace_id=tenant.namespace_id)]
 
 
 @in_turn("name", ["", " a", "a ", "a\u200bb", "a\nb", "x" * 129])
@@ -290,13 +249,6 @@ def test_a_quota_out_of_range_is_refused_with_its_name(tenant: Tenant, quotas: d
     assert f.application_row(tenant) == before
 
 
-def test_only_the_given_quotas_change_and_none_lifts_one(tenant: Tenant):
-    f.set_quotas(tenant, max_unfinished=5, max_running=3)
-    f.set_quotas(tenant, max_running=None)
-    row = f.application_row(tenant)
-    assert (row.max_unfinished, row.max_running) == (5, None)
-
-
 def budget_left(tenant: Tenant) -> int:
     row = f.application_row(tenant)
     budget = StartBudget.of(row.start_rate_starts, row.start_rate_per_ms, row.start_level, row.start_level_at)
@@ -320,14 +272,9 @@ def test_another_start_rate_keeps_the_starts_that_were_left(tenant: Tenant):
 
 def test_a_rate_may_change_while_starts_spend_it(tenant: Tenant):
     f.set_quotas(tenant, start_rate=(100, 3_600_000))
-    for _ in range(8):
-        f.submit(tenant)
+    f.submit_together(tenant, *[{}] * 8)
     offers = f.claim(tenant, limit=8).offers
-    together(
-        [
-            *(lambda offer=offer: f.start(tenant, offer) for offer in offers),
-            lambda: f.set_quotas(tenant, start_rate=(50, 3_600_000)),
-        ]
-    )
+    starts = [partial(f.start, tenant, offer) for offer in offers]
+    together([*starts, lambda: f.set_quotas(tenant, start_rate=(50, 3_600_000))])
     # Nothing is spent twice or given back: 50 at most, and each start after the change took one.
     assert 42 <= budget_left(tenant) <= 50

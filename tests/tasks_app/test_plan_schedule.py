@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
-from itertools import islice
+from itertools import takewhile
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tasks_app.domain.plans import schedule as plan_schedule
-from tasks_app.domain.plans.schedule import (
-    BadSchedule,
-    Cron,
-    Interval,
-    Misfire,
-    Overlap,
-    Timing,
-    due,
-    next_fire_times,
-)
+from tasks_app.domain.plans.schedule import BadSchedule, Cron, Due, Interval, Misfire, Overlap, Timing, next_fire_times
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339, to_datetime
 
 SECOND = 1_000_000
@@ -28,8 +19,7 @@ MINUTE = 60 * SECOND
 HOUR = 60 * MINUTE
 
 
-def at(text: str) -> int:
-    return parse_rfc3339(text)
+at = parse_rfc3339
 
 
 def times(cron: str, zone: str, after: str, count: int) -> list[str]:
@@ -39,19 +29,25 @@ def times(cron: str, zone: str, after: str, count: int) -> list[str]:
 # -- cron
 
 
-def test_every_five_minutes() -> None:
-    assert times("*/5 * * * *", "UTC", "2026-09-17T00:00:00Z", 3) == [
-        "2026-09-17T00:05:00Z",
-        "2026-09-17T00:10:00Z",
-        "2026-09-17T00:15:00Z",
-    ]
-
-
-def test_local_times_are_those_of_the_zone() -> None:
-    assert times("0 9 * * 1-5", "Asia/Shanghai", "2026-09-18T00:00:00Z", 2) == [
-        "2026-09-18T01:00:00Z",  # Friday 09:00
-        "2026-09-21T01:00:00Z",  # Monday
-    ]
+# Berlin: 2026-03-29 02:00 → 03:00 (01:00Z); 2026-10-25 03:00 → 02:00 (01:00Z)
+@pytest.mark.parametrize(
+    ("cron", "zone", "after", "expected"),
+    [
+        ("*/5 * * * *", "UTC", "09-17T00:00", ["09-17T00:05", "09-17T00:10", "09-17T00:15"]),
+        # Local times are those of the zone: Friday 09:00, then Monday.
+        ("0 9 * * 1-5", "Asia/Shanghai", "09-18T00:00", ["09-18T01:00", "09-21T01:00"]),
+        # A time that does not exist fires once, at the first moment after the gap.
+        ("30 2 * * *", "Europe/Berlin", "03-28T00:00", ["03-28T01:30", "03-29T01:00", "03-30T00:30"]),
+        # A time that comes twice fires the first time; asked between the two, the second is none.
+        ("30 2 * * *", "Europe/Berlin", "10-24T12:00", ["10-25T00:30", "10-26T01:30"]),
+        *(("30 2 * * *", "Europe/Berlin", f"10-25T{time}", ["10-26T01:30"]) for time in ("00:30", "01:10", "01:45")),
+        # Hourly and finer patterns go by instants, when clocks go back and through the gap.
+        ("*/30 * * * *", "Europe/Berlin", "10-24T23:59", [f"10-25T0{hour}:{tens}0" for hour in "012" for tens in "03"]),
+        ("0 * * * *", "Europe/Berlin", "03-29T00:00", ["03-29T01:00", "03-29T02:00", "03-29T03:00"]),
+    ],
+)
+def test_the_next_fire_times_of_an_expression(cron: str, zone: str, after: str, expected: list[str]) -> None:
+    assert times(cron, zone, f"2026-{after}:00Z", len(expected)) == [f"2026-{moment}:00Z" for moment in expected]
 
 
 @pytest.mark.parametrize("after", ["2026-01-01T00:00:00Z", "2026-01-01T00:00:00.5Z", "2025-12-31T23:59:59.999999Z"])
@@ -60,54 +56,11 @@ def test_fire_times_are_later_than_what_was_asked_for(after: str) -> None:
     assert first > at(after) and first % HOUR == 0 and first - at(after) <= HOUR
 
 
-# Berlin: 2026-03-29 02:00 → 03:00 (01:00Z); 2026-10-25 03:00 → 02:00 (01:00Z)
-
-
-def test_a_time_that_does_not_exist_fires_once_after_the_gap() -> None:
-    assert times("30 2 * * *", "Europe/Berlin", "2026-03-28T00:00:00Z", 3) == [
-        "2026-03-28T01:30:00Z",
-        "2026-03-29T01:00:00Z",  # 03:00, the first moment after the gap
-        "2026-03-30T00:30:00Z",
-    ]
-
-
-def test_a_time_that_comes_twice_fires_once() -> None:
-    assert times("30 2 * * *", "Europe/Berlin", "2026-10-24T12:00:00Z", 2) == [
-        "2026-10-25T00:30:00Z",  # the first 02:30
-        "2026-10-26T01:30:00Z",
-    ]
-
-
-@pytest.mark.parametrize("after", ["2026-10-25T00:30:00Z", "2026-10-25T01:10:00Z", "2026-10-25T01:45:00Z"])
-def test_the_second_pass_of_an_hour_is_not_fired_again(after: str) -> None:
-    """Asked between the two 02:30: the first one has passed, the second is none."""
-    assert times("30 2 * * *", "Europe/Berlin", after, 1) == ["2026-10-26T01:30:00Z"]
-
-
-def test_hourly_and_finer_patterns_go_by_instants_when_clocks_go_back() -> None:
-    assert times("*/30 * * * *", "Europe/Berlin", "2026-10-24T23:59:00Z", 6) == [
-        "2026-10-25T00:00:00Z",
-        "2026-10-25T00:30:00Z",
-        "2026-10-25T01:00:00Z",
-        "2026-10-25T01:30:00Z",
-        "2026-10-25T02:00:00Z",
-        "2026-10-25T02:30:00Z",
-    ]
-
-
 def test_every_minute_does_not_stop_for_an_hour_when_clocks_go_back() -> None:
     found = next_fire_times(
         Cron("* * * * *", "America/New_York"), after=at("2026-11-01T05:00:00Z"), anchor=0, count=180
     )
     assert [later - earlier for earlier, later in zip(found, found[1:], strict=False)] == [MINUTE] * 179
-
-
-def test_hourly_goes_on_through_the_gap() -> None:
-    assert times("0 * * * *", "Europe/Berlin", "2026-03-29T00:00:00Z", 3) == [
-        "2026-03-29T01:00:00Z",
-        "2026-03-29T02:00:00Z",
-        "2026-03-29T03:00:00Z",
-    ]
 
 
 @pytest.mark.parametrize("after", ["2026-04-04T13:00:00Z", "2026-04-04T14:30:00Z", "2026-04-04T14:59:00Z"])
@@ -123,7 +76,6 @@ def test_a_day_that_a_zone_left_out_fires_once_after_it() -> None:
     assert times("0 12 30 12 *", "Pacific/Apia", "2011-12-01T00:00:00Z", 1) == ["2011-12-30T10:00:00Z"]
 
 
-ZONES = ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe", "Asia/Shanghai", "Africa/Casablanca", "UTC"]
 CLOCK_CHANGES = {
     "Europe/Berlin": ["2026-03-29T01:00:00Z", "2026-10-25T01:00:00Z"],
     "America/New_York": ["2026-03-08T07:00:00Z", "2026-11-01T06:00:00Z"],
@@ -161,17 +113,15 @@ def first_moment_at_or_after(wanted: datetime, zone: ZoneInfo) -> int:
         wanted += timedelta(minutes=1)
 
 
-@pytest.mark.slow
-@settings(deadline=None)
 @example(zone="Australia/Lord_Howe", which=0, minute={30}, hour=set(range(24)), offset=-1)
 @given(
-    zone=st.sampled_from(ZONES),
+    zone=st.sampled_from(list(CLOCK_CHANGES)),
     which=st.integers(0, 1),
     minute=st.sets(st.integers(0, 59), min_size=1, max_size=3),
     hour=st.one_of(st.sets(st.integers(0, 4), min_size=1, max_size=3), st.just(set(range(24)))),
     offset=st.integers(-30 * 60, 30 * 60),
 )
-def test_fires_exactly_as_the_design_says_around_clock_changes(
+def test_fires_exactly_as_documented_around_clock_changes(
     zone: str, which: int, minute: set[int], hour: set[int], offset: int
 ) -> None:
     change = CLOCK_CHANGES[zone][which % len(CLOCK_CHANGES[zone])]
@@ -180,18 +130,17 @@ def test_fires_exactly_as_the_design_says_around_clock_changes(
     every_hour = len(hour) == 24
     expression = f"{','.join(map(str, sorted(minute)))} {'*' if every_hour else ','.join(map(str, sorted(hour)))} * * *"
     schedule = Cron(expression, zone)
-    found = [t for t in islice(schedule.times_after(start, anchor=0), 500) if t < end]
+    found = list(takewhile(lambda t: t < end, schedule.times_after(start, anchor=0)))
     wanted = fires_by_the_book(minute, hour, ZoneInfo(zone), start, end, by_instants=every_hour)
     # A pattern of fixed times that meets the same moment twice (a gap's two times) fires once there.
     assert found == wanted, (expression, [format_rfc3339(t) for t in set(found) ^ set(wanted)])
 
 
-@settings(deadline=None)
 @given(
     expression=st.sampled_from(
         ["30 2 * * *", "0 0 1 * *", "15 1,2,3 * * 0", "*/7 */3 * * *", "5 2 29 2 *", "0 0 L * *"]
     ),
-    zone=st.sampled_from(ZONES),
+    zone=st.sampled_from(list(CLOCK_CHANGES)),
     after=st.integers(at("2026-01-01T00:00:00Z"), at("2027-01-01T00:00:00Z")),
 )
 def test_the_next_fire_time_does_not_depend_on_where_one_starts(expression: str, zone: str, after: int) -> None:
@@ -278,59 +227,43 @@ def minutes(*numbers: int) -> tuple[int, ...]:
     return tuple(ANCHOR + number * MINUTE for number in numbers)
 
 
-def look(rule: Timing, now: int, first: int = 1) -> plan_schedule.Due:
-    return due(rule, anchor=ANCHOR, next_fire_at=ANCHOR + first * MINUTE, now_us=now)
+def look(rule: Timing, now: int) -> Due:
+    return plan_schedule.due(rule, anchor=ANCHOR, next_fire_at=ANCHOR + MINUTE, now_us=now)
 
 
 @pytest.mark.parametrize("misfire", list(Misfire))
 @pytest.mark.parametrize("late", [0, 1, 5 * SECOND])
 def test_a_fire_time_noticed_within_five_seconds_is_on_time(misfire: Misfire, late: int) -> None:
     found = look(timing(misfire), ANCHOR + MINUTE + late)
-    assert found == plan_schedule.Due(minutes(1), (), minutes(2)[0])
+    assert found == Due(minutes(1), (), minutes(2)[0])
 
 
 def test_before_its_time_nothing_is_due() -> None:
-    assert look(timing(Misfire.CATCH_UP), ANCHOR + MINUTE - 1) == plan_schedule.Due((), (), minutes(1)[0])
+    assert look(timing(Misfire.CATCH_UP), ANCHOR + MINUTE - 1) == Due((), (), minutes(1)[0])
 
 
 @pytest.mark.parametrize(
-    ("misfire", "fire", "missed"),
-    [(Misfire.SKIP, (), (1,)), (Misfire.FIRE_ONCE, (1,), ()), (Misfire.CATCH_UP, (1,), ())],
-)
-def test_noticed_later_than_five_seconds_it_is_a_misfire(
-    misfire: Misfire, fire: tuple[int, ...], missed: tuple[int, ...]
-) -> None:
-    found = look(timing(misfire), ANCHOR + MINUTE + 5 * SECOND + 1)
-    assert found == plan_schedule.Due(minutes(*fire), minutes(*missed), minutes(2)[0])
-
-
-@pytest.mark.parametrize(
-    ("rule", "fire", "missed"),
+    ("rule", "now", "fire", "missed"),
     [
-        (timing(Misfire.SKIP), (), (1, 2, 3, 4)),
-        (timing(Misfire.FIRE_ONCE), (4,), (1, 2, 3)),
-        (timing(Misfire.CATCH_UP), (1, 2, 3, 4), ()),
-        (timing(Misfire.CATCH_UP, catch_up_limit=3), (2, 3, 4), (1,)),
+        # Noticed later than five seconds, it is a misfire.
+        (timing(Misfire.SKIP), MINUTE + 5 * SECOND + 1, (), (1,)),
+        (timing(Misfire.FIRE_ONCE), MINUTE + 5 * SECOND + 1, (1,), ()),
+        (timing(Misfire.CATCH_UP), MINUTE + 5 * SECOND + 1, (1,), ()),
+        # After an outage.
+        (timing(Misfire.SKIP), 4 * MINUTE + 30 * SECOND, (), (1, 2, 3, 4)),
+        (timing(Misfire.FIRE_ONCE), 4 * MINUTE + 30 * SECOND, (4,), (1, 2, 3)),
+        (timing(Misfire.CATCH_UP), 4 * MINUTE + 30 * SECOND, (1, 2, 3, 4), ()),
+        (timing(Misfire.CATCH_UP, catch_up_limit=3), 4 * MINUTE + 30 * SECOND, (2, 3, 4), (1,)),
+        # What is on time fires beside what is made up for.
+        (timing(Misfire.SKIP), 3 * MINUTE + SECOND, (3,), (1, 2)),
+        (timing(Misfire.FIRE_ONCE), 3 * MINUTE + SECOND, (2, 3), (1,)),
+        (timing(Misfire.CATCH_UP, catch_up_limit=1), 3 * MINUTE + SECOND, (2, 3), (1,)),
     ],
 )
-def test_after_an_outage_the_rule_decides(rule: Timing, fire: tuple[int, ...], missed: tuple[int, ...]) -> None:
-    found = look(rule, ANCHOR + 4 * MINUTE + 30 * SECOND)
-    assert found == plan_schedule.Due(minutes(*fire), minutes(*missed), minutes(5)[0])
-
-
-@pytest.mark.parametrize(
-    ("rule", "fire", "missed"),
-    [
-        (timing(Misfire.SKIP), (3,), (1, 2)),
-        (timing(Misfire.FIRE_ONCE), (2, 3), (1,)),
-        (timing(Misfire.CATCH_UP, catch_up_limit=1), (2, 3), (1,)),
-    ],
-)
-def test_what_is_on_time_fires_beside_what_is_made_up_for(
-    rule: Timing, fire: tuple[int, ...], missed: tuple[int, ...]
+def test_the_rule_decides_about_misfires(
+    rule: Timing, now: int, fire: tuple[int, ...], missed: tuple[int, ...]
 ) -> None:
-    found = look(rule, ANCHOR + 3 * MINUTE + SECOND)
-    assert found == plan_schedule.Due(minutes(*fire), minutes(*missed), minutes(4)[0])
+    assert look(rule, ANCHOR + now) == Due(minutes(*fire), minutes(*missed), minutes(now // MINUTE + 1)[0])
 
 
 def test_default_limit_of_catching_up_is_100() -> None:
@@ -353,7 +286,7 @@ def test_a_long_outage_is_worked_through_in_looks_and_ends_as_one_would(
         missed: list[int] = []
         next_at: int | None = ANCHOR + SECOND
         while next_at is not None and next_at <= now:
-            found = due(rule, anchor=ANCHOR, next_fire_at=next_at, now_us=now)
+            found = plan_schedule.due(rule, anchor=ANCHOR, next_fire_at=next_at, now_us=now)
             assert found.next_fire_at is None or found.next_fire_at > next_at, "every look goes on"
             fired += found.fire
             missed += found.missed
@@ -366,4 +299,4 @@ def test_a_long_outage_is_worked_through_in_looks_and_ends_as_one_would(
 
 def test_a_plan_that_never_fires_again_has_no_next_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Interval, "times_after", lambda self, after, *, anchor: iter(()))
-    assert look(timing(Misfire.SKIP), ANCHOR + MINUTE) == plan_schedule.Due(minutes(1), (), None)
+    assert look(timing(Misfire.SKIP), ANCHOR + MINUTE) == Due(minutes(1), (), None)

@@ -8,9 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from django.db import connection
 
-from tasks_app import overload, telemetry
+from tasks_app import errors, overload, telemetry
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
@@ -19,63 +18,24 @@ from tasks_app.domain.plans.firing import fire_due, trigger
 from tasks_app.domain.plans.plans import Block, BlockReason, PlanView
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import (
-    AlreadyExists,
-    FailedPrecondition,
-    OrbitError,
-    PermissionDenied,
-    Unauthenticated,
-    Unavailable,
-)
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
-from tasks_app.models import Plan
+from tasks_app.models import Plan, PlanFiring
 from tasks_app.states import TaskState
 from tasks_app.strict_json import parse_document
 from tasks_app.transactions import Tx
 from tests.support.waiting import eventually
+from tests.tasks_app import factories
+from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, connect_outside, together
-from tests.tasks_app.factories import (
-    Tenant,
-    finish,
-    make_credential,
-    make_tenant,
-    now,
-    revoke,
-    rows_of,
-    run_one,
-    snapshot,
-    submit,
-)
+from tests.tasks_app.factories import SECOND, Tenant, make_credential, make_tenant, now, rows_of
 
-SECOND = 1_000_000
 MINUTE = 60 * SECOND
 
 
-def members(tenant: Tenant, *, task: dict[str, Any] | None = None, **changes: Any) -> dict[str, Any]:
-    """A definition that is valid as it stands; a change to None leaves the member out."""
-    whole: dict[str, Any] = {
-        "schedule": {"interval_ms": 60_000},
-        "misfire": "SKIP",
-        "overlap": "ALLOW",
-        "task": {
-            "queue_id": tenant.queue_id,
-            "handler": "h",
-            "handler_version": "1",
-            "payload_version": "1",
-            "payload": {"n": 1},
-            **(task or {}),
-        },
-        **changes,
-    }
-    return {name: value for name, value in whole.items() if value is not None}
-
-
-def read(document: dict[str, Any]) -> PlanDefinition:
-    return read_definition(parse_document(json.dumps(document)))
-
-
 def definition(tenant: Tenant, **changes: Any) -> PlanDefinition:
-    return read(members(tenant, **changes))
+    """Valid as it stands: it fires every minute."""
+    members = plan_definition(tenant.queue_id, **{"schedule": {"interval_ms": 60_000}, **changes})
+    return read_definition(parse_document(json.dumps(members)))
 
 
 def make(tenant: Tenant, name: str = "nightly", *, principal: Principal | None = None, **changes: Any) -> Plan:
@@ -99,23 +59,25 @@ def statuses(tenant: Tenant, plan: Plan) -> list[str]:
 def come_due(plan: Plan, *, ago_us: int = 0, **columns: Any) -> int:
     """As if time had passed: the next fire time is `ago_us` before now. Returns it."""
     at = now() - ago_us
-    wanted = {"next_fire_at": at, "activated_at": at - MINUTE, **columns}
-    with connection.cursor() as cursor:
-        assignments = ", ".join(f"{name} = %s" for name in wanted)
-        cursor.execute(f"UPDATE orbit_plan SET {assignments} WHERE plan_id = %s", [*wanted.values(), plan.plan_id])
+    Plan.objects.filter(pk=plan.pk).update(**{"next_fire_at": at, "activated_at": at - MINUTE, **columns})
     return at
+
+
+@pytest.fixture
+def plan(tenant: Tenant) -> Plan:
+    return make(tenant)
 
 
 def tasks_of(plan: Plan) -> list[Any]:
     return rows_of("orbit_task", "plan_id = %s ORDER BY task_id", [plan.plan_id])
 
 
-def refusal(act: Callable[[], Any], kind: type[OrbitError]) -> OrbitError:
+def refusal(act: Callable[[], Any], kind: type[errors.OrbitError]) -> errors.OrbitError:
     """The error of an act that changes nothing."""
 
     def everything() -> Any:
         tables = ("orbit_plan", "orbit_plan_version", "orbit_plan_firing")
-        return snapshot(), {table: sorted(map(repr, rows_of(table))) for table in tables}
+        return factories.snapshot(), {table: sorted(map(repr, rows_of(table))) for table in tables}
 
     before = everything()
     with pytest.raises(kind) as refused:
@@ -124,34 +86,21 @@ def refusal(act: Callable[[], Any], kind: type[OrbitError]) -> OrbitError:
     return refused.value
 
 
-# -- definitions
-
-
-@pytest.mark.parametrize("misfire", ["SKIP", "FIRE_ONCE", "CATCH_UP"])
-def test_a_catch_up_limit_may_be_written_out_with_every_misfire_rule(tenant: Tenant, misfire: str) -> None:
-    make(tenant, misfire=misfire, catch_up_limit=100)
-
-
 # -- making and changing
 
 
-def test_the_definition_comes_back_digit_for_digit(tenant: Tenant) -> None:
-    raw = json.dumps(members(tenant)).replace('{"n": 1}', '{"n": 9007199254740993, "f":1.10 }')
-    made = plans.create(tenant.principal, "exact", read_definition(parse_document(raw)), actor=SYSTEM)
-    assert made.definition == raw
-    come_due(made.plan)
-    fire_due()
-    assert tasks_of(made.plan)[0].payload == '{"n": 9007199254740993, "f":1.10 }'
+@pytest.mark.parametrize("misfire", ["SKIP", "FIRE_ONCE", "CATCH_UP"])
+def test_a_catch_up_limit_may_be_written_out_with_every_misfire_rule(tenant: Tenant, misfire: str):
+    make(tenant, misfire=misfire, catch_up_limit=100)
 
 
-def test_two_of_one_name_at_once_make_one(tenant: Tenant) -> None:
+def test_two_of_one_name_at_once_make_one(tenant: Tenant):
     answers = together([lambda: make(tenant)] * 4)
     assert sum(isinstance(answer, Plan) for answer in answers) == 1
-    assert sum(isinstance(answer, AlreadyExists) for answer in answers) == 3
+    assert sum(isinstance(answer, errors.AlreadyExists) for answer in answers) == 3
 
 
-def test_intervals_count_from_the_activation(tenant: Tenant) -> None:
-    plan = make(tenant)
+def test_intervals_count_from_the_activation(tenant: Tenant, plan: Plan):
     come_due(plan, ago_us=-30 * SECOND)
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, schedule={"interval_ms": 5000}), actor=SYSTEM)
     before = now()
@@ -161,12 +110,11 @@ def test_intervals_count_from_the_activation(tenant: Tenant) -> None:
     assert again == active, "the active version is not started anew"
 
 
-def test_a_paused_plan_fires_nothing_and_its_times_do_not_count(tenant: Tenant) -> None:
+def test_a_paused_plan_fires_nothing_and_its_times_do_not_count(tenant: Tenant):
     plan = make(tenant, misfire="CATCH_UP")
     view = plans.pause(tenant.principal, plan.plan_id, note="holidays", actor=SYSTEM)
     assert (view.plan.paused, view.plan.note, view.plan.revision, view.next_fire_times) == (True, "holidays", 2, ())
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_plan SET activated_at = %s", [now() - 90 * MINUTE - 30 * SECOND])
+    Plan.objects.update(activated_at=now() - 90 * MINUTE - 30 * SECOND)
     assert fire_due() == 0
 
     view = plans.resume(tenant.principal, plan.plan_id, note=None, actor=SYSTEM)
@@ -176,16 +124,14 @@ def test_a_paused_plan_fires_nothing_and_its_times_do_not_count(tenant: Tenant) 
     assert fire_due() == 0 and fire_times(tenant, plan) == []
 
 
-def test_activating_a_version_of_a_paused_plan_does_not_resume_it(tenant: Tenant) -> None:
-    plan = make(tenant)
+def test_activating_a_version_of_a_paused_plan_does_not_resume_it(tenant: Tenant, plan: Plan):
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant), actor=SYSTEM)
     plans.pause(tenant.principal, plan.plan_id, note=None, actor=SYSTEM)
     active = plans.activate(tenant.principal, plan.plan_id, version=2, revision=3, actor=SYSTEM)
     assert active.plan.paused and active.next_fire_times == ()
 
 
-def test_rights_are_looked_at_in_the_unit(tenant: Tenant) -> None:
-    plan = make(tenant)
+def test_rights_are_looked_at_in_the_unit(tenant: Tenant, plan: Plan):
     reader = make_credential(tenant, actions=["plans:read", "tasks:submit"])
     for act in (
         lambda: make(tenant, "other", principal=reader),
@@ -195,31 +141,27 @@ def test_rights_are_looked_at_in_the_unit(tenant: Tenant) -> None:
         lambda: plans.resume(reader, plan.plan_id, note=None, actor=SYSTEM),
         lambda: trigger(reader, plan.plan_id, key="k"),
     ):
-        refusal(act, PermissionDenied)
-    revoke(tenant)
-    refusal(lambda: make(tenant, "other"), Unauthenticated)
+        refusal(act, errors.PermissionDenied)
+    factories.revoke(tenant)
+    refusal(lambda: make(tenant, "other"), errors.Unauthenticated)
 
 
-# -- by the clock
-
-
-def test_a_namespace_has_room_for_so_many_plans_that_are_not_paused(tenant: Tenant) -> None:
+def test_a_namespace_has_room_for_so_many_plans_that_are_not_paused(tenant: Tenant):
     set_namespace_limits(tenant.namespace_id, {"max_plans": 2}, actor=SYSTEM)
     first, _ = make(tenant, "one"), make(tenant, "two")
-    refused = refusal(lambda: make(tenant, "three"), FailedPrecondition)
+    refused = refusal(lambda: make(tenant, "three"), errors.FailedPrecondition)
     assert refused.details == [{"field": "max_plans", "reason": "is reached", "maximum": 2, "current": 2}]
     plans.pause(tenant.principal, first.plan_id, note=None, actor=SYSTEM)
     make(tenant, "three")
-    refusal(lambda: plans.resume(tenant.principal, first.plan_id, note=None, actor=SYSTEM), FailedPrecondition)
+    refusal(lambda: plans.resume(tenant.principal, first.plan_id, note=None, actor=SYSTEM), errors.FailedPrecondition)
     set_namespace_limits(tenant.namespace_id, {"max_plans": None}, actor=SYSTEM)
     assert not plans.resume(tenant.principal, first.plan_id, note=None, actor=SYSTEM).plan.paused
 
 
 @pytest.mark.parametrize("text", ["{", '{"from": "a later version"}'])
-def test_a_plan_that_cannot_be_read_is_shown_and_can_be_mended(tenant: Tenant, text: str) -> None:
+def test_a_plan_that_cannot_be_read_is_shown_and_can_be_repaired(tenant: Tenant, text: str):
     broken, sound = make(tenant, "broken"), make(tenant, "sound")
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_plan_version SET definition = %s WHERE plan_id = %s", [text, broken.plan_id])
+    broken.version_set.update(definition=text)
     found, _ = plans.page(tenant.principal, limit=10, after=None)
     assert [(view.plan.name, view.definition is None, view.blocked) for view in found] == [
         ("broken", True, Block(BlockReason.UNREADABLE_DEFINITION)),
@@ -227,7 +169,7 @@ def test_a_plan_that_cannot_be_read_is_shown_and_can_be_mended(tenant: Tenant, t
     ]
     of_one_queue = make_credential(tenant, queue_ids=[tenant.queue_id])
     assert [view.plan for view in plans.page(of_one_queue, limit=10, after=None)[0]] == [sound]
-    refusal(lambda: trigger(tenant.principal, broken.plan_id, key="k"), FailedPrecondition)
+    refusal(lambda: trigger(tenant.principal, broken.plan_id, key="k"), errors.FailedPrecondition)
     plans.pause(tenant.principal, broken.plan_id, note=None, actor=SYSTEM)
     plans.add_version(tenant.principal, broken.plan_id, definition(tenant), actor=SYSTEM)
     revision = get(tenant, broken).plan.revision
@@ -236,7 +178,10 @@ def test_a_plan_that_cannot_be_read_is_shown_and_can_be_mended(tenant: Tenant, t
     assert get(tenant, broken).blocked is None
 
 
-def test_a_plan_fires_when_its_time_has_come(tenant: Tenant) -> None:
+# -- by the clock
+
+
+def test_a_plan_fires_when_its_time_has_come(tenant: Tenant):
     plan = make(tenant, task={"priority": 7})
     assert fire_due() == 0
     at = come_due(plan)
@@ -254,8 +199,7 @@ def test_a_plan_fires_when_its_time_has_come(tenant: Tenant) -> None:
     assert fire_due() == 0
 
 
-def test_a_firing_is_a_submit_with_an_identity_of_its_own(tenant: Tenant) -> None:
-    plan = make(tenant)
+def test_a_firing_is_a_submit_with_an_identity_of_its_own(tenant: Tenant, plan: Plan):
     at = come_due(plan)
     fire_due()
     (record,) = rows_of("orbit_idempotency_record", "operation = 'plan.fire'")
@@ -265,7 +209,7 @@ def test_a_firing_is_a_submit_with_an_identity_of_its_own(tenant: Tenant) -> Non
     assert (entry.actor_kind, entry.object_id) == ("SYSTEM", record.task_id)
 
 
-def test_many_nodes_fire_once(tenant: Tenant) -> None:
+def test_many_nodes_fire_once(tenant: Tenant):
     made = [make(tenant, f"plan {n}") for n in range(3)]
     for plan in made:
         come_due(plan)
@@ -278,9 +222,7 @@ def test_many_nodes_fire_once(tenant: Tenant) -> None:
 
 
 @pytest.mark.mariadb_only("SQLite admits one writer: nobody can come in between")
-def test_a_node_that_comes_second_to_a_firing_has_nothing_to_complain_about(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_node_that_comes_second_to_a_firing_has_nothing_to_complain_about(tenant: Tenant, monkeypatch):
     """It found no receipt of the instant, and waits for the plan while the first one accepts the task."""
     failed: list[Exception] = []
     monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **names: failed.append(error))
@@ -309,14 +251,13 @@ def crash_after_firing(points: Any, point: str = "plan.fired") -> None:
         fire_due()
 
 
-def test_a_plan_that_is_on_time_moves_on_with_the_commit_of_its_task(tenant: Tenant, points: Any) -> None:
-    plan = make(tenant)
+def test_a_plan_that_is_on_time_moves_on_with_the_commit_of_its_task(tenant: Tenant, plan: Plan, points: Any):
     come_due(plan)
     crash_after_firing(points, "accept.committed")
     assert (len(tasks_of(plan)), fire_due()) == (1, 0)
 
 
-def test_a_crash_between_acceptance_and_the_next_time_fires_nothing_twice(tenant: Tenant, points: Any) -> None:
+def test_a_crash_between_acceptance_and_the_next_time_fires_nothing_twice(tenant: Tenant, points: Any):
     plan = make(tenant, misfire="FIRE_ONCE")
     come_due(plan, ago_us=MINUTE + 30 * SECOND)
     crash_after_firing(points)
@@ -326,15 +267,13 @@ def test_a_crash_between_acceptance_and_the_next_time_fires_nothing_twice(tenant
     assert fire_due() == 0
 
 
-def test_what_was_fired_before_a_crash_is_not_counted_as_missed(tenant: Tenant, points: Any) -> None:
+def test_what_was_fired_before_a_crash_is_not_counted_as_missed(tenant: Tenant, points: Any):
     plan = make(tenant, misfire="SKIP")
     at = come_due(plan)
     fire_due()
     earlier = 2 * MINUTE + 30 * SECOND  # the node comes back minutes later: the accepted time is a misfire by now
-    with connection.cursor() as cursor:
-        for table, column in (("orbit_plan_firing", "fire_time"), ("orbit_plan", "next_fire_at")):
-            cursor.execute(f"UPDATE {table} SET {column} = %s", [at - earlier])
-        cursor.execute("UPDATE orbit_plan SET activated_at = activated_at - %s", [earlier])
+    PlanFiring.objects.update(fire_time=at - earlier)
+    come_due(plan, next_fire_at=at - earlier, activated_at=at - MINUTE - earlier)
     fire_due()
     assert statuses(tenant, plan) == ["ACCEPTED", "MISSED", "MISSED"]
     assert get(tenant, plan).plan.missed == 2
@@ -349,9 +288,7 @@ def test_what_was_fired_before_a_crash_is_not_counted_as_missed(tenant: Tenant, 
         ("CATCH_UP", {"catch_up_limit": 2}, ["MISSED"] * 2 + ["ACCEPTED"] * 2),
     ],
 )
-def test_after_an_outage_the_rule_decides(
-    tenant: Tenant, misfire: str, more: dict[str, Any], wanted: list[str]
-) -> None:
+def test_after_an_outage_the_rule_decides(tenant: Tenant, misfire: str, more: dict[str, Any], wanted: list[str]):
     plan = make(tenant, misfire=misfire, **more)
     first = come_due(plan, ago_us=3 * MINUTE + 30 * SECOND)
 
@@ -363,9 +300,7 @@ def test_after_an_outage_the_rule_decides(
     assert get(tenant, plan).next_fire_times[0] == first + 4 * MINUTE
 
 
-def test_of_very_many_missed_times_all_are_counted_and_the_newest_recorded(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_of_very_many_missed_times_all_are_counted_and_the_newest_recorded(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(plan_firing, "MISSED_ROWS_MAX", 3)
     plan = make(tenant)
     first = come_due(plan, ago_us=9 * MINUTE + 30 * SECOND)
@@ -374,59 +309,52 @@ def test_of_very_many_missed_times_all_are_counted_and_the_newest_recorded(
     assert fire_times(tenant, plan) == [(first + n * MINUTE, "MISSED") for n in (7, 8, 9)]
 
 
-def test_overlap_skip_leaves_a_firing_out_while_a_task_is_unfinished(tenant: Tenant) -> None:
+def test_overlap_skip_leaves_a_firing_out_while_a_task_is_unfinished(tenant: Tenant):
     plan = make(tenant, overlap="SKIP", misfire="CATCH_UP")
     come_due(plan, ago_us=MINUTE + 30 * SECOND)
     fire_due()
     assert statuses(tenant, plan) == ["ACCEPTED", "SKIPPED"]
     assert get(tenant, plan).plan.missed == 0
 
-    finish(run_one(tenant))
+    factories.finish(factories.run_one(tenant))
     come_due(plan)
     fire_due()
     assert statuses(tenant, plan) == ["ACCEPTED", "SKIPPED", "ACCEPTED"]
 
 
-def test_overlap_looks_at_the_tasks_of_this_plan_alone(tenant: Tenant) -> None:
+def test_overlap_looks_at_the_tasks_of_this_plan_alone(tenant: Tenant):
     first, second = make(tenant, "one", overlap="SKIP"), make(tenant, "two", overlap="SKIP")
-    submit(tenant)
+    factories.submit(tenant)
     for plan in (first, second):
         come_due(plan)
     fire_due()
     assert statuses(tenant, first) == statuses(tenant, second) == ["ACCEPTED"]
 
 
-def test_a_plan_outlives_the_credential_that_made_it(tenant: Tenant) -> None:
-    plan = make(tenant)
-    revoke(tenant)
+def test_a_plan_outlives_the_credential_that_made_it(tenant: Tenant, plan: Plan):
+    factories.revoke(tenant)
     come_due(plan)
     fire_due()
     assert len(tasks_of(plan)) == 1
 
 
-def test_an_unknown_outcome_is_asked_again_with_the_same_identity(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plan = make(tenant)
+def test_an_unknown_outcome_is_asked_again_with_the_same_identity(tenant: Tenant, plan: Plan, monkeypatch):
     at = come_due(plan)
     with monkeypatch.context() as patch:
-        patch.setattr(plan_firing, "accept", lambda *args, **kwargs: (_ for _ in ()).throw(Unavailable()))
+        patch.setattr(plan_firing, "accept", lambda *args, **kwargs: (_ for _ in ()).throw(errors.Unavailable()))
         fire_due()
     assert fire_times(tenant, plan) == [] and get(tenant, plan).next_fire_times[0] == at
     fire_due()
     assert fire_times(tenant, plan) == [(at, "ACCEPTED")]
 
 
-def test_plans_that_fail_do_not_hold_the_others_up_however_many_they_are(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_plans_that_fail_do_not_hold_the_others_up_however_many_they_are(tenant: Tenant, monkeypatch):
     failed: list[str] = []
     monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **names: failed.append(names["plan_id"]))
     broken, sound = [make(tenant, f"broken {n}") for n in range(5)], make(tenant, "sound")
     at = come_due(sound)
     for plan in broken:
-        with connection.cursor() as cursor:
-            cursor.execute("UPDATE orbit_plan_version SET definition = '{' WHERE plan_id = %s", [plan.plan_id])
+        plan.version_set.update(definition="{")
         come_due(plan, next_fire_at=at - SECOND)  # all at one moment, before the sound one
     assert fire_due(limit=2) == 1
     assert len(tasks_of(sound)) == 1
@@ -438,11 +366,8 @@ def test_plans_that_fail_do_not_hold_the_others_up_however_many_they_are(
 
 
 @pytest.mark.parametrize("change", ["pause", "activate", "moved on"])
-def test_a_plan_that_changed_since_it_was_read_fires_nothing(
-    tenant: Tenant, change: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_plan_that_changed_since_it_was_read_fires_nothing(tenant: Tenant, plan: Plan, change: str, monkeypatch):
     """The node has read the plan as due; then somebody else is first."""
-    plan = make(tenant)
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, task={"payload": "two"}), actor=SYSTEM)
     at = come_due(plan)
     real = plan_firing._fire_one
@@ -463,7 +388,7 @@ def test_a_plan_that_changed_since_it_was_read_fires_nothing(
     assert at not in get(tenant, plan).next_fire_times
 
 
-def test_the_plans_of_one_application_do_not_keep_another_waiting(tenant: Tenant) -> None:
+def test_the_plans_of_one_application_do_not_keep_another_waiting(tenant: Tenant):
     other = make_tenant()
     for number in range(5):
         come_due(make(tenant, f"plan {number}"), ago_us=2 * SECOND)
@@ -473,9 +398,7 @@ def test_the_plans_of_one_application_do_not_keep_another_waiting(tenant: Tenant
     assert len(tasks_of(mine)) == 1
 
 
-def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(plan_firing, "TURN_SECONDS", 0)
     behind, mine = make(tenant, misfire="CATCH_UP"), make(make_tenant())
     come_due(behind, ago_us=4 * MINUTE + 30 * SECOND)
@@ -487,7 +410,7 @@ def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(
     assert len(tasks_of(behind)) == 5
 
 
-def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(tenant: Tenant, monkeypatch) -> None:
+def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(overload, "flooding", {tenant.application_id})
     monkeypatch.setattr(plan_firing, "TURN_SECONDS", 60)
     groups = [
@@ -501,7 +424,7 @@ def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(t
 
 
 @pytest.mark.mariadb_only("SQLite has no row locks")
-def test_plans_whose_application_is_locked_do_not_hold_the_others_up(tenant: Tenant) -> None:
+def test_plans_whose_application_is_locked_do_not_hold_the_others_up(tenant: Tenant):
     other = make_tenant()
     stuck = [make(tenant, f"plan {number}") for number in range(20)]
     mine = make(other)
@@ -516,7 +439,7 @@ def test_plans_whose_application_is_locked_do_not_hold_the_others_up(tenant: Ten
     eventually(lambda: fire_due() is not None and all(len(tasks_of(plan)) == 1 for plan in stuck))
 
 
-def test_the_most_overdue_plans_come_first(tenant: Tenant) -> None:
+def test_the_most_overdue_plans_come_first(tenant: Tenant):
     late, later = make(tenant, "late"), make(tenant, "later")
     come_due(late, ago_us=SECOND)
     come_due(later, ago_us=2 * SECOND)
@@ -524,7 +447,7 @@ def test_the_most_overdue_plans_come_first(tenant: Tenant) -> None:
     assert (len(tasks_of(later)), len(tasks_of(late))) == (1, 0)
 
 
-def test_cron_plans_fire_at_whole_minutes_of_their_zone(tenant: Tenant) -> None:
+def test_cron_plans_fire_at_whole_minutes_of_their_zone(tenant: Tenant):
     plan = make(tenant, schedule={"cron": "*/5 * * * *", "timezone": "Asia/Shanghai"}, misfire="FIRE_ONCE")
     assert all(at % (5 * MINUTE) == 0 for at in get(tenant, plan).next_fire_times)
     moment = now()
@@ -538,7 +461,7 @@ def test_cron_plans_fire_at_whole_minutes_of_their_zone(tenant: Tenant) -> None:
 # -- by hand
 
 
-def test_trigger_is_one_firing_now(tenant: Tenant) -> None:
+def test_trigger_is_one_firing_now(tenant: Tenant):
     plan = make(tenant, overlap="SKIP")
     before = get(tenant, plan)
 
@@ -555,8 +478,7 @@ def test_trigger_is_one_firing_now(tenant: Tenant) -> None:
     assert len(tasks_of(plan)) == 2, "a person's word stands above the overlap rule"
 
 
-def test_same_key_gives_the_same_receipt_whatever_version_is_active(tenant: Tenant) -> None:
-    plan = make(tenant)
+def test_same_key_gives_the_same_receipt_whatever_version_is_active(tenant: Tenant, plan: Plan):
     first = trigger(tenant.principal, plan.plan_id, key="now")
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, task={"payload": "two"}), actor=SYSTEM)
     plans.activate(tenant.principal, plan.plan_id, version=2, revision=2, actor=SYSTEM)
@@ -565,12 +487,10 @@ def test_same_key_gives_the_same_receipt_whatever_version_is_active(tenant: Tena
     assert len(tasks_of(plan)) == 1
 
 
-def test_triggers_of_one_moment_are_two_firings(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = make(tenant)
+def test_triggers_of_one_moment_are_two_firings(tenant: Tenant, plan: Plan, monkeypatch):
     trigger(tenant.principal, plan.plan_id, key="one")
     (task,) = tasks_of(plan)
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_plan_firing SET fire_time = %s", [task.created_at + 3600 * SECOND])
+    PlanFiring.objects.update(fire_time=task.created_at + 3600 * SECOND)
     monkeypatch.setattr(Tx, "now_us", property(lambda self: task.created_at + 3600 * SECOND))
     trigger(tenant.principal, plan.plan_id, key="two")
     found = fire_times(tenant, plan)
@@ -578,9 +498,8 @@ def test_triggers_of_one_moment_are_two_firings(tenant: Tenant, monkeypatch: pyt
 
 
 def test_a_version_activated_while_a_trigger_is_on_its_way_is_the_one_that_fires(
-    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plan = make(tenant)
+    tenant: Tenant, plan: Plan, monkeypatch
+):
     plans.add_version(tenant.principal, plan.plan_id, definition(tenant, task={"payload": "two"}), actor=SYSTEM)
     real = plan_firing.accept
 

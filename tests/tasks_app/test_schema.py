@@ -6,57 +6,41 @@ from typing import Any
 
 import pytest
 from django.apps import apps
-from django.db import IntegrityError, connection, models, transaction
+from django.db import IntegrityError, connection, models
 
 from tasks_app.fields import AsciiField, DigestField, ExactTextField, InstantField, LongTextField
 from tasks_app.models import Application, Handler, IdempotencyRecord, Namespace, Plan, Queue, ResourceKey, Task
 from tasks_app.states import ENDS
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, now, row, submit
-from tests.tasks_app.test_constraints import AT, RESERVED, RUNNING, STATES, VALID, Undo, an_id
+from tests.tasks_app.test_constraints import AT, RESERVED, RUNNING, STATES, an_id, insert, inserted
 
 MODELS = list(apps.get_app_config("tasks_app").get_models())
 
 # -- identities compare byte for byte
 
 DIFFERENT = ["A", "a", "á", "a\u0301", "é", "e", "a ", "ａ", "ß", "ss", "ﬁ", "fi", "i", "İ", "ı"]
-EXACT = [
-    (model, name)
-    for model, name in (
-        (Application, "name"),
-        (Namespace, "name"),
-        (Queue, "name"),
-        (Handler, "handler"),
-        (Handler, "handler_version"),
-        (ResourceKey, "resource_key"),
-        (Plan, "name"),
-    )
-]
+NAMES = [(model, "name") for model in (Application, Namespace, Queue, Plan)]
+PROSE = {"pause_reason", "progress_message", "reason", "note"}
 
 
-@in_turn(("model", "name"), EXACT)
+@in_turn(("model", "name"), [*NAMES, (Handler, "handler"), (Handler, "handler_version"), (ResourceKey, "resource_key")])
 def test_names_that_look_alike_are_different_and_the_same_name_is_taken_once(
     database: None, model: type[models.Model], name: str
 ):
-    key = model._meta.pk
-    with pytest.raises(Undo), transaction.atomic():
-        for number, text in enumerate(DIFFERENT):
-            changes: dict[str, Any] = {name: text}
-            if isinstance(key, AsciiField):
-                changes[key.attname] = an_id(100 + number)
-            model(**{**VALID[model], **changes}).save(force_insert=True)
+    def named(text: str, number: int) -> dict[str, Any]:
+        key = model._meta.pk
+        return {name: text} | ({key.attname: an_id(number)} if isinstance(key, AsciiField) else {})
+
+    with inserted(model, *(named(text, 100 + number) for number, text in enumerate(DIFFERENT))):
         for text in DIFFERENT:
             assert model.objects.filter(**{name: text}).count() == 1, f"{text!r} finds others"
-        for text in DIFFERENT:
-            changes = {name: text} | ({key.attname: an_id(200)} if isinstance(key, AsciiField) else {})
-            with pytest.raises(IntegrityError), transaction.atomic():
-                model(**{**VALID[model], **changes}).save(force_insert=True)
-        raise Undo
+            with pytest.raises(IntegrityError):
+                insert(model, named(text, 200))
 
 
 @pytest.mark.mariadb_only("SQLite compares bytes unless told otherwise")
 def test_every_text_column_has_a_binary_collation_or_is_prose_for_people(database: None):
-    prose = {"pause_reason", "progress_message", "reason", "note"}
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT table_name, column_name, collation_name FROM information_schema.columns"
@@ -64,19 +48,14 @@ def test_every_text_column_has_a_binary_collation_or_is_prose_for_people(databas
             " AND table_name IN %s",
             [[model._meta.db_table for model in MODELS]],
         )
-        folding = {
-            f"{table}.{column}"
-            for table, column, collation in cursor.fetchall()
-            if not collation.endswith("_bin") and column not in prose
-        }
-    assert folding == set()
+        columns = [(table, column) for table, column, collation in cursor.fetchall() if not collation.endswith("_bin")]
+    assert [(table, column) for table, column in columns if column not in PROSE] == []
 
 
 @in_turn("model", MODELS)
 def test_every_column_of_text_says_what_kind_of_text_it_is(model: type[models.Model]):
-    prose = {"pause_reason", "progress_message", "reason", "note"}
     for field in model._meta.get_fields():
-        if isinstance(field, models.CharField | models.TextField) and field.name not in prose:
+        if isinstance(field, models.CharField | models.TextField) and field.name not in PROSE:
             assert isinstance(field, ExactTextField | AsciiField | LongTextField), f"{model.__name__}.{field.name}"
 
 
@@ -123,13 +102,8 @@ def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
                 " AND table_name = 'orbit_task' AND index_name <> 'PRIMARY'"
             )
         named = {name for (name,) in cursor.fetchall()}
-    assert named == {
-        "task_to_claim",
-        "task_to_wake",
-        "task_waiting_for_resource",
-        "task_in_namespace",
-        "task_needing_attention",
-    }
+    served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention")
+    assert named == {f"task_{what}" for what in served}
 
 
 # -- computed columns
@@ -137,18 +111,13 @@ def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
 
 def stored(**changes: Any) -> Any:
     """A task row with these changes, as the database gives it back."""
-    found: list[Any] = []
-    with pytest.raises(Undo), transaction.atomic():
-        Task(**{**VALID[Task], **changes}).save(force_insert=True)
-        found.append(row(an_id(5)))
-        raise Undo
-    return found[0]
+    with inserted(Task, changes):
+        return row(an_id(5))
 
 
 @in_turn("priority", range(10))
 def test_dispatch_at_is_30_s_earlier_for_each_level_in_an_aged_namespace(database: None, priority: int):
-    task = stored(priority=priority, tier=0)
-    assert task.dispatch_at == AT - priority * 30_000_000
+    assert stored(priority=priority, tier=0).dispatch_at == AT - priority * 30_000_000
 
 
 @in_turn("priority", range(-9, 10))
@@ -218,24 +187,13 @@ def test_attention_marks_what_waits_for_a_person(database: None, changes: dict[s
 # -- documents and instants come back as they were written
 
 
-@in_turn(
-    "payload",
-    [
-        "9007199254740993",
-        "1.10",
-        "1e400",
-        "0.1000000000000000055",
-        '{"b": 1, "a": 2,  "a\\u00e9": "A"}',
-        '"\U0001f680"',
-    ],
-)
-def test_documents_are_stored_digit_for_digit(tenant: Tenant, payload: str):
-    assert row(submit(tenant, payload=payload)).payload == payload
+LARGEST = '"' + "x" * (256 * 1024 - 2) + '"'
 
 
-def test_the_largest_payload_fits(tenant: Tenant):
-    payload = '"' + "x" * (256 * 1024 - 2) + '"'
-    assert row(submit(tenant, payload=payload)).payload == payload
+def test_documents_are_stored_digit_for_digit_up_to_the_largest(tenant: Tenant):
+    numbers = ("9007199254740993", "1.10", "1e400", "0.1000000000000000055")
+    for payload in (*numbers, '{"b": 1, "a": 2,  "a\\u00e9": "A"}', '"\U0001f680"', LARGEST):
+        assert row(submit(tenant, payload=payload)).payload == payload
 
 
 def test_instants_are_microseconds_in_the_table_and_aware_in_python(tenant: Tenant):

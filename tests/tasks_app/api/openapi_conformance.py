@@ -20,39 +20,23 @@ def document() -> Document:
 
 
 @functools.cache
-def _paths() -> list[tuple[re.Pattern[str], Document]]:
+def _paths() -> dict[str, re.Pattern[str]]:
     # A parameter ends where a verb begins: `/v1/tasks/{task_id}` is not the path of `/v1/tasks/…:cancel`.
-    return [
-        (re.compile(re.sub(r"\\\{[^}]*\\\}", "[^/:]+", re.escape(path))), methods)
-        for path, methods in document()["paths"].items()
-    ]
-
-
-@functools.cache
-def _validator(operation_id: str, status: str) -> Draft202012Validator | None:
-    for methods in document()["paths"].values():
-        for operation in methods.values():
-            if operation["operationId"] == operation_id:
-                content = operation["responses"][status].get("content")
-                if content is None:
-                    return None
-                schema = {**content["application/json"]["schema"], "components": document()["components"]}
-                return Draft202012Validator(schema)
-    raise AssertionError(operation_id)
+    return {path: re.compile(re.sub(r"\\\{[^}]*\\\}", "[^/:]+", re.escape(path))) for path in document()["paths"]}
 
 
 def assert_documented(method: str, path: str, status: int, body: bytes) -> None:
     """Fails if the document knows the operation and neither this status nor this shape of its answer."""
-    found = next((methods for pattern, methods in _paths() if pattern.fullmatch(path)), None)
-    operation = found and found.get("get" if method == "HEAD" else method.lower())
-    if not operation:
+    methods = next((document()["paths"][name] for name, pattern in _paths().items() if pattern.fullmatch(path)), {})
+    operation = methods.get("get" if method == "HEAD" else method.lower())
+    if operation is None:
         return
-    responses = operation["responses"]
-    assert str(status) in responses, f"{method} {path} answered {status}, which its document does not know"
-    validator = _validator(operation["operationId"], str(status))
-    if method == "HEAD" or validator is None:
+    assert str(status) in operation["responses"], f"{method} {path} answered {status}, which is not documented"
+    content = operation["responses"][str(status)].get("content")
+    if method == "HEAD" or content is None:
         assert body == b""
         return
+    validator = Draft202012Validator({**content["application/json"]["schema"], "components": document()["components"]})
     # Digits are not the matter here, and some answers have thousands of them.
     shown = json.loads(body, parse_int=lambda text: int(text[:18]), parse_float=float)
     faults = [f"{list(fault.path)}: {fault.message}" for fault in validator.iter_errors(shown)]

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
-from django.urls import URLPattern, URLResolver, get_resolver
+from django.urls import URLResolver, get_resolver
 
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import operation_of
@@ -15,20 +16,14 @@ METHODS = ("get", "post", "put", "patch", "delete")
 
 def endpoints(app: str = "") -> list[tuple[str, type[Endpoint]]]:
     """(route, view) of every view under /v1 that this app serves; every app without one."""
-    found = []
+    views = [(route, getattr(view, "view_class", None)) for route, view in _routes(get_resolver(), "")]
+    return [(route, view) for route, view in views if route[:2] == "v1" and view and view.__module__.startswith(app)]
 
-    def walk(patterns: list[Any], prefix: str) -> None:
-        for pattern in patterns:
-            route = prefix + str(pattern.pattern)
-            if isinstance(pattern, URLResolver):
-                walk(pattern.url_patterns, route)
-            elif isinstance(pattern, URLPattern) and route.startswith("v1"):
-                view = getattr(pattern.callback, "view_class", None) or getattr(pattern.callback, "cls", None)
-                if view is not None and view.__module__.startswith(app):
-                    found.append((route, view))
 
-    walk(get_resolver().url_patterns, "")
-    return found
+def _routes(resolver: URLResolver, prefix: str) -> Iterator[tuple[str, Any]]:
+    for entry in resolver.url_patterns:
+        route = prefix + str(entry.pattern)
+        yield from _routes(entry, route) if isinstance(entry, URLResolver) else [(route, entry.callback)]
 
 
 def operations(app: str) -> set[tuple[str, str, Action]]:

@@ -8,15 +8,6 @@ class Clock:
         return self.now
 
 
-def test_the_first_20_failures_of_a_minute_are_let_through_and_the_next_is_not():
-    clock = Clock()
-    failures = AuthFailures(per_minute=20, clock=clock)
-    assert [failures.count("a") for _ in range(20)] == [None] * 20
-    wait_ms = failures.count("a")
-    assert wait_ms is not None
-    assert 0 < wait_ms <= 3001
-
-
 def test_failures_are_counted_per_address():
     failures = AuthFailures(per_minute=1, clock=Clock())
     assert failures.count("a") is None
@@ -24,13 +15,12 @@ def test_failures_are_counted_per_address():
     assert failures.count("b") is None
 
 
-def test_waiting_as_long_as_told_is_enough_and_not_much_too_long():
+def test_the_21st_failure_of_a_minute_waits_as_long_as_it_is_told_and_not_much_longer():
     clock = Clock()
     failures = AuthFailures(per_minute=20, clock=clock)
-    for _ in range(20):
-        failures.count("a")
+    assert [failures.count("a") for _ in range(20)] == [None] * 20
     wait_ms = failures.count("a")
-    assert wait_ms is not None
+    assert 0 < wait_ms <= 3001
     clock.now += wait_ms / 1000 - 0.01
     assert failures.count("a") is not None
     clock.now += 0.02

@@ -10,15 +10,14 @@ import pytest
 from django.db import OperationalError
 
 from tasks_app.api import task_views
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import batches, submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
+from tasks_app.models import CredentialQueue
 from tasks_app.telemetry import DATABASE_RETRIES
-from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
-from tests.tasks_app.api.callers import Answer, Caller
+from tests.tasks_app.api.callers import ABSENT, Answer, Caller
 from tests.tasks_app.concurrency import connect_outside
 from tests.tasks_app.factories import Tenant
 
@@ -33,6 +32,10 @@ def send(caller: Caller, *items: dict[str, Any]) -> Answer:
     return caller.post(PATH, {"items": list(items)})
 
 
+def numbered(caller: Caller, count: int) -> list[dict[str, Any]]:
+    return [item(caller, f"k-{n}") for n in range(count)]
+
+
 def statuses(answer: Answer) -> list[str]:
     return [result["status"] for result in answer.data["items"]]
 
@@ -42,14 +45,12 @@ def codes(answer: Answer) -> list[str | None]:
 
 
 def test_each_input_has_one_result_in_order_with_its_index_and_receipt(caller: Caller):
-    answer = send(caller, *(item(caller, f"k-{n}") for n in range(32))).expect(200)
-    assert [(result["index"], result["idempotency_key"]) for result in answer.data["items"]] == [
-        (n, f"k-{n}") for n in range(32)
-    ]
+    answer = send(caller, *numbered(caller, 32)).expect(200)
+    results = answer.data["items"]
+    assert [(result["index"], result["idempotency_key"]) for result in results] == [(n, f"k-{n}") for n in range(32)]
     assert statuses(answer) == ["ACCEPTED"] * 32
-    first = answer.data["items"][0]
-    assert set(first) == {"index", "idempotency_key", "status", "receipt"}
-    assert set(first["receipt"]) == {"task_id", "queue_id", "revision", "created_at", "deduplicated"}
+    assert set(results[0]) == {"index", "idempotency_key", "status", "receipt"}
+    assert set(results[0]["receipt"]) == {"task_id", "queue_id", "revision", "created_at", "deduplicated"}
     assert answer.data["summary"] == {"accepted": 32, "rejected": 0, "unknown": 0, "not_attempted": 0}
     created = [result["receipt"]["created_at"] for result in answer.data["items"]]
     assert created == sorted(created)
@@ -65,7 +66,7 @@ def test_a_batch_of_new_repeat_conflict_over_quota_and_malformed_gives_one_verdi
         item(caller, "new"),
         item(caller, "repeat"),
         item(caller, "conflict", payload={"n": 2}),
-        item(caller, "over quota", queue_id=full) | {"idempotency_key": "over-quota"},
+        item(caller, "over-quota", queue_id=full),
         item(caller, "malformed", handler=""),
     ]
     answer = send(caller, *items).expect(200)
@@ -76,30 +77,22 @@ def test_a_batch_of_new_repeat_conflict_over_quota_and_malformed_gives_one_verdi
     assert "Retry-After" not in answer.headers
     again = send(caller, *items).expect(200)
     assert (statuses(again), codes(again)) == (statuses(answer), codes(answer))
-    assert [again.data["items"][n]["receipt"]["task_id"] for n in (0, 1)] == [
-        answer.data["items"][n]["receipt"]["task_id"] for n in (0, 1)
-    ]
+    for n in (0, 1):
+        assert again.data["items"][n]["receipt"] == {**answer.data["items"][n]["receipt"], "deduplicated": True}
 
 
 def test_a_quota_refusal_of_an_item_carries_its_hint(caller: Caller, tenant: Tenant):
     factories.change_queue(tenant, max_unfinished=1)
     answer = send(caller, item(caller, "a"), item(caller, "b")).expect(200)
-    assert answer.data["items"][1] == {
-        "index": 1,
-        "idempotency_key": "b",
-        "status": "REJECTED",
-        "error": {
-            "code": "QUEUE_FULL",
-            "message": "queue unfinished task limit reached; retry later using the original identity",
-            "retry_after_ms": 1000,
-        },
-    }
+    message = "queue unfinished task limit reached; retry later using the original identity"
+    error = {"code": "QUEUE_FULL", "message": message, "retry_after_ms": 1000}
+    assert answer.data["items"][1] == {"index": 1, "idempotency_key": "b", "status": "REJECTED", "error": error}
     factories.set_quotas(tenant, max_unfinished=1)
     factories.change_queue(tenant, max_unfinished=None)
     assert send(caller, item(caller, "c")).data["items"][0]["error"]["code"] == "APPLICATION_FULL"
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("members", "code", "field"),
     [
         ({"handler": ""}, "INVALID_ARGUMENT", "items[1].task.handler"),
@@ -109,12 +102,8 @@ def test_a_quota_refusal_of_an_item_carries_its_hint(caller: Caller, tenant: Ten
         ({"available_at": "2999-01-01T00:00:00Z"}, "INVALID_ARGUMENT", "items[1].task.available_at"),
         ({"retry": {"mode": "SOMETIMES"}}, "INVALID_ARGUMENT", "items[1].task.retry.mode"),
         ({"payload": "x" * 262_145}, "PAYLOAD_TOO_LARGE", "items[1].task.payload"),
-        ({"queue_id": "0" * 32}, "NOT_FOUND", "queue_id"),
-        (
-            {"parent_task_id": "0" * 32, "parent_fencing_token": "1"},
-            "FAILED_PRECONDITION",
-            "parent_fencing_token",
-        ),
+        ({"queue_id": ABSENT}, "NOT_FOUND", "queue_id"),
+        ({"parent_task_id": ABSENT, "parent_fencing_token": "1"}, "FAILED_PRECONDITION", "parent_fencing_token"),
     ],
 )
 def test_a_semantic_refusal_is_the_item_s_own_and_the_others_go_on(
@@ -149,8 +138,7 @@ def test_a_structural_fault_of_any_item_refuses_the_whole_batch_and_nothing_is_w
 
 def test_a_duplicate_json_key_in_the_payload_of_one_item_refuses_the_whole_batch(caller: Caller):
     text = '{"items":[{"idempotency_key":"a","task":{"payload":{"k":1,"k":2}}}]}'
-    answer = caller.post(PATH, content=text).expect(400)
-    assert answer.fields == ["items[0].task.payload"]
+    assert caller.post(PATH, content=text).expect(400).fields == ["items[0].task.payload"]
 
 
 def test_the_idempotency_key_header_is_an_error(caller: Caller):
@@ -209,25 +197,22 @@ def test_an_unknown_outcome_stops_the_batch_and_what_committed_stays_accepted(
     error: Exception, caller: Caller, apart: None, monkeypatch: pytest.MonkeyPatch
 ):
     on_item(monkeypatch, "k-2", fail(error))
-    answer = send(caller, *(item(caller, f"k-{n}") for n in range(5))).expect(200)
+    answer = send(caller, *numbered(caller, 5)).expect(200)
     assert statuses(answer) == ["ACCEPTED", "ACCEPTED", "UNKNOWN", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
     assert codes(answer) == [None, None, "UNAVAILABLE", "BATCH_STOPPED", "BATCH_STOPPED"]
     assert answer.data["summary"] == {"accepted": 2, "rejected": 0, "unknown": 1, "not_attempted": 2}
     assert "Lost" not in answer.body.decode()
     assert len(factories.rows_of("orbit_task")) == 2
     monkeypatch.undo()
-    assert statuses(send(caller, *(item(caller, f"k-{n}") for n in range(5)))) == ["ACCEPTED"] * 5
+    assert statuses(send(caller, *numbered(caller, 5))) == ["ACCEPTED"] * 5
     assert len(factories.rows_of("orbit_task")) == 5
 
 
 def test_a_credential_revoked_midway_rejects_its_item_and_stops_the_rest(
     caller: Caller, tenant: Tenant, apart: None, monkeypatch: pytest.MonkeyPatch
 ):
-    def revoke() -> None:
-        unit(lambda tx: credentials.revoke_credential(tx, tenant.credential_id, actor=SYSTEM))
-
-    on_item(monkeypatch, "k-1", revoke)
-    answer = send(caller, *(item(caller, f"k-{n}") for n in range(4))).expect(200)
+    on_item(monkeypatch, "k-1", lambda: factories.revoke(tenant))
+    answer = send(caller, *numbered(caller, 4)).expect(200)
     assert statuses(answer) == ["ACCEPTED", "REJECTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
     assert codes(answer)[1] == "UNAUTHENTICATED"
 
@@ -237,13 +222,7 @@ def test_a_narrowed_scope_midway_refuses_the_item_and_goes_on(
 ):
     other = tenant.queue()
     caller = Caller.of(tenant, queue_ids=[tenant.queue_id, other])
-    credential = credentials.authenticate(str(caller.token)).credential_id
-
-    def narrow() -> None:
-        sql = "DELETE FROM orbit_credential_queue WHERE credential_id = %s AND queue_id = %s"
-        unit(lambda tx: tx.execute(sql, [credential, other]))
-
-    on_item(monkeypatch, "k-1", narrow)
+    on_item(monkeypatch, "k-1", CredentialQueue.objects.filter(queue_id=other).delete)
     answer = send(caller, *(item(caller, f"k-{n}", queue_id=other if n == 1 else tenant.queue_id) for n in range(3)))
     assert codes(answer.expect(200)) == [None, "PERMISSION_DENIED", None]
 
@@ -251,7 +230,7 @@ def test_a_narrowed_scope_midway_refuses_the_item_and_goes_on(
 def test_time_up_leaves_the_rest_unattempted(caller: Caller, apart: None, monkeypatch: pytest.MonkeyPatch):
     moments = iter([0.0, 1.0, 7.99, 8.0, 8.5])
     monkeypatch.setattr(task_views, "time", SimpleNamespace(monotonic=lambda: next(moments)))
-    answer = send(caller, *(item(caller, f"k-{n}") for n in range(5))).expect(200)
+    answer = send(caller, *numbered(caller, 5)).expect(200)
     assert statuses(answer) == ["ACCEPTED", "ACCEPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
 
 
@@ -273,7 +252,7 @@ def test_a_lock_that_somebody_holds_is_not_awaited_past_the_time_for_a_batch(
 
 def test_a_client_that_left_leaves_the_rest_unattempted(caller: Caller, apart: None):
     gone = iter([False, False, True])
-    body = {"items": [item(caller, f"k-{n}") for n in range(4)]}
+    body = {"items": numbered(caller, 4)}
     answer = caller.post(PATH, body, **{"orbit.client_gone": lambda: next(gone)}).expect(200)
     assert statuses(answer) == ["ACCEPTED", "ACCEPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]
 

@@ -1,11 +1,14 @@
-"""What all operations of the API share, walked in every way: credentials, envelope, order of refusals, tenants."""
+"""What all operations of the API share: credentials, envelope, order of refusals, tenants.
+
+Each rule is tried on every operation. The many ways to break it are tried on one, since `Endpoint` reads them for all.
+"""
 
 from __future__ import annotations
 
 import json
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -16,20 +19,19 @@ from tasks_app.api import authentication
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.errors import STATUS
 from tasks_app.api.openapi import operation_of
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import reads
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import OrbitError
 from tasks_app.limits import BATCH_BODY_BYTES_MAX, BODY_BYTES_MAX
+from tasks_app.models import Credential
 from tasks_app.states import Action
-from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
-from tests.tasks_app.api.callers import Answer, Caller
+from tests.tasks_app.api.callers import ABSENT, Answer, Caller
 from tests.tasks_app.api.routes import METHODS, endpoints, operations
 from tests.tasks_app.factories import Tenant, make_tenant
 
-ABSENT = "0" * 32
+NOTHING = {"task": ABSENT, "queue": ABSENT, "plan": ABSENT}
 
 
 @dataclass(frozen=True)
@@ -40,89 +42,50 @@ class Case:
     path: str
     action: Action
     success: int
-    body: Callable[[Caller], Any] | None = None
+    body: Callable[[Caller], Any] | dict[str, Any] | None = None
     key: str | None = None
 
     def __str__(self) -> str:
         return f"{self.method} {self.path}"
 
-    @property
-    def is_about_an_object(self) -> bool:
-        return "{" in self.path
-
-    def address(self, *, task: str = ABSENT, queue: str = ABSENT, plan: str = ABSENT) -> str:
-        return self.path.format(task=task, queue=queue, plan=plan)
-
-    def call(
-        self, caller: Caller, *, task: str = ABSENT, queue: str = ABSENT, plan: str = ABSENT, **more: Any
-    ) -> Answer:
-        body = self.body(caller) if self.body is not None else None
-        more = {"key": self.key, **more} if self.key else more
-        if "content" in more:
-            body = None
-        return caller.call(self.method, self.address(task=task, queue=queue, plan=plan), body, **more)
+    def call(self, caller: Caller, ids: dict[str, str] = NOTHING, **more: Any) -> Answer:
+        body = self.body(caller) if callable(self.body) else self.body
+        return caller.call(
+            self.method, self.path.format(**ids), None if "content" in more else body, **{"key": self.key, **more}
+        )
 
 
+def batch(caller: Caller) -> dict[str, Any]:
+    return {"items": [{"idempotency_key": "b", "task": caller.task_body()}]}
+
+
+def selection(caller: Caller) -> dict[str, Any]:
+    return {"queue_id": caller.tenant.queue_id, "limit": 500}
+
+
+LOOKED = {"revision": "1", "reason": "looked"}
 CASES = [
-    Case("POST", "/v1/tasks", Action.TASKS_SUBMIT, 201, lambda c: c.task_body(), key="k"),
-    Case(
-        "POST",
-        "/v1/tasks:batch",
-        Action.TASKS_SUBMIT,
-        200,
-        lambda c: {"items": [{"idempotency_key": "b", "task": c.task_body()}]},
-    ),
+    SUBMIT := Case("POST", "/v1/tasks", Action.TASKS_SUBMIT, 201, Caller.task_body, key="k"),
+    Case("POST", "/v1/tasks:batch", Action.TASKS_SUBMIT, 200, batch),
     Case("GET", "/v1/tasks", Action.TASKS_READ, 200),
-    Case("GET", "/v1/tasks/{task}", Action.TASKS_READ, 200),
-    Case("GET", "/v1/tasks/{task}/events", Action.TASKS_READ, 200),
-    Case("GET", "/v1/tasks/{task}/steps", Action.TASKS_READ, 200),
-    Case("GET", "/v1/tasks/{task}/logs", Action.TASKS_READ, 200),
-    Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, lambda c: {"name": "approved"}, key="k"),
-    Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, lambda c: {"revision": "1"}),
-    Case(
-        "POST",
-        "/v1/tasks/{task}:reconcile",
-        Action.TASKS_RECONCILE,
-        409,
-        lambda c: {"revision": "1", "decision": "RETRY", "reason": "looked"},
-    ),
-    Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, lambda c: {}, key="k"),
-    Case(
-        "POST",
-        "/v1/tasks:replay",
-        Action.TASKS_REPLAY,
-        200,
-        lambda c: {"queue_id": c.task_body()["queue_id"], "limit": 500},
-        key="k",
-    ),
-    Case(
-        "POST",
-        "/v1/tasks/{task}:dismiss",
-        Action.TASKS_REPLAY,
-        409,
-        lambda c: {"revision": "1", "reason": "looked"},
-    ),
+    *(Case("GET", "/v1/tasks/{task}" + part, Action.TASKS_READ, 200) for part in ("", "/events", "/steps", "/logs")),
+    Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, {"name": "approved"}, key="k"),
+    CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
+    Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),
+    Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
+    Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
+    Case("POST", "/v1/tasks/{task}:dismiss", Action.TASKS_REPLAY, 409, LOOKED),
     Case("GET", "/v1/events", Action.TASKS_READ, 200),
-    Case("POST", "/v1/queues", Action.QUEUES_MANAGE, 201, lambda c: {"name": "another"}),
-    Case("GET", "/v1/queues", Action.QUEUES_READ, 200),
-    Case("GET", "/v1/queues/{queue}", Action.QUEUES_READ, 200),
-    Case("PATCH", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 200, lambda c: {"revision": "1", "max_running": 3}),
+    Case("POST", "/v1/queues", Action.QUEUES_MANAGE, 201, {"name": "another"}),
+    *(Case("GET", "/v1/queues" + part, Action.QUEUES_READ, 200) for part in ("", "/{queue}", "/{queue}/stats")),
+    Case("PATCH", "/v1/queues/{queue}", Action.QUEUES_MANAGE, 200, {"revision": "1", "max_running": 3}),
     Case("POST", "/v1/queues/{queue}:pause", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/queues/{queue}:resume", Action.QUEUES_MANAGE, 200),
-    Case("GET", "/v1/queues/{queue}/stats", Action.QUEUES_READ, 200),
-    Case(
-        "POST",
-        "/v1/plans",
-        Action.PLANS_MANAGE,
-        201,
-        lambda c: {"name": "hourly", "definition": c.plan_definition()},
-    ),
+    Case("POST", "/v1/plans", Action.PLANS_MANAGE, 201, lambda c: {"name": "new", "definition": c.plan_definition()}),
     Case("GET", "/v1/plans", Action.PLANS_READ, 200),
-    Case("GET", "/v1/plans/{plan}", Action.PLANS_READ, 200),
+    *(Case("GET", "/v1/plans/{plan}" + part, Action.PLANS_READ, 200) for part in ("", "/versions", "/firings")),
     Case("POST", "/v1/plans/{plan}/versions", Action.PLANS_MANAGE, 201, lambda c: {"definition": c.plan_definition()}),
-    Case("GET", "/v1/plans/{plan}/versions", Action.PLANS_READ, 200),
-    Case("GET", "/v1/plans/{plan}/firings", Action.PLANS_READ, 200),
-    Case("POST", "/v1/plans/{plan}:activate", Action.PLANS_MANAGE, 200, lambda c: {"version": 1, "revision": "1"}),
+    Case("POST", "/v1/plans/{plan}:activate", Action.PLANS_MANAGE, 200, {"version": 1, "revision": "1"}),
     Case("POST", "/v1/plans/{plan}:pause", Action.PLANS_MANAGE, 200),
     Case("POST", "/v1/plans/{plan}:resume", Action.PLANS_MANAGE, 200),
     Case("POST", "/v1/plans/{plan}:trigger", Action.PLANS_MANAGE, 201, key="k"),
@@ -130,12 +93,10 @@ CASES = [
 WITH_A_BODY = [case for case in CASES if case.method in ("POST", "PATCH")]
 # What is refused changes nothing, so that all operations can be asked of the same rows.
 every_operation = in_turn("case", CASES)
-with_an_object = in_turn("case", [case for case in CASES if case.is_about_an_object])
+with_an_object = in_turn("case", [case for case in CASES if "{" in case.path])
 with_a_body = in_turn("case", WITH_A_BODY)
+accepted_and_refused = in_turn("case", [SUBMIT, CANCEL])  # for what the middleware does, whatever the view
 without_a_body = in_turn("case", [case for case in CASES if case.method == "GET"])
-
-
-# -- the table is whole
 
 
 def test_every_view_of_the_api_is_an_endpoint_and_every_method_of_it_is_declared():
@@ -147,7 +108,7 @@ def test_every_view_of_the_api_is_an_endpoint_and_every_method_of_it_is_declared
 
 
 def test_every_operation_of_this_app_is_in_the_table_with_its_action():
-    table = {(case.method, resolve(case.address()).route, case.action) for case in CASES}
+    table = {(case.method, resolve(case.path.format(**NOTHING)).route, case.action) for case in CASES}
     assert table == operations("tasks_app")
 
 
@@ -160,34 +121,40 @@ def task(tenant: Tenant) -> str:
 
 
 @pytest.fixture
-def things(tenant: Tenant, task: str) -> dict[str, str]:
+def things(caller: Caller) -> dict[str, str]:
+    return things_of(caller)
+
+
+def things_of(caller: Caller) -> dict[str, str]:
     """One of each that a path names."""
-    return things_of(tenant, task)
+    return {
+        "task": factories.submit(caller.tenant),
+        "queue": caller.tenant.queue_id,
+        "plan": caller.planned()["plan_id"],
+    }
 
 
-def things_of(tenant: Tenant, task: str) -> dict[str, str]:
-    return {"task": task, "queue": tenant.queue_id, "plan": Caller.of(tenant).planned()["plan_id"]}
-
-
-@pytest.mark.parametrize("case", CASES, ids=str)
-def test_the_right_action_alone_is_enough_and_the_answer_is_an_envelope(
-    case: Case, tenant: Tenant, things: dict[str, str]
-):
-    answer = case.call(Caller.of(tenant, actions=[case.action]), **things).expect(case.success)
+@every_operation
+def test_the_right_action_alone_is_enough_and_the_answer_is_an_envelope(case: Case, database: None):
+    tenant = make_tenant()
+    things = things_of(Caller(tenant.token, tenant)) if "{" in case.path else NOTHING
+    answer = case.call(Caller.of(tenant, actions=[case.action]), things).expect(case.success)
     assert set(answer.json) == {"request_id", "data" if answer.status < 400 else "error"}
     assert re.fullmatch("[0-9a-f]{32}", answer.json["request_id"])
     assert answer.headers["X-Request-Id"] == answer.json["request_id"]
     assert answer.headers["Content-Type"] == "application/json"
 
 
+def all_but(action: Action, tenant: Tenant) -> Caller:
+    return Caller.of(tenant, actions=[other for other in Action if other is not action])
+
+
 @every_operation
 def test_all_other_actions_together_are_not_enough(case: Case, tenant: Tenant, things: dict[str, str]):
+    caller = all_but(case.action, tenant)
     before = factories.snapshot()
-    caller = Caller.of(tenant, actions=[action for action in Action if action is not case.action])
-    answer = case.call(caller, **things).expect(403, "PERMISSION_DENIED")
-    assert answer.error["details"][0]["action"] == case.action
-    for table in ("orbit_task", "orbit_event", "orbit_queue", "orbit_idempotency_record"):
-        assert factories.snapshot()[table] == before[table]
+    assert case.call(caller, things).expect(403, "PERMISSION_DENIED").error["details"][0]["action"] == case.action
+    assert factories.snapshot() == before
 
 
 def stranger(tenant: Tenant, token: str | None = None) -> Caller:
@@ -198,55 +165,35 @@ def stranger(tenant: Tenant, token: str | None = None) -> Caller:
 
 @every_operation
 def test_no_credential_is_401_with_a_challenge_that_names_no_error(case: Case, tenant: Tenant, things: dict[str, str]):
-    answer = case.call(stranger(tenant), **things).expect(401, "UNAUTHENTICATED")
+    answer = case.call(stranger(tenant), things).expect(401, "UNAUTHENTICATED")
     assert answer.headers["WWW-Authenticate"] == "Bearer"
 
 
-WRONG_HEADERS = [
-    "Bearer orbit_wrong",
-    "Bearer ",
-    "Bearer",
-    "Basic dXNlcjpwYXNz",
-    "orbit_x",
-    "Bearer a b",
-    "Bearer é",
-    "",
-]
-
-
-@every_operation
-def test_a_wrong_credential_is_401_with_a_challenge(case: Case, tenant: Tenant, things: dict[str, str]):
-    caller = stranger(tenant)
-    for header in WRONG_HEADERS:
-        answer = case.call(caller, **things, HTTP_AUTHORIZATION=header)
-        assert answer.expect(401, "UNAUTHENTICATED").headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
+@in_turn("header", ["Bearer orbit_wrong", "Bearer ", "Bearer", "Basic dXNlcjpwYXNz", "x", "Bearer a b", "Bearer é", ""])
+def test_a_wrong_credential_is_401_with_a_challenge(header: str, tenant: Tenant):
+    answer = SUBMIT.call(stranger(tenant), HTTP_AUTHORIZATION=header)
+    assert answer.expect(401, "UNAUTHENTICATED").headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
 
 
 @pytest.fixture
-def refused(tenant: Tenant) -> list[Caller]:
-    """One whose credential was revoked, one whose credential has expired, one who never had any."""
-    revoked, expired = Caller.of(tenant), Caller.of(tenant)
-    revoked_id = credentials.authenticate(str(revoked.token)).credential_id
-    unit(lambda tx: credentials.revoke_credential(tx, revoked_id, actor=SYSTEM))
-    expire(expired)
-    return [revoked, expired, Caller("orbit_" + "x" * 43, tenant)]
+def refused(database: None) -> list[Tenant]:
+    """One whose credential was revoked, one whose credential has expired, one whose token was never issued."""
+    revoked, expired = make_tenant(), make_tenant()
+    factories.revoke(revoked)
+    Credential.objects.filter(pk=expired.credential_id).update(created_at=1, expires_at=2)
+    return [revoked, expired, replace(expired, token="orbit_" + "x" * 43)]
 
 
 @every_operation
-def test_a_revoked_or_expired_credential_is_like_one_that_never_was(
-    case: Case, refused: list[Caller], things: dict[str, str]
-):
-    authentication.failures.cache_clear()
-    answers = [case.call(caller, **things) for caller in refused]
-    assert len({(answer.status, answer.code, answer.error["message"]) for answer in answers}) == 1
-    assert answers[0].status == 401
+def test_a_revoked_or_expired_credential_is_like_one_that_never_was(case: Case, refused: list[Tenant]):
+    answers = [case.call(stranger(tenant, tenant.token)).expect(401, "UNAUTHENTICATED") for tenant in refused]
+    assert answers[0].error == answers[1].error == answers[2].error
 
 
 @pytest.mark.parametrize("members", [{}, {"handler": 5}], ids=["sound", "malformed"])
 def test_a_credential_that_just_submitted_is_401_at_once_when_it_is_revoked(caller: Caller, members: dict[str, Any]):
     caller.submit(key="before").expect(201)
-    revoked_id = credentials.authenticate(str(caller.token)).credential_id
-    unit(lambda tx: credentials.revoke_credential(tx, revoked_id, actor=SYSTEM))
+    factories.revoke(caller.tenant)
     for _ in range(2):
         answer = caller.submit(key="after", **members).expect(401, "UNAUTHENTICATED")
         assert answer.headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
@@ -257,12 +204,6 @@ def test_a_credential_that_ends_during_its_request_is_401_with_a_challenge(calle
     monkeypatch.setattr(credentials, "authenticate", lambda token: tenant.principal)  # as it was a moment ago
     answer = caller.post("/v1/queues", {"name": "late"}).expect(401, "UNAUTHENTICATED")
     assert answer.headers["WWW-Authenticate"] == 'Bearer error="invalid_token"'
-
-
-def expire(caller: Caller) -> None:
-    credential = credentials.authenticate(str(caller.token)).credential_id
-    sql = "UPDATE orbit_credential SET created_at = 1, expires_at = 2 WHERE credential_id = %s"
-    unit(lambda tx: tx.execute(sql, [credential]))
 
 
 def test_the_scheme_of_the_credential_is_read_in_any_case_and_a_second_header_is_refused(caller: Caller):
@@ -289,27 +230,20 @@ def test_past_20_failures_a_minute_failing_requests_hear_429_and_a_valid_credent
 
 @pytest.fixture
 def their_things(foreign_caller: Caller) -> dict[str, str]:
-    assert foreign_caller.tenant is not None
-    return things_of(foreign_caller.tenant, factories.submit(foreign_caller.tenant))
+    return things_of(foreign_caller)
 
 
 @with_an_object
 def test_an_object_of_another_namespace_does_not_exist(case: Case, caller: Caller, their_things: dict[str, str]):
-    foreign = case.call(caller, **their_things).expect(404, "NOT_FOUND")
+    foreign = case.call(caller, their_things).expect(404, "NOT_FOUND")
     absent = case.call(caller).expect(404, "NOT_FOUND")
     assert foreign.error == absent.error
-    assert varying(foreign) == varying(absent)
-
-
-def varying(answer: Answer) -> dict[str, str]:
-    return {name: value for name, value in answer.headers.items() if name != "X-Request-Id"}
+    assert {**foreign.headers, "X-Request-Id": ""} == {**absent.headers, "X-Request-Id": ""}
 
 
 @with_an_object
 def test_an_object_in_a_queue_outside_the_scope_is_403_by_id(case: Case, tenant: Tenant, things: dict[str, str]):
-    other = tenant.queue()
-    caller = Caller.of(tenant, queue_ids=[other])
-    case.call(caller, **things).expect(403, "PERMISSION_DENIED")
+    case.call(Caller.of(tenant, queue_ids=[tenant.queue()]), things).expect(403, "PERMISSION_DENIED")
 
 
 def test_what_is_outside_the_scope_is_left_out_of_lists_and_feeds(tenant: Tenant, task: str):
@@ -330,52 +264,28 @@ def test_lists_show_nothing_of_another_namespace(caller: Caller, foreign_caller:
 
 @with_an_object
 def test_a_malformed_id_in_a_path_is_400(case: Case, caller: Caller):
-    for malformed in ("x", "0" * 31, "0" * 33, "A" * 32, "g" * 32, "0" * 31 + "%00"):
-        case.call(caller, task=malformed, queue=malformed, plan=malformed).expect(400, "INVALID_ARGUMENT")
+    for malformed in ("x", "0" * 31, "0" * 33, "A" * 32, "g" * 32, "0" * 31 + "%00") if case is CANCEL else ("x",):
+        case.call(caller, dict.fromkeys(NOTHING, malformed)).expect(400, "INVALID_ARGUMENT")
 
 
-# -- order of refusals: each request breaks this rule and all that are judged after it
-
-
-@with_a_body
-def test_a_wrong_method_comes_before_a_missing_credential(case: Case, tenant: Tenant):
-    caller = Caller(None, tenant)
-    answer = caller.call("DELETE", case.address(), content="x", content_type="text/plain")
-    answer.expect(405, "METHOD_NOT_ALLOWED")
+# -- order of refusals
 
 
 @with_a_body
-def test_a_body_too_large_comes_before_a_missing_credential(case: Case, tenant: Tenant):
+def test_of_the_rules_that_a_request_breaks_the_first_is_reported(case: Case, caller: Caller, tenant: Tenant):
+    """Each request breaks one rule and all that are checked after it."""
     limit = BATCH_BODY_BYTES_MAX if case.path.endswith(":batch") else BODY_BYTES_MAX
-    caller = stranger(tenant)
-    case.call(caller, content="x" * (limit + 1), content_type="text/plain").expect(413, "PAYLOAD_TOO_LARGE")
-    case.call(caller, content="x" * limit, content_type="text/plain").expect(401)
+    malformed = dict.fromkeys(NOTHING, "x")
 
+    def send(sender: Caller, length: int, case: Case = case) -> Answer:
+        return case.call(sender, malformed, content="{" * length, content_type="text/plain")
 
-@with_a_body
-def test_a_missing_credential_comes_before_everything_about_the_request(case: Case, tenant: Tenant):
-    case.call(
-        stranger(tenant), **dict.fromkeys(("task", "queue", "plan"), "x"), content="{", content_type="text/plain"
-    ).expect(401)
-
-
-@with_a_body
-def test_a_missing_action_comes_before_the_media_type(case: Case, tenant: Tenant):
-    caller = Caller.of(tenant, actions=[action for action in Action if action is not case.action])
-    case.call(caller, **dict.fromkeys(("task", "queue", "plan"), "x"), content="{", content_type="text/plain").expect(
-        403
-    )
-
-
-@with_a_body
-def test_the_media_type_comes_before_what_is_malformed(case: Case, caller: Caller):
-    answer = case.call(caller, **dict.fromkeys(("task", "queue", "plan"), "x"), content="{", content_type="text/plain")
-    assert answer.expect(415, "UNSUPPORTED_MEDIA_TYPE").headers["Accept"] == "application/json"
-
-
-@with_a_body
-def test_what_is_malformed_comes_before_the_object(case: Case, caller: Caller):
-    case.call(caller, content='{"unknown": 1}').expect(400)
+    send(stranger(tenant), 1, replace(case, method="DELETE")).expect(405, "METHOD_NOT_ALLOWED")
+    send(stranger(tenant), limit + 1).expect(413, "PAYLOAD_TOO_LARGE")
+    send(stranger(tenant), limit).expect(401, "UNAUTHENTICATED")
+    send(all_but(case.action, tenant), 1).expect(403, "PERMISSION_DENIED")
+    assert send(caller, 1).expect(415, "UNSUPPORTED_MEDIA_TYPE").headers["Accept"] == "application/json"
+    case.call(caller, content='{"unknown": 1}').expect(400, "INVALID_ARGUMENT")  # not 404
 
 
 @in_turn(
@@ -416,24 +326,14 @@ def test_a_key_that_stands_for_something_else_comes_last(caller: Caller, tenant:
 # -- bodies
 
 
-OTHER_MEDIA_TYPES = [
-    None,
-    "text/json",
-    "application/json; charset=latin-1",
-    "application/json; charset=utf-16",
-    "application/json; version=1",
-    "application/json;",
-    "application/json, application/json",
-    "application/vnd.api+json",
-    "multipart/form-data; boundary=x",
-    "application/x-www-form-urlencoded",
-]
+NOT_QUITE_JSON = ("; charset=latin-1", "; charset=utf-16", "; version=1", ";", ", application/json")
+FORMS = ("multipart/form-data; boundary=x", "application/x-www-form-urlencoded")
+OTHER_TYPES = (None, "text/json", "application/vnd.api+json", *FORMS)
 
 
-@with_a_body
-def test_another_media_type_is_415(case: Case, caller: Caller):
-    for content_type in OTHER_MEDIA_TYPES:
-        case.call(caller, content="{}", content_type=content_type).expect(415, "UNSUPPORTED_MEDIA_TYPE")
+@in_turn("content_type", [*OTHER_TYPES, *("application/json" + end for end in NOT_QUITE_JSON)])
+def test_another_media_type_is_415(content_type: str | None, caller: Caller):
+    SUBMIT.call(caller, content="{}", content_type=content_type).expect(415, "UNSUPPORTED_MEDIA_TYPE")
 
 
 def test_json_in_utf_8_is_accepted_in_any_case(caller: Caller):
@@ -441,11 +341,9 @@ def test_json_in_utf_8_is_accepted_in_any_case(caller: Caller):
         caller.post("/v1/queues", {"name": written}, content_type=f"application/{written}").expect(201)
 
 
-@with_a_body
-def test_any_content_encoding_is_415(case: Case, caller: Caller):
-    for encoding in ("gzip", "identity", ""):
-        answer = case.call(caller, content="{}", HTTP_CONTENT_ENCODING=encoding)
-        assert answer.expect(415).fields == ["Content-Encoding"]
+@in_turn("encoding", ["gzip", "identity", ""])
+def test_any_content_encoding_is_415(encoding: str, caller: Caller):
+    assert SUBMIT.call(caller, HTTP_CONTENT_ENCODING=encoding).expect(415).fields == ["Content-Encoding"]
 
 
 @without_a_body
@@ -455,55 +353,43 @@ def test_get_takes_no_body(case: Case, caller: Caller):
 
 @with_a_body
 def test_the_body_is_an_object(case: Case, caller: Caller):
-    for content in ("[]", "null", '"x"', "1", "true"):
+    for content in ("[]", "null", '"x"', "1", "true") if case in (SUBMIT, CANCEL) else ("null",):
         case.call(caller, content=content).expect(400, "INVALID_ARGUMENT")
 
 
-@pytest.mark.parametrize("case", WITH_A_BODY, ids=str)
-def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(
-    case: Case, caller: Caller, tenant: Tenant, things: dict[str, str]
-):
+@with_a_body
+def test_an_action_whose_fields_are_all_optional_takes_an_empty_object_or_nothing(case: Case, caller: Caller, things):
     optional = case.path.endswith((":pause", ":resume", "}:replay", ":trigger"))
     for content in (None, "{}"):
-        answer = case.call(caller, **things, content=content, key=f"k-{content}")
-        answer.expect(case.success if optional else 400)
+        case.call(caller, things, content=content, key=case.key and f"k-{content}").expect(
+            case.success if optional else 400
+        )
 
 
-NO_STRICT_JSON = [
-    b"\xef\xbb\xbf{}",
-    b'{"a": "\xff"}',
-    b'{"a": "\\ud800"}',
-    b'{"a": NaN}',
-    b"{} {}",
-    b'{"a": 1, "a": 2}',
-    b"[" * 100_000,
-    b"{",
-    b" ",
-]
+NO_STRICT_JSON = [b"\xef\xbb\xbf{}", b'{"a": "\xff"}', b'{"a": "\\ud800"}', b'{"a": NaN}', b"{} {}", b"{", b" "]
 
 
 @with_a_body
-def test_what_is_no_strict_json_is_400_at_every_door(case: Case, caller: Caller):
-    for content in NO_STRICT_JSON:
+def test_what_is_no_strict_json_is_400(case: Case, caller: Caller):
+    for content in [b'{"a": 1, "a": 2}', *([*NO_STRICT_JSON, b"[" * 100_000] if case is SUBMIT else [])]:
         case.call(caller, content=content).expect(400, "INVALID_ARGUMENT")
 
 
 @every_operation
-def test_an_unknown_query_parameter_is_400(case: Case, caller: Caller, tenant: Tenant, things: dict[str, str]):
-    answer = case.call(caller, **things, QUERY_STRING="surprise=1")
-    assert answer.expect(400).fields == ["surprise"]
+def test_an_unknown_query_parameter_is_400(case: Case, caller: Caller, things: dict[str, str]):
+    assert case.call(caller, things, QUERY_STRING="surprise=1").expect(400).fields == ["surprise"]
 
 
 # -- the envelope
 
 
-@every_operation
+@accepted_and_refused
 def test_a_client_s_own_request_id_is_not_adopted(case: Case, caller: Caller):
     answer = case.call(caller, HTTP_X_REQUEST_ID="mine")
     assert answer.headers["X-Request-Id"] == answer.json["request_id"] != "mine"
 
 
-@every_operation
+@accepted_and_refused
 def test_a_valid_traceparent_is_continued_and_an_invalid_one_is_ignored(case: Case, caller: Caller):
     trace, span = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
     answer = case.call(caller, HTTP_TRACEPARENT=f"00-{trace}-{span}-01")
@@ -514,7 +400,7 @@ def test_a_valid_traceparent_is_continued_and_an_invalid_one_is_ignored(case: Ca
 
 
 @without_a_body
-def test_head_is_get_without_its_body(case: Case, caller: Caller, tenant: Tenant, things: dict[str, str]):
+def test_head_is_get_without_its_body(case: Case, caller: Caller, things: dict[str, str]):
     path = case.path.format(**things)
     got, head = caller.get(path).expect(200), caller.call("HEAD", path)
     assert (head.status, head.body) == (200, b"")
@@ -527,28 +413,15 @@ def test_a_method_that_the_path_does_not_know_is_405_with_those_it_knows(path: s
     known = {case.method for case in CASES if case.path == path}
     known |= {"HEAD"} if "GET" in known else set()
     for method in {"GET", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "BREW"} - known:
-        answer = caller.call(method, path.format(task=ABSENT, queue=ABSENT, plan=ABSENT)).expect(
-            405, "METHOD_NOT_ALLOWED"
-        )
+        answer = caller.call(method, path.format(**NOTHING)).expect(405, "METHOD_NOT_ALLOWED")
         assert set(answer.headers["Allow"].split(", ")) == known
 
 
 @in_turn("method", ["GET", "POST", "OPTIONS"])
 def test_every_path_under_v1_answers_in_the_envelope(method: str, caller: Caller):
-    for path in (
-        "/v1",
-        "/v1/",
-        "/v1/nothing",
-        "/v1/tasks/",
-        "/v1/tasks:unknown",
-        f"/v1/tasks/{ABSENT}:frobnicate",
-        f"/v1/tasks/{ABSENT}/unknown",
-        f"/v1/queues/{ABSENT}/",
-        "/v1/../admin/",
-        "/v1/é",
-        "/v1/%00",
-        "/v1/tasks%2Fx/y",
-    ):
+    unknown = (f"/v1/tasks/{ABSENT}:frobnicate", f"/v1/tasks/{ABSENT}/unknown", f"/v1/queues/{ABSENT}/")
+    odd = ("/v1/../admin/", "/v1/é", "/v1/%00", "/v1/tasks%2Fx/y")
+    for path in ("/v1", "/v1/", "/v1/nothing", "/v1/tasks/", "/v1/tasks:unknown", *unknown, *odd):
         for client in (caller, Caller(None, caller.tenant)):
             answer = client.call(method, path).expect(404, "NOT_FOUND")
             assert answer.headers["X-Request-Id"] == answer.json["request_id"]
@@ -558,7 +431,7 @@ def test_the_address_of_a_verb_may_be_escaped(caller: Caller, task: str):
     caller.post(f"/v1/tasks/{task}%3Acancel", {"revision": "1"}).expect(200)
 
 
-@every_operation
+@accepted_and_refused
 def test_a_host_that_is_not_served_is_400_in_the_envelope(case: Case, caller: Caller):
     answer = case.call(caller, HTTP_HOST="evil.example").expect(400, "INVALID_ARGUMENT")
     assert "evil" not in answer.body.decode()

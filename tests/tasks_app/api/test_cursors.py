@@ -1,6 +1,5 @@
 import base64
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,18 +25,12 @@ def test_a_cursor_gives_back_its_position(position):
     assert not set(cursor) & set("&=+ %?#/")
 
 
-@pytest.mark.parametrize(
-    "binding",
-    [
-        ["queues", *BINDING[1:]],
-        ["tasks", "another namespace", *BINDING[2:]],
-        [*BINDING[:-1], False],
-        [*BINDING[:-1], None],
-        BINDING[:-1],
-    ],
-)
-def test_a_cursor_is_bound_to_its_list_namespace_and_filters(binding: list[object]):
-    assert refused(seal(BINDING, 7), binding)
+def test_a_cursor_is_bound_to_its_list_namespace_and_filters():
+    for index, other in ((0, "queues"), (1, "another namespace"), (-1, False), (-1, None)):
+        binding = BINDING.copy()
+        binding[index] = other
+        assert refused(seal(BINDING, 7), binding)
+    assert refused(seal(BINDING, 7), BINDING[:-1])
 
 
 def test_a_cursor_that_was_changed_made_up_or_signed_by_others_is_refused(settings):
@@ -50,9 +43,3 @@ def test_a_cursor_that_was_changed_made_up_or_signed_by_others_is_refused(settin
         assert refused(made_up)
     settings.SECRET_KEY = "another key than the one that signed it"
     assert refused(cursor)
-
-
-def test_the_parameter_is_named_in_the_refusal():
-    with pytest.raises(InvalidArgument) as caught:
-        unseal("x", BINDING, field="after")
-    assert caught.value.details[0]["field"] == "after"

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 
-import pytest
-
 from orbit_project.serving import long_polls
 from tasks_app.api import waits
-from tasks_app.transactions import unit
+from tasks_app.models import Event
+from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
 from tests.tasks_app.factories import Tenant
@@ -22,12 +21,6 @@ def types(answer: Answer) -> list[object]:
     return [event["type"] for event in items(answer)]
 
 
-def forget_event(task_id: str) -> None:
-    """Its events lose their ids, as if retention had pruned them and others stood in their places."""
-    sql = "UPDATE orbit_event SET event_id = %s WHERE task_id = %s"
-    unit(lambda tx: tx.execute(sql, ["f" * 32, task_id]))
-
-
 # -- of one task
 
 
@@ -35,7 +28,7 @@ def test_the_events_of_a_task_tell_its_life_oldest_first(caller: Caller, tenant:
     task_id = factories.submit(tenant, priority=3)
     factories.submit(tenant)
     factories.finish(factories.run_one(tenant))
-    events = items(caller.get(f"/v1/tasks/{task_id}/events"))
+    events = caller.items(f"/v1/tasks/{task_id}/events")
     assert [event["type"] for event in events] == ["ACCEPTED", "STARTED", "SUCCEEDED"]
     assert [event["revision"] for event in events] == ["1", "2", "3"]
     assert [event["state"] for event in events] == ["READY", "RUNNING", "SUCCEEDED"]
@@ -69,12 +62,7 @@ def test_the_feed_has_what_has_its_place_in_order_and_says_where_to_go_on_at_its
     answer = caller.get(f"/v1/events?after={first['next_cursor']}")
     assert types(answer) == ["ACCEPTED", "STARTED", "SUCCEEDED"]
     assert {event["task_id"] for event in items(answer)} == {task_id}
-    assert items(caller.get(f"/v1/events?after={answer.data['next_cursor']}")) == []
-
-
-def test_missing_after_starts_at_the_oldest_kept(caller: Caller, tenant: Tenant):
-    factories.submit(tenant)
-    assert types(caller.get("/v1/events")) == ["ACCEPTED"]
+    assert caller.items(f"/v1/events?after={answer.data['next_cursor']}") == []
 
 
 def test_a_reader_that_follows_the_cursors_sees_every_event_once(caller: Caller, tenant: Tenant):
@@ -92,33 +80,34 @@ def test_a_reader_that_follows_the_cursors_sees_every_event_once(caller: Caller,
 def test_the_cursor_of_an_event_goes_on_behind_it(caller: Caller, tenant: Tenant):
     for _ in range(3):
         factories.submit(tenant)
-    events = items(caller.get("/v1/events"))
-    assert items(caller.get(f"/v1/events?after={events[0]['cursor']}")) == events[1:]
+    events = caller.items("/v1/events")
+    assert caller.items(f"/v1/events?after={events[0]['cursor']}") == events[1:]
 
 
 def test_an_event_has_one_cursor_in_the_feed_and_in_the_list_of_its_task(caller: Caller, tenant: Tenant):
     task_id = factories.submit(tenant)
-    in_the_feed = items(caller.get("/v1/events"))
-    assert items(caller.get(f"/v1/tasks/{task_id}/events")) == in_the_feed
+    in_the_feed = caller.items("/v1/events")
+    assert [event["type"] for event in in_the_feed] == ["ACCEPTED"], "without `after` it starts at the oldest kept"
+    assert caller.items(f"/v1/tasks/{task_id}/events") == in_the_feed
 
 
 def test_the_cursor_of_an_event_without_a_place_passes_nothing_over(caller: Caller, tenant: Tenant):
     earlier = factories.submit(tenant)
     caller.get("/v1/events").expect(200)
     task_id = factories.submit(tenant)
-    (event,) = items(caller.get(f"/v1/tasks/{task_id}/events"))
+    (event,) = caller.items(f"/v1/tasks/{task_id}/events")
     late = factories.submit(tenant)
-    behind = {item["task_id"] for item in items(caller.get(f"/v1/events?after={event['cursor']}"))}
+    behind = {item["task_id"] for item in caller.items(f"/v1/events?after={event['cursor']}")}
     assert late in behind
     assert earlier not in behind
 
 
 def test_the_cursor_of_an_event_that_is_no_longer_kept_starts_at_the_oldest_kept(caller: Caller, tenant: Tenant):
     task_id = factories.submit(tenant)
-    (event,) = items(caller.get(f"/v1/tasks/{task_id}/events"))
-    kept = items(caller.get("/v1/events"))
-    forget_event(task_id)
-    assert len(items(caller.get(f"/v1/events?after={event['cursor']}"))) == len(kept)
+    (event,) = caller.items(f"/v1/tasks/{task_id}/events")
+    kept = caller.items("/v1/events")
+    Event.objects.update(event_id="f" * 32)  # as if retention had pruned it and another stood in its place
+    assert len(caller.items(f"/v1/events?after={event['cursor']}")) == len(kept)
 
 
 def test_a_page_of_a_confined_reader_goes_on_behind_what_it_may_not_see(tenant: Tenant):
@@ -134,9 +123,7 @@ def test_a_page_of_a_confined_reader_goes_on_behind_what_it_may_not_see(tenant: 
     assert rest.data["next_cursor"] == page.data["next_cursor"]
 
 
-@pytest.mark.parametrize(
-    "query", ["after=", "after=x", "cursor=x", "limit=0", "limit=201", "wait_ms=30001", "state=READY"]
-)
+@in_turn("query", ["after=", "after=x", "cursor=x", "limit=0", "limit=201", "wait_ms=30001", "state=READY"])
 def test_a_parameter_that_breaks_a_rule_is_400(query: str, caller: Caller):
     assert caller.get(f"/v1/events?{query}").expect(400).fields == [query.split("=")[0]]
 
@@ -153,15 +140,10 @@ def test_an_empty_page_is_kept_back_and_a_full_one_is_not(caller: Caller, tenant
     assert waits.HEADER not in full.headers
     path = f"/v1/events?wait_ms=5000&after={full.data['next_cursor']}"
     held = caller.get(path, **node)
-    assert json.loads(held.headers[waits.HEADER]) == {
-        "kind": "events",
-        "namespace_id": tenant.namespace_id,
-        "position": 1,
-        "wait_ms": 5000,
-    }
+    wait = json.loads(held.headers[waits.HEADER])
+    assert wait == {"kind": "events", "namespace_id": tenant.namespace_id, "position": 1, "wait_ms": 5000}
     assert long_polls.parse_wait(held.headers[waits.HEADER]).key == ("events", tenant.namespace_id)
     factories.submit(tenant)
-    wait = json.loads(held.headers[waits.HEADER])
     woken = caller.get(path, **node, **{waits.ENVIRON_WAIT: {**wait, "final": False}})
     assert types(woken) == ["ACCEPTED"]
     assert waits.HEADER not in woken.headers

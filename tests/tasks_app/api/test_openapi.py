@@ -5,23 +5,21 @@ from __future__ import annotations
 import re
 from typing import Any
 
-import pytest
 from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
 from tasks_app import submission_request
 from tasks_app.api.openapi import operation_of
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
+from tests.support.in_turn import in_turn
 from tests.tasks_app.api.openapi_conformance import document
-from tests.tasks_app.api.test_common_rules import endpoints
+from tests.tasks_app.api.routes import endpoints, operations
 from workers_app.protocol.schema import worker_schema
 
 OPERATIONS = [
     (path, method, operation) for path, methods in document()["paths"].items() for method, operation in methods.items()
 ]
-every_operation = pytest.mark.parametrize(
-    ("path", "method", "operation"), OPERATIONS, ids=[f"{method} {path}" for path, method, _ in OPERATIONS]
-)
+every_operation = in_turn(("path", "method", "operation"), OPERATIONS)
 
 
 def test_the_document_is_openapi_3_1_and_valid():
@@ -45,12 +43,7 @@ def test_generated_types_begin_with_tasks_and_hide_no_type_of_the_language():
 
 
 def test_every_method_of_every_endpoint_is_in_the_document():
-    served = {
-        (re.sub(r"<\w+:(\w+)>", r"{\1}", f"/{route}"), method)
-        for route, view in endpoints()
-        for method in ("get", "post", "put", "patch", "delete")
-        if operation_of(view, method) is not None
-    }
+    served = {(re.sub(r"<\w+:(\w+)>", r"{\1}", f"/{route}"), method.lower()) for method, route, _ in operations("")}
     assert served <= {(path, method) for path, method, _ in OPERATIONS}
 
 

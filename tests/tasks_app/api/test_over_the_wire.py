@@ -4,34 +4,33 @@ from __future__ import annotations
 
 import http.client
 import json
-import threading
 import time
-from typing import Any
-from urllib.parse import urlsplit
 
-from tests.support.api import Answer, Api
+import httpx2
+
+from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit
+from tests.tasks_app.concurrency import Actor, beside
 
 LONG_MS = 25_000  # longer than any of these tests may last
 
 
-def in_background(act: Any) -> tuple[threading.Thread, list[Answer]]:
-    answers: list[Answer] = []
-    thread = threading.Thread(target=lambda: answers.append(act()), daemon=True)
-    thread.start()
-    return thread, answers
+def held_back(api: Api, path: str) -> Actor:
+    """A long poll that has had no answer for half a second."""
+    waiting = beside(lambda: api.get(f"{path}wait_ms={LONG_MS}").expect(200))
+    waiting.join(0.5)
+    assert waiting.is_alive()
+    return waiting
 
 
-def test_a_wait_for_a_task_is_answered_when_it_changes_and_not_before(orbit_server: RunningOrbit, api: Api):
+def test_a_wait_for_a_task_is_answered_when_it_changes_and_not_before(api: Api):
     task_id = api.submit(api.make_queue()["queue_id"]).expect(201).data["task"]["task_id"]
-    with Api(orbit_server.url, orbit_server.aged.token) as waiting:
-        thread, answers = in_background(lambda: waiting.get(f"/v1/tasks/{task_id}?wait_ms={LONG_MS}"))
-        thread.join(0.7)
-        assert not answers
-        api.post(f"/v1/tasks/{task_id}:cancel", {"revision": "1"}).expect(200)
-        thread.join(20)
-    assert answers[0].expect(200).data["task"]["state"] == "CANCELED"
-    assert "x-orbit-wait" not in answers[0].headers
+    waiting = held_back(api, f"/v1/tasks/{task_id}?")
+    api.post(f"/v1/tasks/{task_id}:cancel", {"revision": "1"}).expect(200)
+    waiting.join(20)
+    assert not waiting.is_alive()
+    assert waiting.result().data["task"]["state"] == "CANCELED"
+    assert "x-orbit-wait" not in waiting.result().headers
 
 
 def test_a_wait_whose_time_is_up_is_answered_with_the_current_state(api: Api):
@@ -42,16 +41,13 @@ def test_a_wait_whose_time_is_up_is_answered_with_the_current_state(api: Api):
     assert answer.data["task"]["revision"] == "1"
 
 
-def test_a_wait_at_the_end_of_the_feed_is_answered_by_the_next_event(orbit_server: RunningOrbit, api: Api):
+def test_a_wait_at_the_end_of_the_feed_is_answered_by_the_next_event(api: Api):
     queue_id = api.make_queue()["queue_id"]
-    after = end_of_feed(api)
-    with Api(orbit_server.url, orbit_server.aged.token) as waiting:
-        thread, answers = in_background(lambda: waiting.get(f"/v1/events?after={after}&wait_ms={LONG_MS}"))
-        thread.join(0.5)
-        assert not answers
-        task_id = api.submit(queue_id).expect(201).data["task"]["task_id"]
-        thread.join(20)
-    assert task_id in {event["task_id"] for event in answers[0].expect(200).data["items"]}
+    waiting = held_back(api, f"/v1/events?after={end_of_feed(api)}&")
+    task_id = api.submit(queue_id).expect(201).data["task"]["task_id"]
+    waiting.join(20)
+    assert not waiting.is_alive()
+    assert task_id in {event["task_id"] for event in waiting.result().data["items"]}
 
 
 def end_of_feed(api: Api) -> str:
@@ -64,8 +60,7 @@ def end_of_feed(api: Api) -> str:
 
 
 def test_head_carries_the_length_of_a_body_that_does_not_come(orbit_server: RunningOrbit):
-    place = urlsplit(orbit_server.url)
-    connection = http.client.HTTPConnection(str(place.hostname), place.port, timeout=20)
+    connection = http.client.HTTPConnection("127.0.0.1", orbit_server.server.port, timeout=20)
     headers = {"Authorization": f"Bearer {orbit_server.aged.token}"}
     for path in ("/v1/queues", "/v1/openapi.json"):
         connection.request("HEAD", path, headers=headers)
@@ -78,20 +73,7 @@ def test_head_carries_the_length_of_a_body_that_does_not_come(orbit_server: Runn
     connection.close()
 
 
-def test_an_idempotency_key_that_comes_twice_is_400(orbit_server: RunningOrbit, api: Api):
-    place = urlsplit(orbit_server.url)
-    connection = http.client.HTTPConnection(str(place.hostname), place.port, timeout=20)
-    connection.putrequest("POST", "/v1/tasks")
-    for name, value in (
-        ("Authorization", f"Bearer {orbit_server.aged.token}"),
-        ("Content-Type", "application/json"),
-        ("Content-Length", "2"),
-        ("Idempotency-Key", "a"),
-        ("Idempotency-Key", "a"),
-    ):
-        connection.putheader(name, value)
-    connection.endheaders(b"{}")
-    answer = connection.getresponse()
-    assert answer.status == 400
-    assert json.loads(answer.read())["error"]["details"][0]["field"] == "Idempotency-Key"
-    connection.close()
+def test_an_idempotency_key_that_comes_twice_is_400(api: Api):
+    headers = [("Authorization", f"Bearer {api.token}"), ("Idempotency-Key", "a"), ("Idempotency-Key", "a")]
+    answer = httpx2.post(f"{api.url}/v1/tasks", json={}, headers=headers, trust_env=False)
+    assert (answer.status_code, answer.json()["error"]["details"][0]["field"]) == (400, "Idempotency-Key")

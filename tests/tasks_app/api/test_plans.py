@@ -4,43 +4,43 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
-from django.db import connection
 
 from tasks_app import limits
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.instants import format_rfc3339, parse_rfc3339
-from tasks_app.models import Plan
+from tasks_app.models import Plan, PlanVersion
 from tests.support.in_turn import in_turn
-from tests.tasks_app.api.callers import Answer, Caller
+from tests.tasks_app.api.callers import ABSENT, Answer, Caller
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant, change_queue, rows_of, set_quotas
 from tests.tasks_app.test_plans import SECOND, come_due
 
-ABSENT = "0" * 32
+Shown = dict[str, Any]  # a plan as the API shows it
 
 
-def create(caller: Caller, name: Any = "nightly", **members: Any) -> Answer:
+def create(caller: Caller, name: Any = "new", **members: Any) -> Answer:
     return caller.post("/v1/plans", {"name": name, "definition": caller.plan_definition(**members)})
 
 
-def add_version(caller: Caller, plan: dict[str, Any], **members: Any) -> Answer:
+def add_version(caller: Caller, plan: Shown, **members: Any) -> Answer:
     body = {"definition": caller.plan_definition(**members)}
     return caller.post(f"/v1/plans/{plan['plan_id']}/versions", body)
 
 
-def do(caller: Caller, plan: dict[str, Any], verb: str, body: Any = None, **more: Any) -> Answer:
+def do(caller: Caller, plan: Shown, verb: str, body: Any = None, **more: Any) -> Answer:
     return caller.post(f"/v1/plans/{plan['plan_id']}:{verb}", body, **more)
 
 
-def firings(caller: Caller, plan: dict[str, Any]) -> list[dict[str, Any]]:
-    return list(caller.get(f"/v1/plans/{plan['plan_id']}/firings").expect(200).data["items"])
+def firings(caller: Caller, plan: Shown) -> list[dict[str, Any]]:
+    return caller.items(f"/v1/plans/{plan['plan_id']}/firings")
 
 
-def fire(caller: Caller, plan: dict[str, Any], *, ago_us: int = 0) -> int:
-    """As if its time had come `ago_us` ago. Returns the fire time."""
-    at = come_due(Plan.objects.get(plan_id=plan["plan_id"]), ago_us=ago_us)
+def fire(plan: Shown) -> int:
+    """As if its time had come. Returns the fire time."""
+    at = come_due(Plan.objects.get(plan_id=plan["plan_id"]))
     fire_due()
     return at
 
@@ -51,7 +51,7 @@ def audited(action: str) -> list[Any]:
 
 @pytest.fixture
 def plan(caller: Caller) -> dict[str, Any]:
-    return caller.planned("first")
+    return caller.planned()
 
 
 # -- making
@@ -64,7 +64,7 @@ def test_a_plan_is_made_with_version_1_active(caller: Caller):
     first = parse_rfc3339(plan["created_at"])
     assert plan == {
         "plan_id": plan["plan_id"],
-        "name": "nightly",
+        "name": "new",
         "active_version": 1,
         "versions": 1,
         "definition": caller.plan_definition(),
@@ -80,24 +80,18 @@ def test_a_plan_is_made_with_version_1_active(caller: Caller):
 
 
 def test_the_definition_comes_back_digit_for_digit(caller: Caller):
-    definition = json.dumps(caller.plan_definition()).replace(
-        '{"n": 1}', '{"n":9007199254740993, "f": 1.10, "e":1e400}'
-    )
+    numbers = '{"n":9007199254740993, "f": 1.10, "e":1e400}'
+    definition = json.dumps(caller.plan_definition()).replace('{"n": 1}', numbers)
     answer = caller.post("/v1/plans", content=f'{{"name": "exact", "definition": {definition}}}').expect(201)
-    plan = answer.data["plan"]
-    shown = [
-        answer,
-        caller.get("/v1/plans"),
-        caller.get(f"/v1/plans/{plan['plan_id']}"),
-        caller.get(f"/v1/plans/{plan['plan_id']}/versions"),
-    ]
-    for one in shown:
-        assert definition.encode() in one.body
+    address = answer.headers["Location"]
+    for shown in (answer, *map(caller.get, ("/v1/plans", address, f"{address}/versions"))):
+        assert definition.encode() in shown.body
+    fire(answer.data["plan"])
+    assert rows_of("orbit_task")[0].payload == numbers
 
 
-def test_a_name_is_taken_once_in_a_namespace_byte_for_byte(caller: Caller, foreign_caller: Caller):
-    plan = caller.planned()
-    answer = create(caller).expect(409, "ALREADY_EXISTS")
+def test_a_name_is_taken_once_in_a_namespace_byte_for_byte(caller: Caller, plan: Shown, foreign_caller: Caller):
+    answer = create(caller, "nightly").expect(409, "ALREADY_EXISTS")
     assert answer.error["details"][0]["plan_id"] == plan["plan_id"]
     for name in ("Nightly", "n\u0131ghtly", "night\u0301ly", "nightly."):
         caller.planned(name)
@@ -146,15 +140,15 @@ MALFORMED = [
 
 
 @in_turn(("members", "field"), [*OUT_OF_RANGE, *MALFORMED])
-def test_a_definition_that_breaks_a_rule_is_400_at_both_doors(
-    members: dict[str, Any], field: str, caller: Caller, plan: dict[str, Any]
+def test_a_definition_that_breaks_a_rule_is_400_for_a_plan_and_for_a_version(
+    members: dict[str, Any], field: str, caller: Caller, plan: Shown
 ):
     for answer in (create(caller, **members), add_version(caller, plan, **members)):
         refused = answer.expect(400, "INVALID_ARGUMENT")
         assert refused.fields[0] == field
         assert refused.error["details"][0]["reason"]
         assert len(refused.body) < 4_000, "what was sent is not sent back"
-    assert caller.get("/v1/plans").data["items"] == [plan]
+    assert caller.items("/v1/plans") == [plan]
 
 
 @in_turn("name", ["", " x", "x\u200by", "x" * 129, None, 5])
@@ -169,9 +163,7 @@ def test_a_plan_without_a_definition_is_400(body: dict[str, Any], caller: Caller
 
 def test_every_fault_of_a_definition_is_told_at_once(caller: Caller):
     answer = create(caller, schedule={"cron": "x", "timezone": "y"}, misfire="z").expect(400)
-    assert set(answer.fields) == {
-        "definition.schedule.cron", "definition.schedule.timezone", "definition.misfire",
-    }  # fmt: skip
+    assert set(answer.fields) == {"definition.schedule.cron", "definition.schedule.timezone", "definition.misfire"}
 
 
 def test_a_payload_over_its_limit_is_413_and_one_at_its_limit_is_taken(caller: Caller):
@@ -188,27 +180,22 @@ def test_priorities_are_those_of_the_policy(caller: Caller, strict_caller: Calle
 def test_the_queue_of_the_task_is_one_of_the_namespace_and_of_the_scope(
     caller: Caller, foreign_caller: Caller, tenant: Tenant
 ):
-    assert foreign_caller.tenant is not None
     foreign = create(caller, task={"queue_id": foreign_caller.tenant.queue_id}).expect(404, "NOT_FOUND")
     absent = create(caller, task={"queue_id": ABSENT}).expect(404, "NOT_FOUND")
     assert foreign.error == absent.error
     assert foreign.fields == ["definition.task.queue_id"]
     confined = Caller.of(tenant, queue_ids=[tenant.queue()])
     create(confined).expect(403, "PERMISSION_DENIED")
-    assert caller.get("/v1/plans").data["items"] == []
+    assert caller.items("/v1/plans") == []
 
 
 # -- versions
 
 
-def test_a_version_is_made_listed_and_fires_once_it_is_activated(caller: Caller):
-    plan = caller.planned()
+def test_a_version_is_made_listed_and_fires_once_it_is_activated(caller: Caller, plan: Shown):
     made = add_version(caller, plan, task={"payload": "two"}).expect(201).data["version"]
-    assert made == {
-        "version": 2,
-        "definition": caller.plan_definition(task={"payload": "two"}),
-        "created_at": made["created_at"],
-    }
+    definition = caller.plan_definition(task={"payload": "two"})
+    assert made == {"version": 2, "definition": definition, "created_at": made["created_at"]}
     first, second = caller.get(f"/v1/plans/{plan['plan_id']}/versions").expect(200).data["items"]
     assert (first["version"], first["definition"], second) == (1, plan["definition"], made)
     waiting = caller.plan(plan["plan_id"])
@@ -219,14 +206,13 @@ def test_a_version_is_made_listed_and_fires_once_it_is_activated(caller: Caller)
 
     assert (active["active_version"], active["revision"], active["definition"]) == (2, "3", made["definition"])
     assert caller.plan(plan["plan_id"]) == active
-    fire(caller, plan)
+    fire(plan)
     (firing,) = firings(caller, plan)
     assert firing["version"] == 2
     assert caller.task(firing["task_id"])["payload"] == "two"
 
 
-def test_activation_is_guarded_by_the_revision(caller: Caller):
-    plan = caller.planned()
+def test_activation_is_guarded_by_the_revision(caller: Caller, plan: Shown):
     add_version(caller, plan).expect(201)
     stale = do(caller, plan, "activate", {"version": 2, "revision": "1"}).expect(409, "REVISION_CONFLICT")
     (detail,) = stale.error["details"]
@@ -248,9 +234,7 @@ def test_activation_is_guarded_by_the_revision(caller: Caller):
         ({"version": 1, "revision": "1", "note": "x"}, "note"),
     ],
 )
-def test_an_activation_that_breaks_a_rule_is_400(
-    body: dict[str, Any], field: str, caller: Caller, plan: dict[str, Any]
-):
+def test_an_activation_that_breaks_a_rule_is_400(body: dict[str, Any], field: str, caller: Caller, plan: Shown):
     assert do(caller, plan, "activate", body).expect(400, "INVALID_ARGUMENT").fields == [field]
 
 
@@ -265,8 +249,7 @@ def test_a_version_on_a_queue_outside_the_scope_is_neither_made_shown_nor_activa
     assert other not in json.dumps(shown)
 
 
-def test_of_many_activations_with_one_revision_one_wins(caller: Caller):
-    plan = caller.planned()
+def test_of_many_activations_with_one_revision_one_wins(caller: Caller, plan: Shown):
     for _ in range(4):
         add_version(caller, plan).expect(201)
     body = [{"version": version, "revision": "5"} for version in (2, 3, 4, 5)]
@@ -275,8 +258,7 @@ def test_of_many_activations_with_one_revision_one_wins(caller: Caller):
     assert caller.plan(plan["plan_id"])["revision"] == "6"
 
 
-def test_versions_made_at_once_have_numbers_without_gaps(caller: Caller):
-    plan = caller.planned()
+def test_versions_made_at_once_have_numbers_without_gaps(caller: Caller, plan: Shown):
     body = {"definition": plan["definition"]}
     path = f"/v1/plans/{plan['plan_id']}/versions"
     answers = together([lambda: Caller(caller.token).post(path, body)] * 4)
@@ -286,8 +268,7 @@ def test_versions_made_at_once_have_numbers_without_gaps(caller: Caller):
 # -- pause and resume
 
 
-def test_pause_and_resume_are_repeatable_and_keep_the_note(caller: Caller):
-    plan = caller.planned()
+def test_pause_and_resume_are_repeatable_and_keep_the_note(caller: Caller, plan: Shown):
     paused = do(caller, plan, "pause", {"note": "stock-taking"}).expect(200).data["plan"]
     assert (paused["paused"], paused["note"], paused["revision"]) == (True, "stock-taking", "2")
     assert paused["next_fire_times"] == []
@@ -299,7 +280,7 @@ def test_pause_and_resume_are_repeatable_and_keep_the_note(caller: Caller):
 
 
 @in_turn("note", ["", "x" * 1001, None, 5, "a\0b"])
-def test_a_note_that_breaks_a_rule_is_400(note: Any, caller: Caller, plan: dict[str, Any]):
+def test_a_note_that_breaks_a_rule_is_400(note: Any, caller: Caller, plan: Shown):
     for verb in ("pause", "resume"):
         assert do(caller, plan, verb, {"note": note}).expect(400, "INVALID_ARGUMENT").fields == ["note"]
     assert caller.plan(plan["plan_id"]) == plan
@@ -310,14 +291,9 @@ def test_a_note_that_breaks_a_rule_is_400(note: Any, caller: Caller, plan: dict[
 
 def test_a_firing_is_shown_with_its_task_and_the_task_names_the_plan(caller: Caller):
     plan = caller.planned(task={"priority": 7})
-    at = fire(caller, plan)
+    at = fire(plan)
     (firing,) = firings(caller, plan)
-    assert firing == {
-        "fire_time": format_rfc3339(at),
-        "version": 1,
-        "status": "ACCEPTED",
-        "task_id": firing["task_id"],
-    }
+    assert firing == {"fire_time": format_rfc3339(at), "version": 1, "status": "ACCEPTED", "task_id": ANY}
     task = caller.task(firing["task_id"])
     assert (task["plan_id"], task["priority"], task["payload"]) == (plan["plan_id"], 7, {"n": 1})
     assert caller.plan(plan["plan_id"])["last_fired_at"] == format_rfc3339(at)
@@ -326,7 +302,7 @@ def test_a_firing_is_shown_with_its_task_and_the_task_names_the_plan(caller: Cal
 def test_a_refused_firing_is_shown_with_what_refused_it(caller: Caller, tenant: Tenant):
     change_queue(tenant, max_unfinished=0)
     plan = caller.planned()
-    at = fire(caller, plan)
+    at = fire(plan)
     (firing,) = firings(caller, plan)
     assert (firing["fire_time"], firing["status"], firing["version"]) == (format_rfc3339(at), "REFUSED", 1)
     assert firing["error"]["code"] == "QUEUE_FULL"
@@ -337,11 +313,11 @@ def test_a_refused_firing_is_shown_with_what_refused_it(caller: Caller, tenant: 
 
 def test_a_time_beside_an_unfinished_task_is_shown_as_skipped(caller: Caller):
     plan = caller.planned(overlap="SKIP")
-    fire(caller, plan)
+    fire(plan)
     (fired,) = firings(caller, plan)
     blocked = {"reason": "UNFINISHED_TASK", "detail": {"task_id": fired["task_id"], "state": "READY"}}
     assert caller.plan(plan["plan_id"])["blocked"] == blocked
-    fire(caller, plan)
+    fire(plan)
     skipped, first = firings(caller, plan)
     assert (skipped["status"], "task_id" in skipped, first) == ("SKIPPED", False, fired)
 
@@ -349,8 +325,7 @@ def test_a_time_beside_an_unfinished_task_is_shown_as_skipped(caller: Caller):
 # -- trigger
 
 
-def test_a_trigger_answers_like_a_submit(caller: Caller):
-    plan = caller.planned()
+def test_a_trigger_answers_like_a_submit(caller: Caller, plan: Shown):
     answer = do(caller, plan, "trigger", key="k").expect(201)
     task, receipt = answer.data["task"], answer.data["receipt"]
     assert answer.headers["Location"] == f"/v1/tasks/{task['task_id']}"
@@ -361,12 +336,12 @@ def test_a_trigger_answers_like_a_submit(caller: Caller):
     assert again.data["receipt"] == {**receipt, "deduplicated": True}
     assert again.data["task"]["plan_id"] == plan["plan_id"]
     assert [one["task_id"] for one in firings(caller, plan)] == [task["task_id"]]
-    do(caller, plan, "trigger", key="another").expect(201)
+    do(caller, plan, "pause").expect(200)
+    do(caller, plan, "trigger", key="while-paused").expect(201)
     assert len(firings(caller, plan)) == 2
 
 
-def test_a_trigger_needs_one_well_formed_key(caller: Caller):
-    plan = caller.planned()
+def test_a_trigger_needs_one_well_formed_key(caller: Caller, plan: Shown):
     for key in (None, "", "x" * 129, "é", "a b"):
         answer = do(caller, plan, "trigger", key=key).expect(400, "INVALID_ARGUMENT")
         assert answer.fields == ["Idempotency-Key"]
@@ -382,8 +357,7 @@ def test_a_key_stands_for_one_plan(caller: Caller):
     caller.submit(key="k").expect(201)  # the keys of submits are another space
 
 
-def test_a_trigger_is_refused_like_a_submit(caller: Caller, tenant: Tenant):
-    plan = caller.planned()
+def test_a_trigger_is_refused_like_a_submit(caller: Caller, plan: Shown, tenant: Tenant):
     change_queue(tenant, max_unfinished=0)
     answer = do(caller, plan, "trigger", key="k").expect(429, "QUEUE_FULL")
     assert (answer.error["retry_after_ms"], answer.headers["Retry-After"]) == (1000, "1")
@@ -391,12 +365,6 @@ def test_a_trigger_is_refused_like_a_submit(caller: Caller, tenant: Tenant):
     set_quotas(tenant, max_unfinished=0)
     do(caller, plan, "trigger", key="k").expect(429, "APPLICATION_FULL")
     assert firings(caller, plan) == []
-
-
-def test_a_paused_plan_can_be_triggered(caller: Caller):
-    plan = caller.planned()
-    do(caller, plan, "pause").expect(200)
-    do(caller, plan, "trigger", key="k").expect(201)
 
 
 # -- pages
@@ -409,32 +377,24 @@ def test_lists_are_walked_in_pages_with_cursors_of_their_own(caller: Caller):
     keys = [f"k{n}" for n in range(5)]
     tasks = [do(caller, made[0], "trigger", key=key).expect(201).data["task"]["task_id"] for key in keys]
     base = f"/v1/plans/{made[0]['plan_id']}"
-    walked = {path: walk(caller, path) for path in ("/v1/plans", f"{base}/versions", f"{base}/firings")}
-    assert [plan["plan_id"] for plan in walked["/v1/plans"][0]] == [plan["plan_id"] for plan in made]
-    assert [version["version"] for version in walked[f"{base}/versions"][0]] == [1, 2, 3, 4, 5]
-    assert [firing["task_id"] for firing in walked[f"{base}/firings"][0]] == tasks[::-1]
+    walked = {
+        path: list(caller.pages(f"{path}?limit=2")) for path in ("/v1/plans", f"{base}/versions", f"{base}/firings")
+    }
+    assert all([len(page["items"]) for page in pages] == [2, 2, 1] for pages in walked.values())
+    plans, versions, fired = ([item for page in pages for item in page["items"]] for pages in walked.values())
+    assert [plan["plan_id"] for plan in plans] == [plan["plan_id"] for plan in made]
+    assert [version["version"] for version in versions] == [1, 2, 3, 4, 5]
+    assert [firing["task_id"] for firing in fired] == tasks[::-1]
     # A cursor belongs to its list, and to its plan.
     others = ["/v1/queues", f"/v1/plans/{made[1]['plan_id']}/versions", f"/v1/plans/{made[1]['plan_id']}/firings"]
-    for path, (_, cursor) in walked.items():
+    for path, pages in walked.items():
+        cursor = pages[0]["next_cursor"]
         for other in {*walked, *others} - {path}:
             assert caller.get(f"{other}?cursor={cursor}").expect(400, "INVALID_ARGUMENT").fields == ["cursor"]
 
 
-def walk(caller: Caller, path: str) -> tuple[list[dict[str, Any]], str]:
-    """Everything, two at a time, and one of the cursors."""
-    found: list[dict[str, Any]] = []
-    data = caller.get(f"{path}?limit=2").expect(200).data
-    cursor = data["next_cursor"]
-    while True:
-        found += data["items"]
-        assert len(data["items"]) <= 2
-        if data["next_cursor"] is None:
-            return found, cursor
-        data = caller.get(f"{path}?limit=2&cursor={data['next_cursor']}").expect(200).data
-
-
 @in_turn("query", ["limit=0", "limit=201", "limit=x", "limit=1&limit=2", "cursor=x", "paused=true"])
-def test_a_query_that_breaks_a_rule_is_400(query: str, caller: Caller, plan: dict[str, Any]):
+def test_a_query_that_breaks_a_rule_is_400(query: str, caller: Caller, plan: Shown):
     base = f"/v1/plans/{plan['plan_id']}"
     for path in ("/v1/plans", f"{base}/versions", f"{base}/firings"):
         assert caller.get(f"{path}?{query}").expect(400, "INVALID_ARGUMENT").fields == [query.split("=")[0]]
@@ -459,23 +419,19 @@ def test_what_a_credential_may_not_see_does_not_make_its_page_a_long_one(
     visible = caller.planned("visible", task={"queue_id": other})
     confined = Caller.of(tenant, queue_ids=[other])
     monkeypatch.setattr(limits, "PLAN_PAGE_ROWS_MAX", 4)
-    first = confined.get("/v1/plans").expect(200).data
-    assert first["items"] == []
-    rest = confined.get(f"/v1/plans?cursor={first['next_cursor']}").expect(200).data
-    assert rest == {"items": [visible], "next_cursor": None}
+    assert [page["items"] for page in confined.pages("/v1/plans?limit=50")] == [[], [visible]]
 
 
 def test_a_plan_whose_zone_this_node_does_not_know_is_shown_paused_and_triggered(caller: Caller, tenant: Tenant):
     """Made on a node with newer zone files. Only what needs its times is refused."""
     plan = caller.planned(schedule={"cron": "0 0 * * *", "timezone": "Europe/Berlin"})
     unknown = json.dumps(plan["definition"]).replace("Europe/Berlin", "Europe/Atlantis")
-    with connection.cursor() as cursor:
-        cursor.execute("UPDATE orbit_plan_version SET definition = %s WHERE plan_id = %s", [unknown, plan["plan_id"]])
+    PlanVersion.objects.update(definition=unknown)
     sound = caller.planned("sound")
     add_version(caller, plan).expect(201)
     first, second = caller.get("/v1/plans").expect(200).data["items"]
     assert (first["next_fire_times"], second) == (plan["next_fire_times"][:1], sound)
-    fire(caller, plan)
+    fire(plan)
     assert firings(caller, plan) == []
     do(caller, plan, "trigger", key="k").expect(201)
     do(caller, plan, "pause").expect(200)
@@ -488,20 +444,16 @@ def test_a_plan_whose_zone_this_node_does_not_know_is_shown_paused_and_triggered
 # -- tenancy and audit
 
 
-def test_every_change_leaves_an_audit_entry_of_the_credential(caller: Caller, tenant: Tenant):
-    plan = caller.planned()
+def test_every_change_leaves_an_audit_entry_of_the_credential(caller: Caller, plan: Shown, tenant: Tenant):
     add_version(caller, plan).expect(201)
     do(caller, plan, "activate", {"version": 2, "revision": "2"}).expect(200)
     do(caller, plan, "pause", {"note": "why"}).expect(200)
     answer = do(caller, plan, "resume").expect(200)
     do(caller, plan, "trigger", key="k").expect(201)
-    for action, before, after in (
-        ("plan.create", None, 1), ("plan.version", 1, 2), ("plan.activate", 2, 3), ("plan.pause", 3, 4),
-        ("plan.resume", 4, 5),
-    ):  # fmt: skip
-        (entry,) = audited(action)
+    for revision, verb in enumerate(("create", "version", "activate", "pause", "resume"), 1):
+        (entry,) = audited(f"plan.{verb}")
         assert (entry.object_type, entry.object_id) == ("plan", plan["plan_id"])
-        assert (entry.revision_before, entry.revision_after) == (before, after)
+        assert (entry.revision_before, entry.revision_after) == (revision - 1 or None, revision)
         assert (entry.actor_kind, entry.actor) == ("CREDENTIAL", tenant.principal.credential_id)
     assert audited("plan.pause")[0].reason == "why"
     assert audited("plan.resume")[0].request_id == answer.json["request_id"]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app import hints
+from tasks_app.hints import Hint
 from tasks_app.instants import parse_rfc3339
 from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
@@ -75,23 +75,15 @@ def test_a_name_is_taken_once_in_a_namespace_byte_for_byte(caller: Caller, forei
 @in_turn(
     ("members", "field"),
     [
-        ({"name": ""}, "name"),
-        ({"name": "x" * 129}, "name"),
-        ({"name": " x"}, "name"),
-        ({"name": "a\u200db"}, "name"),
-        ({"name": None}, "name"),
-        ({"max_unfinished": -1}, "max_unfinished"),
-        ({"max_unfinished": 2**53}, "max_unfinished"),
-        ({"max_unfinished": "1"}, "max_unfinished"),
+        *(({"name": name}, "name") for name in ("", "x" * 129, " x", "a\u200db", None)),
+        *(({"max_unfinished": limit}, "max_unfinished") for limit in (-1, 2**53, "1")),
         ({"max_running": 1.0}, "max_running"),
         ({"start_rate": {"starts": 0, "per_ms": 1}}, "start_rate.starts"),
         ({"start_rate": {"starts": 1, "per_ms": 0}}, "start_rate.per_ms"),
         ({"start_rate": {"starts": 1}}, "start_rate.per_ms"),
         ({"start_rate": {"starts": 1, "per_ms": 1, "burst": 1}}, "start_rate.burst"),
         ({"start_rate": 5}, "start_rate"),
-        ({"weight": 0}, "weight"),
-        ({"weight": 101}, "weight"),
-        ({"weight": None}, "weight"),
+        *(({"weight": weight}, "weight") for weight in (0, 101, None)),
         ({"default_priority": 10}, "default_priority"),
         ({"retry_priority": "lower"}, "retry_priority"),
         ({"retry_priority": None}, "retry_priority"),
@@ -103,7 +95,7 @@ def test_a_name_is_taken_once_in_a_namespace_byte_for_byte(caller: Caller, forei
 def test_a_queue_that_breaks_a_rule_is_400(members: dict[str, Any], field: str, strict_caller: Caller):
     answer = strict_caller.post("/v1/queues", {"name": "reports", **members})
     assert answer.expect(400, "INVALID_ARGUMENT").fields == [field]
-    assert len(strict_caller.get("/v1/queues").data["items"]) == 1
+    assert len(strict_caller.items("/v1/queues")) == 1
 
 
 @pytest.mark.parametrize("members", [{"weight": 2}, {"default_priority": 0}, {"retry_priority": "LOWER"}])
@@ -127,16 +119,11 @@ def test_a_credential_for_a_list_of_queues_cannot_make_another(tenant: Tenant):
 
 def test_a_change_sets_what_is_given_lifts_what_is_null_and_leaves_the_rest(caller: Caller):
     queue = make(caller, max_unfinished=5, max_running=6)
-    changed = change(caller, queue, max_unfinished=None, start_rate={"starts": 1, "per_ms": 1}).expect(200)
-    expected = {
-        **queue,
-        "max_unfinished": None,
-        "start_rate": {"starts": 1, "per_ms": 1},
-        "revision": "2",
-        "updated_at": changed.data["queue"]["updated_at"],
-    }
-    assert changed.data["queue"] == expected
-    assert parse_rfc3339(expected["updated_at"]) > parse_rfc3339(queue["updated_at"])
+    wanted = {"max_unfinished": None, "start_rate": {"starts": 1, "per_ms": 1}}
+    changed = change(caller, queue, **wanted).expect(200)
+    updated_at = changed.data["queue"]["updated_at"]
+    assert changed.data["queue"] == {**queue, **wanted, "revision": "2", "updated_at": updated_at}
+    assert parse_rfc3339(updated_at) > parse_rfc3339(queue["updated_at"])
 
 
 def test_a_change_that_changes_nothing_keeps_the_revision(caller: Caller):
@@ -230,30 +217,16 @@ def test_pausing_twice_is_pausing_once_and_a_new_reason_takes_the_place_of_the_o
     assert post(caller, queue, "resume") == resumed
 
 
-def test_a_resumed_queue_is_hinted_at_so_that_claims_look_again(caller: Caller, tenant: Tenant):
-    queue = caller.get(f"/v1/queues/{tenant.queue_id}").data["queue"]
-    post(caller, queue, "pause")
-    heard: list[hints.Hint] = []
-    undo = hints.subscribe(heard.append)
-    try:
-        post(caller, queue, "resume")
-    finally:
-        undo()
-    assert [(hint.queue_id, hint.namespace_id) for hint in heard] == [(tenant.queue_id, tenant.namespace_id)]
+def test_a_resumed_queue_is_hinted_at_so_that_claims_look_again(caller: Caller, tenant: Tenant, told: list[Hint]):
+    factories.pause(tenant)
+    told.clear()
+    caller.post(f"/v1/queues/{tenant.queue_id}:resume").expect(200)
+    assert [(hint.queue_id, hint.namespace_id) for hint in told] == [(tenant.queue_id, tenant.namespace_id)]
 
 
-@pytest.mark.parametrize(
-    ("body", "field"),
-    [
-        ({"reason": ""}, "reason"),
-        ({"reason": "x" * 1001}, "reason"),
-        ({"reason": None}, "reason"),
-        ({"reason": 1}, "reason"),
-        ({"until": "tomorrow"}, "until"),
-    ],
-)
-def test_a_pause_that_breaks_a_rule_is_400(body: dict[str, Any], field: str, caller: Caller, tenant: Tenant):
-    assert caller.post(f"/v1/queues/{tenant.queue_id}:pause", body).expect(400).fields == [field]
+@in_turn("body", [*({"reason": reason} for reason in ("", "x" * 1001, None, 1)), {"until": "tomorrow"}])
+def test_a_pause_that_breaks_a_rule_is_400(body: dict[str, Any], caller: Caller, tenant: Tenant):
+    assert caller.post(f"/v1/queues/{tenant.queue_id}:pause", body).expect(400).fields == list(body)
     assert caller.post(f"/v1/queues/{tenant.queue_id}:resume", {"reason": "x"}).expect(400).fields == ["reason"]
 
 
@@ -262,13 +235,7 @@ def test_a_pause_that_breaks_a_rule_is_400(body: dict[str, Any], field: str, cal
 
 def test_queues_are_listed_oldest_first_in_pages(caller: Caller, tenant: Tenant):
     made = [tenant.queue_id, *(make(caller, name=f"q {n}")["queue_id"] for n in range(4))]
-    seen: list[str] = []
-    path = "/v1/queues?limit=2"
-    while path:
-        data = caller.get(path).expect(200).data
-        seen += [queue["queue_id"] for queue in data["items"]]
-        path = f"/v1/queues?limit=2&cursor={data['next_cursor']}" if data["next_cursor"] else ""
-    assert seen == made
+    assert [queue["queue_id"] for page in caller.pages("/v1/queues?limit=2") for queue in page["items"]] == made
 
 
 # -- stats
@@ -302,28 +269,18 @@ def test_counts_are_by_state(caller: Caller, tenant: Tenant):
     factories.run_one(tenant)
     factories.claim_one(tenant)
     found = stats(caller, tenant)
-    assert {state: n for state, n in found["counts"].items() if n} == {
-        "SUCCEEDED": 1,
-        "RUNNING": 1,
-        "RESERVED": 1,
-        "READY": 1,
-        "SCHEDULED": 1,
-    }
+    counted = {state: n for state, n in found["counts"].items() if n}
+    assert counted == {"SUCCEEDED": 1, "RUNNING": 1, "RESERVED": 1, "READY": 1, "SCHEDULED": 1}
     assert (found["running"], found["reserved"]) == (1, 1)
 
 
-@pytest.mark.parametrize("policy", ["AGED", "STRICT"])
-def test_the_backlog_is_by_priority_highest_first_with_the_oldest_wait(
-    policy: str, caller: Caller, strict_caller: Caller
-):
-    chosen = caller if policy == "AGED" else strict_caller
-    tenant = chosen.tenant
-    assert tenant is not None
-    low = 0 if policy == "AGED" else -9
+@pytest.mark.parametrize(("policy", "low"), [("AGED", 0), ("STRICT", -9)])
+def test_the_backlog_is_by_priority_highest_first_with_the_oldest_wait(policy: str, low: int, database: None):
+    tenant = factories.make_tenant(policy=policy)
     for priority, seconds_ago in ((low, 100), (low, 5), (9, 20), (1, 1)):
         factories.due(factories.submit(tenant, priority=priority), seconds_ago=seconds_ago)
     factories.submit(tenant, priority=9, delay_ms=60_000)  # not due: no backlog
-    found = stats(chosen, tenant)
+    found = stats(Caller(tenant.token), tenant)
     assert list(found["backlog_by_priority"].items()) == [("9", 1), ("1", 1), (str(low), 2)]
     oldest = found["oldest_waiting_ms_by_priority"]
     assert list(oldest) == ["9", "1", str(low)]
@@ -350,9 +307,6 @@ def test_the_head_of_a_queue_says_why_it_waits(caller: Caller, tenant: Tenant):
     assert stats(caller, tenant)["head_waiting"] is None
     factories.submit(tenant)
     urgent = factories.submit(tenant, priority=9, handler="other", resource_key="k")
-    factories.queues.pause(tenant.principal, tenant.queue_id, reason="no paper", actor=factories.SYSTEM)
-    assert stats(caller, tenant)["head_waiting"] == {
-        "task_id": urgent,
-        "reason": "QUEUE_PAUSED",
-        "detail": {"pause_reason": "no paper"},
-    }
+    caller.post(f"/v1/queues/{tenant.queue_id}:pause", {"reason": "no paper"}).expect(200)
+    head = {"task_id": urgent, "reason": "QUEUE_PAUSED", "detail": {"pause_reason": "no paper"}}
+    assert stats(caller, tenant)["head_waiting"] == head

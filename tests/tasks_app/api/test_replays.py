@@ -4,19 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
-from tasks_app.endings import Report
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
+from tests.tasks_app.api.test_tasks import failed
 from tests.tasks_app.factories import Tenant
-
-
-def failed(tenant: Tenant, **fields: Any) -> str:
-    task_id = factories.submit(tenant, **fields)
-    factories.finish(factories.run_one(tenant, handlers=(fields.get("handler", "h"),)), Report.FAILED)
-    return task_id
 
 
 def replay(caller: Caller, task_id: str, body: Any = None, *, key: str = "r") -> Answer:
@@ -38,7 +30,7 @@ def test_a_dead_letter_is_submitted_again_as_a_new_task_and_both_name_each_other
     assert (task["replayed_from"], task["priority"], task["state"], task["payload"]) == (source, 3, "READY", {"n": 1})
     assert receipt["task_id"] == task["task_id"]
     assert caller.task(source)["replayed_as"] == task["task_id"]
-    assert caller.get("/v1/tasks?dead=true").data["items"] == []
+    assert caller.items("/v1/tasks?dead=true") == []
     shown = caller.task(task["task_id"])
     assert {name: shown[name] for name in task} == task
 
@@ -62,7 +54,7 @@ def test_priority_and_delay_may_be_given(caller: Caller, tenant: Tenant):
     assert (task["priority"], task["state"]) == (9, "SCHEDULED")
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("body", "field"),
     [
         ({"priority": 10}, "priority"),
@@ -136,13 +128,8 @@ def test_a_selection_is_narrowed_by_states_handler_and_limit(caller: Caller, ten
 @in_turn(
     ("members", "field"),
     [
-        ({"limit": 0}, "limit"),
-        ({"limit": 501}, "limit"),
-        ({"limit": None}, "limit"),
-        ({"states": []}, "states"),
-        ({"states": ["SUCCEEDED"]}, "states"),
-        ({"states": ["failed"]}, "states"),
-        ({"states": "FAILED"}, "states"),
+        *(({"limit": limit}, "limit") for limit in (0, 501, None)),
+        *(({"states": states}, "states") for states in ([], ["SUCCEEDED"], ["failed"], "FAILED")),
         ({"states": [1]}, "states[0]"),
         ({"priority": 10}, "priority"),
         ({"queue_id": "x"}, "queue_id"),
@@ -158,7 +145,6 @@ def test_a_selection_needs_its_limit(caller: Caller, tenant: Tenant):
 
 
 def test_the_queue_of_a_selection_is_found_or_refused(caller: Caller, tenant: Tenant, foreign_caller: Caller):
-    assert foreign_caller.tenant is not None
     replay_many(caller, foreign_caller.tenant).expect(404, "NOT_FOUND")
     replay_many(Caller.of(tenant, queue_ids=[tenant.queue()]), tenant).expect(403, "PERMISSION_DENIED")
 
@@ -172,7 +158,7 @@ def test_a_dismissed_task_is_no_dead_letter_and_dismissing_again_is_200(caller: 
     task = caller.post(f"/v1/tasks/{source}:dismiss", body).expect(200).data["task"]
     assert (task["state"], task["revision"]) == ("FAILED", "4")
     assert caller.post(f"/v1/tasks/{source}:dismiss", body).expect(200).data["task"] == task
-    assert caller.get("/v1/tasks?dead=true").data["items"] == []
+    assert caller.items("/v1/tasks?dead=true") == []
 
 
 def test_a_dismissal_is_guarded_and_needs_a_reason(caller: Caller, tenant: Tenant):

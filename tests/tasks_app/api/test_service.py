@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ from django.test import Client
 from tasks_app import readiness
 from tasks_app.api.docs_views import _GUIDE
 from tasks_app.api.errors import STATUS
+from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app.api.callers import Caller
 
@@ -28,7 +31,7 @@ def client() -> Client:
 # -- probes
 
 
-@pytest.mark.parametrize("path", ["/healthz", "/livez"])
+@in_turn("path", ["/healthz", "/livez"])
 def test_a_live_process_says_so_without_asking_the_database(path: str, client: Client, monkeypatch):
     def fail(*_: Any) -> None:
         raise OperationalError("down")
@@ -74,27 +77,16 @@ def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_
 
 
 def test_migrations_that_are_missing_make_a_node_unready_until_they_are_applied(client: Client, monkeypatch):
-    class Executor:
-        missing = 2
-
-        def __init__(self, connection: Any) -> None:
-            self.loader = self
-            self.graph = self
-
-        def leaf_nodes(self) -> list[Any]:
-            return []
-
-        def migration_plan(self, targets: Any) -> list[Any]:
-            return [None] * self.missing
-
+    missing = [None, None]
+    graph = SimpleNamespace(leaf_nodes=list)
+    executor = SimpleNamespace(loader=SimpleNamespace(graph=graph), migration_plan=lambda targets: missing)
     readiness._migrated.clear()
-    monkeypatch.setattr(readiness, "MigrationExecutor", Executor)
-    assert client.get("/readyz").json()["reasons"] == [
-        "migrations: 2 migrations are not applied: run manage.py migrate"
-    ]
-    Executor.missing = 0
+    monkeypatch.setattr(readiness, "MigrationExecutor", lambda connection: executor)
+    (reason,) = client.get("/readyz").json()["reasons"]
+    assert reason == "migrations: 2 migrations are not applied: run manage.py migrate"
+    missing.clear()
     assert client.get("/readyz").status_code == 200
-    Executor.missing = 1  # looked at no more
+    missing.append(None)  # not checked again
     assert client.get("/readyz").status_code == 200
 
 
@@ -104,10 +96,11 @@ def test_what_another_app_needs_is_a_check_too(client: Client, monkeypatch):
     assert client.get("/readyz").json()["reasons"] == ["recovery: still running"]
 
 
-@pytest.mark.parametrize("path", ["/healthz", "/readyz", "/metrics", "/v1/openapi.json", "/docs/errors/"])
+@in_turn("path", ["/healthz", "/readyz", "/metrics", "/v1/openapi.json", "/docs/errors/"])
 def test_these_pages_are_only_ever_read(path: str, client: Client):
+    strict = Client(enforce_csrf_checks=True)
     for method in ("POST", "PUT", "PATCH", "DELETE", "OPTIONS", "FOO"):
-        answer = Client(enforce_csrf_checks=True).generic(method, path)
+        answer = strict.generic(method, path)
         assert (answer.status_code, answer["Allow"]) == (405, "GET, HEAD"), method
         assert answer.json()["error"]["code"] == "METHOD_NOT_ALLOWED"
     assert client.head(path).status_code == 200
@@ -125,20 +118,14 @@ def test_metrics_are_open_on_loopback(client: Client):
 
 
 def test_metrics_do_not_exist_elsewhere_without_the_token(client: Client, settings):
-    settings.ORBIT = settings_with(settings.ORBIT, None)
+    settings.ORBIT = replace(settings.ORBIT, metrics_token=None)
     for header in ("", "Bearer ", "Bearer None"):
         assert client.get("/metrics", REMOTE_ADDR="192.0.2.1", HTTP_AUTHORIZATION=header).status_code == 404
-    settings.ORBIT = settings_with(settings.ORBIT, "a-token-of-metrics")
+    settings.ORBIT = replace(settings.ORBIT, metrics_token="a-token-of-metrics")
     for header in ("", "Bearer x", "a-token-of-metrics", "Bearer a-token-of-metric"):
         assert client.get("/metrics", REMOTE_ADDR="192.0.2.1", HTTP_AUTHORIZATION=header).status_code == 404
     answer = client.get("/metrics", REMOTE_ADDR="192.0.2.1", HTTP_AUTHORIZATION="Bearer a-token-of-metrics")
     assert answer.status_code == 200
-
-
-def settings_with(configuration: Any, token: str | None) -> Any:
-    from dataclasses import replace
-
-    return replace(configuration, metrics_token=token)
 
 
 def test_refusals_are_counted_by_code(caller: Caller, client: Client):

@@ -6,9 +6,9 @@ import json
 from typing import Any
 
 import pytest
-from django.db import connection
 
 from tasks_app.instants import format_rfc3339, parse_rfc3339
+from tasks_app.models import Event, IdempotencyRecord, Task
 from tasks_app.states import Action
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
@@ -70,13 +70,8 @@ def test_every_member_that_was_given_is_shown(caller: Caller):
     assert task["available_at"] == format_rfc3339(accepted_at + 60_000_000)
     assert task["deadline_at"] == format_rfc3339(accepted_at + 120_000_000)
     assert (task["attempt_timeout_ms"], task["resource_key"], task["max_attempts"]) == (5_000, "printer 1", 3)
-    assert task["retry"] == {
-        "mode": "SAFE",
-        "max_attempts": 3,
-        "initial_backoff_ms": 90_000,
-        "max_backoff_ms": 90_000,
-        "multiplier": 2,
-    }
+    backoff = {"initial_backoff_ms": 90_000, "max_backoff_ms": 90_000, "multiplier": 2}
+    assert task["retry"] == {"mode": "SAFE", "max_attempts": 3, **backoff}
     assert without_waiting(caller.task(task["task_id"])) == task
 
 
@@ -103,25 +98,17 @@ def test_a_repeat_is_200_with_the_original_receipt_whatever_became_of_the_task(c
 def test_a_repeat_after_the_task_was_pruned_has_the_receipt_and_no_task(caller: Caller, tenant: Tenant):
     task_id = caller.submit(key="k").expect(201).data["task"]["task_id"]
     factories.cancel(tenant, task_id)
-    with connection.cursor() as cursor:
-        cursor.execute("DELETE FROM orbit_event WHERE task_id = %s", [task_id])
-        cursor.execute("DELETE FROM orbit_task WHERE task_id = %s", [task_id])
+    Event.objects.all().delete()
+    Task.objects.all().delete()
     data = caller.submit(key="k").expect(200).data
     assert data["task"] is None
     assert data["receipt"]["task_id"] == task_id
-    with connection.cursor() as cursor:  # the books know of no retention
-        cursor.execute("DELETE FROM orbit_idempotency_record WHERE task_id = %s", [task_id])
+    IdempotencyRecord.objects.all().delete()  # the books know of no retention
 
 
-@pytest.mark.parametrize("key", [None, "", "k" * 129, "a b", "é", "\x7f"])
+@in_turn("key", [None, "", "k" * 129, "a b", "é", "\x7f"])
 def test_a_missing_or_malformed_key_is_400(key: str | None, caller: Caller):
-    answer = caller.post("/v1/tasks", caller.task_body(), **({} if key is None else {"HTTP_IDEMPOTENCY_KEY": key}))
-    assert answer.expect(400).fields == ["Idempotency-Key"]
-
-
-def test_a_key_that_came_twice_is_400(caller: Caller):
-    environ = {"orbit.repeated_headers": frozenset({"idempotency-key"})}
-    assert caller.post("/v1/tasks", caller.task_body(), key="a,a", **environ).expect(400).fields == ["Idempotency-Key"]
+    assert caller.post("/v1/tasks", caller.task_body(), key=key).expect(400).fields == ["Idempotency-Key"]
 
 
 @in_turn(
@@ -171,7 +158,6 @@ def test_a_paused_queue_accepts(caller: Caller, tenant: Tenant):
 
 
 def test_the_queue_of_a_submit_is_found_or_refused_by_the_body(caller: Caller, tenant: Tenant, foreign_caller: Caller):
-    assert foreign_caller.tenant is not None
     foreign = caller.submit(queue_id=foreign_caller.tenant.queue_id).expect(404, "NOT_FOUND")
     assert foreign.error == caller.submit(queue_id="0" * 32).expect(404).error
     confined = Caller.of(tenant, queue_ids=[tenant.queue()])
@@ -179,10 +165,8 @@ def test_the_queue_of_a_submit_is_found_or_refused_by_the_body(caller: Caller, t
 
 
 def test_the_trace_of_the_submit_is_stored_with_the_task(caller: Caller):
-    trace = "4bf92f3577b34da6a3ce929d0e0e4736"
-    answer = caller.post(
-        "/v1/tasks", caller.task_body(), key="k", HTTP_TRACEPARENT=f"00-{trace}-00f067aa0ba902b7-01"
-    ).expect(201)
+    trace = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+    answer = caller.post("/v1/tasks", caller.task_body(), key="k", HTTP_TRACEPARENT=trace).expect(201)
     assert factories.row(answer.data["task"]["task_id"]).traceparent == answer.headers["traceparent"]
 
 

@@ -25,9 +25,9 @@ def ids(answer: Answer) -> list[str]:
     return [item["task_id"] for item in answer.expect(200).data["items"]]
 
 
-def failed(tenant: Tenant, **more: Any) -> str:
-    task_id = factories.submit(tenant)
-    factories.finish(factories.run_one(tenant), Report.FAILED, **more)
+def failed(tenant: Tenant, *, error_details: str | None = None, handler: str = "h", **fields: Any) -> str:
+    task_id = factories.submit(tenant, handler=handler, **fields)
+    factories.finish(factories.run_one(tenant, handlers=(handler,)), Report.FAILED, error_details=error_details)
     return task_id
 
 
@@ -48,14 +48,6 @@ def test_result_and_error_come_back_digit_for_digit(caller: Caller, tenant: Tena
     body = caller.get(f"/v1/tasks/{broken}").body
     assert b'"error":{"code": "BROKEN", "message": "it broke", "details": {"x": 1e400}}' in body
     assert b'"finished_at":"' in body
-
-
-def test_a_running_task_that_is_asked_to_stop_says_so(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
-    factories.run_one(tenant)
-    assert "cancel_requested" not in caller.task(task_id)
-    factories.cancel(tenant, task_id)
-    assert caller.task(task_id)["cancel_requested"] is True
 
 
 def test_losses_are_shown_once_there_are_any(caller: Caller, tenant: Tenant):
@@ -113,7 +105,6 @@ def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(calle
     task_id = factories.submit(tenant)
     path = f"/v1/tasks/{task_id}?wait_ms=12000"
     first = held(caller.get(path, **NODE))
-    assert first is not None
     again = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": False}})
     assert held(again) == first
     factories.run_one(tenant)
@@ -125,7 +116,6 @@ def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(calle
 def test_the_last_run_answers_with_the_current_state_whatever_it_is(caller: Caller, tenant: Tenant):
     path = f"/v1/tasks/{factories.submit(tenant)}?wait_ms=12000"
     first = held(caller.get(path, **NODE))
-    assert first is not None
     final = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": True}}).expect(200)
     assert held(final) is None
 
@@ -135,10 +125,8 @@ def test_a_revision_newer_than_the_one_asked_for_answers_at_once(caller: Caller,
     factories.run_one(tenant)
     assert held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=1", **NODE)) is None
     wait = held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=2", **NODE))
-    assert wait is not None
     assert (wait["revision"], wait["baseline"]) == (2, 2)
     ahead = held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=7", **NODE))
-    assert ahead is not None
     assert (ahead["revision"], ahead["baseline"]) == (2, 7)
     rerun = caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=7", **NODE, **{waits.ENVIRON_WAIT: ahead})
     assert held(rerun) == ahead
@@ -150,12 +138,9 @@ def test_without_a_node_or_a_time_nobody_waits(caller: Caller, tenant: Tenant):
         assert held(caller.get(path + query, **environ).expect(200)) is None
 
 
-@pytest.mark.parametrize(
-    "query", ["wait_ms=30001", "wait_ms=-1", "wait_ms=1.5", "wait_ms=", "revision=x", "revision=-1"]
-)
+@in_turn("query", ["wait_ms=30001", "wait_ms=-1", "wait_ms=1.5", "wait_ms=", "revision=x", "revision=-1"])
 def test_a_wait_outside_its_range_is_400(query: str, caller: Caller, tenant: Tenant):
-    answer = caller.get(f"/v1/tasks/{factories.submit(tenant)}?{query}")
-    assert answer.expect(400).fields == [query.split("=")[0]]
+    assert caller.get(f"/v1/tasks/{factories.submit(tenant)}?{query}").expect(400).fields == [query.split("=")[0]]
 
 
 # -- GET list
@@ -164,14 +149,9 @@ def test_a_wait_outside_its_range_is_400(query: str, caller: Caller, tenant: Ten
 def test_a_list_is_newest_first_in_pages_that_neither_repeat_nor_skip(caller: Caller, tenant: Tenant):
     tasks = [factories.submit(tenant) for _ in range(7)]
     seen: list[str] = []
-    path, cursor = "/v1/tasks?limit=3", ""
-    while True:
-        answer = caller.get(path + cursor)
-        seen += ids(answer)
+    for page in caller.pages("/v1/tasks?limit=3"):
+        seen += [task["task_id"] for task in page["items"]]
         factories.submit(tenant)  # what arrives meanwhile is newer than every page that is still to come
-        if answer.data["next_cursor"] is None:
-            break
-        cursor = f"&cursor={answer.data['next_cursor']}"
     assert seen == tasks[::-1]
 
 
@@ -247,30 +227,22 @@ def test_dead_letters_are_what_failed_and_was_neither_replayed_nor_dismissed(cal
     assert ids(caller.get("/v1/tasks?dead=false")) == [fine, dead]
 
 
-@in_turn(
-    "query",
-    [
-        "limit=0",
-        "limit=201",
-        "limit=ten",
-        "limit=5&limit=5",
-        "queue_id=x",
-        "queue_id=",
-        "state=ready",
-        "state=DONE",
-        "priority=10",
-        "priority=1.0",
-        "created_from=yesterday",
-        "created_to=2026-09-17",
-        "dead=1",
-        "dead=",
-        "cursor=",
-        "cursor=made-up",
-        "page=2",
-        "State=READY",
-        "handler=a&handler=b",
-    ],
-)
+BAD_FILTERS = {
+    "limit": ["0", "201", "ten", "5&limit=5"],
+    "queue_id": ["x", ""],
+    "state": ["ready", "DONE"],
+    "priority": ["10", "1.0"],
+    "created_from": ["yesterday"],
+    "created_to": ["2026-09-17"],
+    "dead": ["1", ""],
+    "cursor": ["", "made-up"],
+    "page": ["2"],
+    "State": ["READY"],
+    "handler": ["a&handler=b"],
+}
+
+
+@in_turn("query", [f"{name}={value}" for name, values in BAD_FILTERS.items() for value in values])
 def test_a_filter_that_breaks_a_rule_is_400(query: str, caller: Caller):
     assert caller.get(f"/v1/tasks?{query}").expect(400).fields == [query.split("=")[0]]
 
@@ -289,7 +261,6 @@ def test_a_cursor_is_bound_to_its_filters_and_its_namespace(caller: Caller, tena
 def test_the_queue_of_a_filter_is_found_or_refused_like_any_other(
     caller: Caller, tenant: Tenant, foreign_caller: Caller
 ):
-    assert foreign_caller.tenant is not None
     foreign = caller.get(f"/v1/tasks?queue_id={foreign_caller.tenant.queue_id}").expect(404, "NOT_FOUND")
     assert foreign.error == caller.get(f"/v1/tasks?queue_id={'0' * 32}").expect(404).error
     confined = Caller.of(tenant, queue_ids=[tenant.queue()])
@@ -300,7 +271,7 @@ def test_a_credential_whose_list_of_queues_is_empty_sees_nothing(tenant: Tenant)
     factories.submit(tenant)
     caller = Caller.of(tenant, queue_ids=[])
     for path in ("/v1/tasks", "/v1/queues", "/v1/events"):
-        assert caller.get(path).expect(200).data["items"] == []
+        assert caller.items(path) == []
 
 
 # -- cancel
@@ -325,6 +296,7 @@ def test_a_task_that_has_not_started_is_canceled_and_canceling_again_is_200(
 def test_a_running_task_is_asked_to_stop_and_asking_again_is_200(caller: Caller, tenant: Tenant):
     task_id = factories.submit(tenant)
     factories.run_one(tenant)
+    assert "cancel_requested" not in caller.task(task_id)
     task = cancel(caller, task_id, "2").expect(200).data["task"]
     assert (task["state"], task["cancel_requested"], task["revision"]) == ("RUNNING", True, "3")
     assert cancel(caller, task_id, "2").expect(200).data["task"] == task
@@ -349,18 +321,13 @@ def test_a_stale_revision_is_409_with_the_current_one(caller: Caller, tenant: Te
     ("body", "field"),
     [
         ({}, "revision"),
-        ({"revision": 1}, "revision"),
-        ({"revision": "01"}, "revision"),
-        ({"revision": "9" * 20}, "revision"),
-        ({"revision": "1", "reason": ""}, "reason"),
-        ({"revision": "1", "reason": "x" * 1001}, "reason"),
-        ({"revision": "1", "reason": None}, "reason"),
+        *(({"revision": revision}, "revision") for revision in (1, "01", "9" * 20)),
+        *(({"revision": "1", "reason": reason}, "reason") for reason in ("", "x" * 1001, None)),
         ({"revision": "1", "force": True}, "force"),
     ],
 )
 def test_a_cancel_that_breaks_a_rule_is_400(body: dict[str, Any], field: str, caller: Caller, tenant: Tenant):
-    answer = caller.post(f"/v1/tasks/{factories.submit(tenant)}:cancel", body)
-    assert answer.expect(400).fields == [field]
+    assert caller.post(f"/v1/tasks/{factories.submit(tenant)}:cancel", body).expect(400).fields == [field]
 
 
 # -- reconcile

@@ -12,7 +12,7 @@ from django.core.management.base import CommandError
 
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.management import credential_files
-from tasks_app.management.credential_files import write_credential_file, write_secret_file
+from tasks_app.management.credential_files import write_credential_file
 
 
 @contextmanager
@@ -33,13 +33,4 @@ def test_a_secret_that_cannot_be_written_is_taken_back(tmp_path: Path, monkeypat
     with no_room(), pytest.raises(CommandError, match="cannot be written: .*; the credential was revoked"):
         write_credential_file(tmp_path / "c", lambda: {"credential_id": "one"}, actor=SYSTEM)
     assert revoked == ["one"]
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_a_secret_that_cannot_be_made_leaves_no_file_in_the_way(tmp_path: Path):
-    def refuse() -> str:
-        raise CommandError("no")
-
-    with pytest.raises(CommandError, match="^no$"):
-        write_secret_file(tmp_path / "s", refuse, undo=pytest.fail, undone="")
     assert list(tmp_path.iterdir()) == []

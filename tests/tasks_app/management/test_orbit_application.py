@@ -2,33 +2,15 @@
 
 from __future__ import annotations
 
-import io
 import json
-from typing import Any
-
-import pytest
-from django.core.management import CommandError, call_command
+from functools import partial
 
 from tasks_app.models import Application, AuditEntry, Namespace
 from tests.support.in_turn import in_turn
-from tests.tasks_app.factories import Tenant, claim_one, make_tenant, submit
+from tests.tasks_app.factories import Tenant, claim_one, submit
+from tests.tasks_app.management.commands import failure, json_output, output
 
-pytestmark = pytest.mark.django_db
-
-
-@pytest.fixture
-def tenant() -> Tenant:
-    return make_tenant(application="shop")
-
-
-def run(*arguments: str) -> str:
-    said = io.StringIO()
-    call_command("orbit_application", *arguments, stdout=said, stderr=said)
-    return said.getvalue()
-
-
-def shown(*arguments: str) -> dict[str, Any]:
-    return dict(json.loads(run(*arguments, "--json")))
+run, shown, refusal = (partial(how, "orbit_application") for how in (output, json_output, failure))
 
 
 def test_shows_quotas_and_what_is_held_of_them(tenant: Tenant) -> None:
@@ -42,26 +24,17 @@ def test_shows_quotas_and_what_is_held_of_them(tenant: Tenant) -> None:
     assert members["application_id"] == tenant.application_id
     assert (members["max_unfinished"], members["max_running"], members["start_rate"]) == (9, None, None)
     assert (members["unfinished"], members["running"]) == (2, 1)
-    assert members["namespaces"] == [tenant_namespace(tenant)]
+    assert members["namespaces"] == [Namespace.objects.get().name]
     said = run("show", "shop")
     assert "9 (2 unfinished now)" in said and "none (1 reserved or running now)" in said
 
 
-def tenant_namespace(tenant: Tenant) -> str:
-    return Namespace.objects.get(namespace_id=tenant.namespace_id).name
-
-
-def test_sets_what_is_named_and_leaves_the_rest(tenant: Tenant) -> None:
+def test_sets_what_is_named_leaves_the_rest_and_none_lifts_a_quota(tenant: Tenant) -> None:
     run("set", "shop", "--max-unfinished", "9", "--max-running", "4", "--start-rate", "10/2000")
     members = shown("set", "shop", "--max-running", "5")
     assert (members["max_unfinished"], members["max_running"]) == (9, 5)
     assert members["start_rate"] == {"starts": 10, "per_ms": 2000}
-    application = Application.objects.get()
-    assert application.start_level == 10 * 2000 * 1000
-
-
-def test_none_lifts_a_quota(tenant: Tenant) -> None:
-    run("set", "shop", "--max-unfinished", "9", "--max-running", "4", "--start-rate", "10/2000")
+    assert Application.objects.get().start_level == 10 * 2000 * 1000
     members = shown("set", "shop", "--max-unfinished", "none", "--max-running", "none", "--start-rate", "none")
     assert (members["max_unfinished"], members["max_running"], members["start_rate"]) == (None, None, None)
 
@@ -83,18 +56,13 @@ def test_a_change_is_audited(tenant: Tenant) -> None:
         ("show", "nobody"),
         ("set", "nobody", "--max-running", "1"),
         ("set", "shop"),
-        ("set", "shop", "--max-running", "-1"),
-        ("set", "shop", "--max-running", "some"),
+        *(("set", "shop", "--max-running", limit) for limit in ("-1", "some")),
         ("set", "shop", "--max-unfinished", "9007199254740992"),
-        ("set", "shop", "--start-rate", "0/1000"),
-        ("set", "shop", "--start-rate", "1/0"),
-        ("set", "shop", "--start-rate", "1"),
-        ("set", "shop", "--start-rate", "1000001/1000"),
+        *(("set", "shop", "--start-rate", rate) for rate in ("0/1000", "1/0", "1", "1000001/1000")),
         (),
     ],
 )
 def test_refuses_what_it_cannot_do_and_changes_nothing(tenant: Tenant, arguments: tuple[str, ...]) -> None:
     before = Application.objects.values().get()
-    with pytest.raises(CommandError):
-        run(*arguments)
+    refusal(*arguments)
     assert Application.objects.values().get() == before

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import io
 import json
 import os
 import stat
@@ -13,7 +12,6 @@ from typing import Any
 
 import pytest
 from django.contrib.auth import get_user_model
-from django.core.management import CommandError, call_command
 
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.models import Application, AuditEntry, Credential, Namespace, Queue
@@ -21,6 +19,7 @@ from tests.support.databases import private_database
 from tests.support.in_turn import in_turn
 from tests.support.server import manage
 from tests.tasks_app.concurrency import together
+from tests.tasks_app.management.commands import failure, output
 
 pytestmark = pytest.mark.django_db
 
@@ -30,10 +29,7 @@ LIMITED = ("--app-max-unfinished", "10", "--app-max-running", "5", "--app-start-
 
 
 def run(path: Path, *arguments: str) -> str:
-    """Everything that the command says."""
-    said = io.StringIO()
-    call_command("orbit_bootstrap", *arguments, "--output", str(path), stdout=said, stderr=said)
-    return said.getvalue()
+    return output("orbit_bootstrap", *arguments, "--output", path)
 
 
 def made(path: Path, *arguments: str) -> dict[str, Any]:
@@ -42,10 +38,7 @@ def made(path: Path, *arguments: str) -> dict[str, Any]:
 
 
 def refusal(path: Path, *arguments: str) -> str:
-    with pytest.raises(CommandError) as refused:
-        run(path, *arguments)
-    assert refused.value.returncode == 1
-    return str(refused.value)
+    return failure("orbit_bootstrap", *arguments, "--output", path)
 
 
 def test_makes_everything_that_is_missing(tmp_path: Path) -> None:
@@ -134,15 +127,11 @@ def test_names_every_difference_at_once(tmp_path: Path) -> None:
     "arguments",
     [
         ("--default-priority", "1"),  # AGED knows none
-        ("--policy", "STRICT", "--default-priority", "10"),
-        ("--policy", "STRICT", "--default-priority", "-10"),
-        ("--resource-limit", "0"),
-        ("--resource-limit", "10001"),
+        *(("--policy", "STRICT", "--default-priority", priority) for priority in ("10", "-10")),
+        *(("--resource-limit", limit) for limit in ("0", "10001")),
         ("--expires-in", "0"),
-        ("--app-start-rate", "5"),
-        ("--app-start-rate", "0/1000"),
-        ("--app-max-running", "-1"),
-        ("--app-max-running", "9007199254740992"),
+        *(("--app-start-rate", rate) for rate in ("5", "0/1000")),
+        *(("--app-max-running", limit) for limit in ("-1", "9007199254740992")),
         ("--actions", "tasks:read,tasks:eat"),
         ("--policy", "FIFO"),
         ("--queue", " blank at one end"),
@@ -152,8 +141,7 @@ def test_names_every_difference_at_once(tmp_path: Path) -> None:
     ],
 )
 def test_refuses_values_out_of_range_and_leaves_nothing(tmp_path: Path, arguments: tuple[str, ...]) -> None:
-    with pytest.raises(CommandError):
-        run(tmp_path / "c", *BASE, *arguments)
+    refusal(tmp_path / "c", *BASE, *arguments)
     assert not (tmp_path / "c").exists()
     assert not Application.objects.exists()
 
@@ -205,7 +193,7 @@ def test_never_prints_the_token(tmp_path: Path) -> None:
     assert str(tmp_path / "c") in said and "mail" in said
 
 
-ALL = {
+DEFAULT_ACTIONS = {
     "tasks:submit", "tasks:read", "tasks:cancel", "tasks:reconcile", "tasks:replay", "queues:read", "queues:manage",
     "plans:read", "plans:manage", "operations:read", "operations:write", "tasks:signal",
 }  # fmt: skip
@@ -215,10 +203,10 @@ WORKERS, NODES = {"workers:connect", "workers:consume"}, {"nodes:connect"}
 @pytest.mark.parametrize(
     ("arguments", "actions"),
     [
-        ((), ALL),
-        (("--worker-access",), ALL | WORKERS),
-        (("--node-access",), ALL | NODES),
-        (("--worker-access", "--node-access"), ALL | WORKERS | NODES),
+        ((), DEFAULT_ACTIONS),
+        (("--worker-access",), DEFAULT_ACTIONS | WORKERS),
+        (("--node-access",), DEFAULT_ACTIONS | NODES),
+        (("--worker-access", "--node-access"), DEFAULT_ACTIONS | WORKERS | NODES),
         (("--actions", "tasks:read"), {"tasks:read"}),
         (("--actions", "tasks:read, queues:read"), {"tasks:read", "queues:read"}),
         (("--actions", "tasks:read", "--worker-access"), {"tasks:read"} | WORKERS),
@@ -229,9 +217,13 @@ def test_actions(tmp_path: Path, arguments: tuple[str, ...], actions: set[str]) 
     assert set(members["actions"]) == actions == authenticate(members["token"]).actions
 
 
+def superuser(tmp_path: Path, password: str) -> tuple[str, ...]:
+    (tmp_path / "password").write_text(password)
+    return "--superuser", "root", "--superuser-password-file", str(tmp_path / "password")
+
+
 def test_superuser_is_made_once(tmp_path: Path) -> None:
-    (tmp_path / "password").write_text("a long and unlikely one\nsecond line\n")
-    more = ("--superuser", "root", "--superuser-password-file", str(tmp_path / "password"))
+    more = superuser(tmp_path, "a long and unlikely one\nsecond line\n")
 
     said = run(tmp_path / "1", *BASE, *more) + run(tmp_path / "2", *BASE, *more)
 
@@ -243,33 +235,27 @@ def test_superuser_is_made_once(tmp_path: Path) -> None:
 
 
 def test_superuser_with_another_password_or_fewer_rights_differs(tmp_path: Path) -> None:
-    (tmp_path / "password").write_text("a long and unlikely one")
-    more = ("--superuser", "root", "--superuser-password-file", str(tmp_path / "password"))
+    more = superuser(tmp_path, "a long and unlikely one")
     run(tmp_path / "1", *BASE, *more)
     get_user_model().objects.update(is_superuser=False)
     assert "superuser root is a user without a superuser's rights" in refusal(tmp_path / "2", *BASE, *more)
     get_user_model().objects.update(is_superuser=True)
-    (tmp_path / "password").write_text("another long and unlikely one")
-    said = refusal(tmp_path / "2", *BASE, *more)
+    said = refusal(tmp_path / "2", *BASE, *superuser(tmp_path, "another long and unlikely one"))
     assert "superuser root is a user with another password" in said
     assert "unlikely" not in said
 
 
-@pytest.mark.parametrize("content", ["", "\nlater", "short", "password123"])
+@in_turn("content", ["", "\nlater", "short", "password123"])
 def test_a_weak_or_missing_password_is_refused(tmp_path: Path, content: str) -> None:
-    (tmp_path / "password").write_text(content)
-    refusal(tmp_path / "c", *BASE, "--superuser", "root", "--superuser-password-file", str(tmp_path / "password"))
+    refusal(tmp_path / "c", *BASE, *superuser(tmp_path, content))
     assert not get_user_model().objects.exists()
     assert not Application.objects.exists()
 
 
 @pytest.mark.django_db(transaction=True)
 def test_two_at_once_make_one_application(tmp_path: Path) -> None:
-    assert not [
-        said
-        for said in together([partial(run, tmp_path / str(number), *BASE, "--queue", "mail") for number in range(4)])
-        if isinstance(said, BaseException)
-    ]
+    outcomes = together([partial(run, tmp_path / str(number), *BASE, "--queue", "mail") for number in range(4)])
+    assert not [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
     answers = [json.loads((tmp_path / str(number)).read_text()) for number in range(4)]
     assert len({(a["application_id"], a["namespace_id"], a["queues"]["mail"]) for a in answers}) == 1
     assert len({a["credential_id"] for a in answers}) == 4

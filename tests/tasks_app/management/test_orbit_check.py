@@ -4,36 +4,28 @@ from __future__ import annotations
 
 import io
 import json
+from functools import partial
 
 import pytest
-from django.core.management import CommandError, call_command
 
 from tasks_app.models import AuditEntry, Queue, Task
-from tests.tasks_app.factories import Tenant, make_tenant, submit
-
-pytestmark = pytest.mark.django_db
-
-
-@pytest.fixture
-def tenant() -> Tenant:
-    made = make_tenant()
-    submit(made)
-    return made
+from tests.tasks_app.factories import Tenant, submit, submit_together
+from tests.tasks_app.management.commands import failure, output
 
 
-def run(*arguments: str) -> str:
-    said = io.StringIO()
-    call_command("orbit_check", *arguments, stdout=said, stderr=said)
-    return said.getvalue()
+@pytest.fixture(autouse=True)
+def one_task(tenant: Tenant) -> None:
+    submit(tenant)
+
+
+run = partial(output, "orbit_check")
 
 
 def failing_run(*arguments: str) -> tuple[str, str]:
     """(what was printed, the error)."""
-    said = io.StringIO()
-    with pytest.raises(CommandError) as failed:
-        call_command("orbit_check", *arguments, stdout=said, stderr=said)
-    assert failed.value.returncode == 1
-    return said.getvalue(), str(failed.value)
+    printed = io.StringIO()
+    error = failure("orbit_check", *arguments, into=printed)
+    return printed.getvalue(), error
 
 
 def break_counter() -> None:
@@ -80,8 +72,7 @@ def test_passes_when_everything_wrong_was_repaired(tenant: Tenant) -> None:
 def test_looks_at_one_check_alone(tenant: Tenant) -> None:
     break_counter()
     assert "counters" not in run("--only", "revisions")
-    with pytest.raises(CommandError):
-        run("--only", "nothing")
+    failing_run("--only", "nothing")
 
 
 def test_json_is_for_programs(tenant: Tenant) -> None:
@@ -94,8 +85,7 @@ def test_json_is_for_programs(tenant: Tenant) -> None:
 
 
 def test_shows_the_first_of_many(tenant: Tenant) -> None:
-    for _ in range(55):
-        submit(tenant)
+    submit_together(tenant, *[{}] * 55)
     break_revision()
     said, error = failing_run("--only", "revisions")
     assert said.count("is at revision 5") == 50 and "… and 6 more" in said

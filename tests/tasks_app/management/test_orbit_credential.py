@@ -2,37 +2,24 @@
 
 from __future__ import annotations
 
-import io
 import json
 import stat
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from tasks_app.domain.tenants.credentials import authenticate
 from tasks_app.errors import Unauthenticated
 from tasks_app.models import AuditEntry, Credential, Namespace
+from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, make_tenant
+from tests.tasks_app.management.commands import failure, json_output, output
+from tests.tasks_app.management.test_orbit_bootstrap import DEFAULT_ACTIONS
 
-pytestmark = pytest.mark.django_db
-
-DEFAULT_ACTIONS = {
-    "tasks:submit", "tasks:read", "tasks:cancel", "tasks:reconcile", "tasks:replay", "queues:read", "queues:manage",
-    "plans:read", "plans:manage", "operations:read", "operations:write", "tasks:signal",
-}  # fmt: skip
-
-
-@pytest.fixture
-def tenant() -> Tenant:
-    return make_tenant(application="shop")
-
-
-def run(*arguments: str) -> str:
-    said = io.StringIO()
-    call_command("orbit_credential", *arguments, stdout=said, stderr=said)
-    return said.getvalue()
+run, refusal = (partial(how, "orbit_credential") for how in (output, failure))
 
 
 def where(tenant: Tenant) -> tuple[str, ...]:
@@ -41,14 +28,14 @@ def where(tenant: Tenant) -> tuple[str, ...]:
 
 
 def issued(tenant: Tenant, path: Path, *arguments: str) -> dict[str, Any]:
-    said = run("issue", *where(tenant), *arguments, "--output", str(path))
+    said = run("issue", *where(tenant), *arguments, "--output", path)
     members = dict(json.loads(path.read_text()))
     assert members["token"] not in said and "orbit_" not in said
     return members
 
 
 def listed() -> dict[str, dict[str, Any]]:
-    return {one["credential_id"]: one for one in json.loads(run("list", "--json"))}
+    return {one["credential_id"]: one for one in json_output("orbit_credential", "list")}
 
 
 def test_issues_into_a_file_for_its_owner_alone(tenant: Tenant, tmp_path: Path) -> None:
@@ -77,31 +64,22 @@ def test_issues_what_was_asked_for(tenant: Tenant, tmp_path: Path) -> None:
     assert members["queues"] == {"main": tenant.queue_id}
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ("--queue-scope", "no such queue"),
-        ("--queue-scope", "Main"),  # names compare byte for byte
-        ("--actions", "tasks:eat"),
-        ("--actions", ""),
-        ("--expires-in", "0"),
-        ("--expires-in", "-5"),
-    ],
+@in_turn(
+    ("option", "values"),
+    [("--queue-scope", ("no such queue", "Main")), ("--actions", ("tasks:eat", "")), ("--expires-in", ("0", "-5"))],
 )
-def test_refuses_what_cannot_be_and_leaves_no_file(tenant: Tenant, tmp_path: Path, arguments: tuple[str, ...]) -> None:
-    before = Credential.objects.count()
-    with pytest.raises(CommandError):
-        issued(tenant, tmp_path / "c", *arguments)
+def test_refuses_what_cannot_be_and_leaves_no_file(tenant: Tenant, tmp_path: Path, option: str, values: Any) -> None:
+    for value in values:
+        refusal("issue", *where(tenant), option, value, "--output", tmp_path / "c")
     assert not (tmp_path / "c").exists()
-    assert Credential.objects.count() == before
+    assert Credential.objects.count() == 1
 
 
 @pytest.mark.parametrize("verb", ["issue", "rotate"])
 def test_refuses_to_overwrite_a_file(tenant: Tenant, tmp_path: Path, verb: str) -> None:
     (tmp_path / "c").write_text("mine")
     arguments = where(tenant) if verb == "issue" else (tenant.credential_id, "--overlap", "5")
-    with pytest.raises(CommandError, match="not overwritten"):
-        run(verb, *arguments, "--output", str(tmp_path / "c"))
+    assert "not overwritten" in refusal(verb, *arguments, "--output", tmp_path / "c")
     assert (tmp_path / "c").read_text() == "mine"
     assert authenticate(tenant.token).expires_at is None
 
@@ -134,15 +112,14 @@ def test_revoke_ends_a_credential_and_can_be_repeated(tenant: Tenant) -> None:
 def test_rotate_gives_the_same_rights_and_ends_the_old_one_after_the_overlap(tenant: Tenant, tmp_path: Path) -> None:
     old = issued(tenant, tmp_path / "old", "--queue-scope", "main", "--actions", "tasks:read")
 
-    said = run("rotate", old["credential_id"], "--overlap", "3600", "--output", str(tmp_path / "new"))
+    said = run("rotate", old["credential_id"], "--overlap", "3600", "--output", tmp_path / "new")
 
     new = json.loads((tmp_path / "new").read_text())
     assert new["token"] not in said and new["token"] != old["token"]
     first, second = authenticate(old["token"]), authenticate(new["token"])
     assert (second.actions, second.queue_scope) == (first.actions, first.queue_scope)
-    assert {name: new[name] for name in ("queues", "policy", "namespace_id", "actions")} == {
-        name: old[name] for name in ("queues", "policy", "namespace_id", "actions")
-    }
+    for name in ("queues", "policy", "namespace_id", "actions"):
+        assert new[name] == old[name]
     assert listed()[old["credential_id"]]["rotated_to"] == new["credential_id"]
     Credential.objects.filter(credential_id=old["credential_id"]).update(created_at=0, expires_at=1)
     with pytest.raises(Unauthenticated):
@@ -154,7 +131,7 @@ def test_rotate_keeps_the_end_unless_another_is_said(tenant: Tenant, tmp_path: P
     old = issued(tenant, tmp_path / "old", "--expires-in", "90")
 
     def ends_at(name: str, *more: str) -> Any:
-        run("rotate", old["credential_id"], "--overlap", "30", "--output", str(tmp_path / name), *more)
+        run("rotate", old["credential_id"], "--overlap", "30", "--output", tmp_path / name, *more)
         return listed()[json.loads((tmp_path / name).read_text())["credential_id"]]["expires_at"]
 
     before = listed()[old["credential_id"]]["expires_at"]
@@ -165,12 +142,8 @@ def test_rotate_keeps_the_end_unless_another_is_said(tenant: Tenant, tmp_path: P
         ends_at("both", "--never-expires", "--expires-in", "9")
 
 
-@pytest.mark.parametrize("revoked", [True, False])
-def test_rotate_of_what_is_gone_is_an_error_and_leaves_no_file(tenant: Tenant, tmp_path: Path, revoked: bool) -> None:
-    identity = "0" * 32
-    if revoked:
-        identity = tenant.credential_id
-        run("revoke", identity)
-    with pytest.raises(CommandError, match="no such credential"):
-        run("rotate", identity, "--overlap", "5", "--output", str(tmp_path / "new"))
+def test_rotate_of_what_is_gone_is_an_error_and_leaves_no_file(tenant: Tenant, tmp_path: Path) -> None:
+    run("revoke", tenant.credential_id)
+    for identity in (tenant.credential_id, "0" * 32):
+        assert "no such credential" in refusal("rotate", identity, "--overlap", "5", "--output", tmp_path / "new")
     assert not (tmp_path / "new").exists()

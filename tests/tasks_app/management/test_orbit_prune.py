@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import io
-
 import pytest
-from django.core.management import call_command
 
 from tasks_app.domain.operations import retention
 from tasks_app.models import Task
 from tasks_app.transactions import Tx
-from tests.tasks_app.factories import cancel, make_tenant, now, submit
-
-pytestmark = pytest.mark.django_db
+from tests.tasks_app.factories import Tenant, cancel, now, submit
+from tests.tasks_app.management.commands import output
 
 DAY = 86_400_000_000
 
 
 @pytest.fixture(autouse=True)
-def a_month_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    tenant = make_tenant()
+def a_month_later(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     for _ in range(3):
         cancel(tenant, submit(tenant))
     submit(tenant)
@@ -28,14 +23,8 @@ def a_month_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention.time, "sleep", lambda seconds: None)
 
 
-def run(*arguments: str) -> str:
-    said = io.StringIO()
-    call_command("orbit_prune", *arguments, stdout=said)
-    return said.getvalue()
-
-
 def test_says_what_was_deleted_by_kind() -> None:
-    said = run()
+    said = output("orbit_prune")
     assert "tasks: 3 deleted (kept for 30 days)" in said
     assert "events: 6 deleted (kept for 30 days)" in said
     assert "receipts: 0 deleted (kept for 90 days)" in said
@@ -43,7 +32,7 @@ def test_says_what_was_deleted_by_kind() -> None:
 
 
 def test_dry_run_says_what_would_be_deleted() -> None:
-    assert "tasks: 3 would be deleted" in run("--dry-run")
+    assert "tasks: 3 would be deleted" in output("orbit_prune", "--dry-run")
     assert Task.objects.count() == 4
-    assert "tasks: 3 deleted" in run()
-    assert "tasks: 0 deleted" in run()
+    assert "tasks: 3 deleted" in output("orbit_prune")
+    assert "tasks: 0 deleted" in output("orbit_prune")

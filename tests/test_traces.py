@@ -87,7 +87,8 @@ def receiver() -> Iterator[Receiver]:
 
 
 @pytest.mark.slow
-def test_submit_claim_and_run_are_one_trace(start_orbit_server: Callable[..., RunningOrbit], receiver: Receiver):
+def test_submit_claim_and_run_are_one_trace(receiver: Receiver, start_orbit_server: Callable[..., RunningOrbit]):
+    # In that order the receiver outlives the node, which would otherwise retry its last export while it stops.
     orbit = start_orbit_server(**receiver.environ)
     trace_id, span_id = secrets.token_hex(16), secrets.token_hex(8)
     with Api(orbit.url, orbit.aged.token) as api:

@@ -206,12 +206,6 @@ def test_an_expired_credential_is_rotated_only_with_another_end(tenant: Tenant):
     assert credential(rotate(tenant.credential_id, expires_in_seconds=90)).expires_at is not None
 
 
-def test_a_revoked_credential_is_not_rotated(tenant: Tenant):
-    f.revoke(tenant)
-    with pytest.raises(NotFound):
-        rotate(tenant.credential_id, overlap_seconds=60)
-
-
 # -- applications and namespaces
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.api.authentication import failures
 from tests.tasks_app.api.callers import Caller
-from tests.tasks_app.factories import Tenant, make_tenant
+from tests.tasks_app.factories import Tenant, make_tenant, submit
 
 
 @pytest.fixture(autouse=True)
@@ -35,3 +35,9 @@ def foreign_caller(database: None) -> Caller:
     """Another application's."""
     tenant = make_tenant()
     return Caller(tenant.token, tenant)
+
+
+@pytest.fixture
+def task_id(tenant: Tenant) -> str:
+    """A READY task of the caller's."""
+    return submit(tenant)

@@ -116,11 +116,6 @@ def test_every_operation_of_this_app_is_in_the_table_with_its_action():
 
 
 @pytest.fixture
-def task(tenant: Tenant) -> str:
-    return factories.submit(tenant)
-
-
-@pytest.fixture
 def things(caller: Caller) -> dict[str, str]:
     return things_of(caller)
 
@@ -246,14 +241,14 @@ def test_an_object_in_a_queue_outside_the_scope_is_403_by_id(case: Case, tenant:
     case.call(Caller.of(tenant, queue_ids=[tenant.queue()]), things).expect(403, "PERMISSION_DENIED")
 
 
-def test_what_is_outside_the_scope_is_left_out_of_lists_and_feeds(tenant: Tenant, task: str):
+def test_what_is_outside_the_scope_is_left_out_of_lists_and_feeds(tenant: Tenant, task_id: str):
     other = tenant.queue()
     visible = factories.submit(tenant, queue_id=other)
     caller = Caller.of(tenant, queue_ids=[other])
-    assert [item["task_id"] for item in caller.get("/v1/tasks").data["items"]] == [visible]
-    assert [item["queue_id"] for item in caller.get("/v1/queues").data["items"]] == [other]
-    assert {item["task_id"] for item in caller.get("/v1/events").data["items"]} == {visible}
-    assert {item["task_id"] for item in Caller.of(tenant).get("/v1/tasks").data["items"]} == {task, visible}
+    assert [item["task_id"] for item in caller.items("/v1/tasks")] == [visible]
+    assert [item["queue_id"] for item in caller.items("/v1/queues")] == [other]
+    assert {item["task_id"] for item in caller.items("/v1/events")} == {visible}
+    assert {item["task_id"] for item in Caller.of(tenant).items("/v1/tasks")} == {task_id, visible}
 
 
 def test_lists_show_nothing_of_another_namespace(caller: Caller, foreign_caller: Caller, their_things: dict[str, str]):
@@ -427,8 +422,8 @@ def test_every_path_under_v1_answers_in_the_envelope(method: str, caller: Caller
             assert answer.headers["X-Request-Id"] == answer.json["request_id"]
 
 
-def test_the_address_of_a_verb_may_be_escaped(caller: Caller, task: str):
-    caller.post(f"/v1/tasks/{task}%3Acancel", {"revision": "1"}).expect(200)
+def test_the_address_of_a_verb_may_be_escaped(caller: Caller, task_id: str):
+    caller.post(f"/v1/tasks/{task_id}%3Acancel", {"revision": "1"}).expect(200)
 
 
 @accepted_and_refused
@@ -440,12 +435,12 @@ def test_a_host_that_is_not_served_is_400_in_the_envelope(case: Case, caller: Ca
 # -- failures of ours
 
 
-def test_a_database_that_does_not_answer_is_503_with_retry_after(caller: Caller, task: str, monkeypatch):
+def test_a_database_that_does_not_answer_is_503_with_retry_after(caller: Caller, task_id: str, monkeypatch):
     def fail(*_: Any) -> None:
         raise OperationalError(2003, "Can't connect to server on 'db.internal'")
 
     monkeypatch.setattr(reads, "get", fail)
-    answer = caller.get(f"/v1/tasks/{task}").expect(503, "UNAVAILABLE")
+    answer = caller.get(f"/v1/tasks/{task_id}").expect(503, "UNAVAILABLE")
     assert answer.headers["Retry-After"] == "1"
     assert answer.error["retry_after_ms"] == 1000
     assert "db.internal" not in answer.body.decode()
@@ -453,12 +448,12 @@ def test_a_database_that_does_not_answer_is_503_with_retry_after(caller: Caller,
     caller.get("/v1/queues").expect(503, "UNAVAILABLE")
 
 
-def test_a_fault_of_ours_is_500_without_its_words(caller: Caller, task: str, monkeypatch, caplog):
+def test_a_fault_of_ours_is_500_without_its_words(caller: Caller, task_id: str, monkeypatch, caplog):
     def fail(*_: Any) -> None:
         raise ZeroDivisionError("a secret of the implementation")
 
     monkeypatch.setattr(reads, "get", fail)
-    answer = caller.get(f"/v1/tasks/{task}").expect(500, "INTERNAL")
+    answer = caller.get(f"/v1/tasks/{task_id}").expect(500, "INTERNAL")
     assert "secret" not in answer.body.decode()
     assert set(answer.error) == {"code", "message"}
     assert any(record.exc_info for record in caplog.records)

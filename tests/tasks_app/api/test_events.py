@@ -37,8 +37,7 @@ def test_the_events_of_a_task_tell_its_life_oldest_first(caller: Caller, tenant:
     assert all(isinstance(event["data"], dict) for event in events)
 
 
-def test_the_events_of_a_task_come_in_pages(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_the_events_of_a_task_come_in_pages(caller: Caller, tenant: Tenant, task_id: str):
     factories.finish(factories.run_one(tenant))
     first = caller.get(f"/v1/tasks/{task_id}/events?limit=2")
     assert types(first) == ["ACCEPTED", "STARTED"]
@@ -84,8 +83,7 @@ def test_the_cursor_of_an_event_goes_on_behind_it(caller: Caller, tenant: Tenant
     assert caller.items(f"/v1/events?after={events[0]['cursor']}") == events[1:]
 
 
-def test_an_event_has_one_cursor_in_the_feed_and_in_the_list_of_its_task(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_an_event_has_one_cursor_in_the_feed_and_in_the_list_of_its_task(caller: Caller, task_id: str):
     in_the_feed = caller.items("/v1/events")
     assert [event["type"] for event in in_the_feed] == ["ACCEPTED"], "without `after` it starts at the oldest kept"
     assert caller.items(f"/v1/tasks/{task_id}/events") == in_the_feed
@@ -102,8 +100,7 @@ def test_the_cursor_of_an_event_without_a_place_passes_nothing_over(caller: Call
     assert earlier not in behind
 
 
-def test_the_cursor_of_an_event_that_is_no_longer_kept_starts_at_the_oldest_kept(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_the_cursor_of_an_event_that_is_no_longer_kept_starts_at_the_oldest_kept(caller: Caller, task_id: str):
     (event,) = caller.items(f"/v1/tasks/{task_id}/events")
     kept = caller.items("/v1/events")
     Event.objects.update(event_id="f" * 32)  # as if retention had pruned it and another stood in its place

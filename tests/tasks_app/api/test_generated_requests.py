@@ -40,8 +40,14 @@ def node() -> Iterator[RunningOrbit]:
         running.command("orbit_check")
 
 
-@pytest.mark.parametrize("mode", [GenerationMode.POSITIVE, GenerationMode.NEGATIVE], ids=["valid", "invalid"])
-@pytest.mark.parametrize("operation", [one for one in OPERATIONS if TAGS & set(one.tags)], ids=lambda one: one.label)
+def cases() -> Iterator[Any]:
+    for operation in (one for one in OPERATIONS if TAGS & set(one.tags)):
+        yield pytest.param(operation, GenerationMode.POSITIVE, id=f"{operation.label}, valid")
+        if operation.query or operation.body:  # else only the id in its path can be wrong, as in the others
+            yield pytest.param(operation, GenerationMode.NEGATIVE, id=f"{operation.label}, invalid")
+
+
+@pytest.mark.parametrize(("operation", "mode"), list(cases()))
 def test_no_request_is_answered_with_500_or_with_what_is_not_documented(
     operation: Any, mode: GenerationMode, node: RunningOrbit
 ):

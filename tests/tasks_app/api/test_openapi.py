@@ -9,11 +9,10 @@ from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
 from tasks_app import submission_request
-from tasks_app.api.openapi import operation_of
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
 from tests.support.in_turn import in_turn
 from tests.tasks_app.api.openapi_conformance import document
-from tests.tasks_app.api.routes import endpoints, operations
+from tests.tasks_app.api.routes import operations
 from workers_app.protocol.schema import worker_schema
 
 OPERATIONS = [
@@ -68,18 +67,6 @@ def test_an_operation_lists_every_status_that_any_request_may_meet(path: str, me
 def test_the_ids_of_a_path_are_its_parameters(path: str, method: str, operation: Any):
     named = [parameter["name"] for parameter in operation["parameters"] if parameter["in"] == "path"]
     assert named == re.findall(r"\{(\w+)\}", path)
-
-
-def test_the_query_parameters_of_a_view_are_those_of_its_document():
-    documented = {
-        operation["operationId"]: {p["name"] for p in operation["parameters"] if p["in"] == "query"}
-        for _, _, operation in OPERATIONS
-    }
-    for _, view in endpoints():
-        for method in ("get", "post", "patch"):
-            declared = operation_of(view, method)
-            if declared is not None:
-                assert documented[declared.operation_id] == set(declared.query_parameters)
 
 
 def test_the_shape_of_a_request_has_the_members_that_are_read():

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -17,6 +19,11 @@ def replay(caller: Caller, task_id: str, body: Any = None, *, key: str = "r") ->
 
 def replay_many(caller: Caller, tenant: Tenant, *, key: str = "m", **members: Any) -> Answer:
     return caller.post("/v1/tasks:replay", {"queue_id": tenant.queue_id, "limit": 500, **members}, key=key)
+
+
+@pytest.fixture
+def source(tenant: Tenant) -> str:
+    return failed(tenant)
 
 
 # -- one
@@ -35,15 +42,13 @@ def test_a_dead_letter_is_submitted_again_as_a_new_task_and_both_name_each_other
     assert {name: shown[name] for name in task} == task
 
 
-def test_the_same_key_again_is_200_with_the_same_receipt(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_the_same_key_again_is_200_with_the_same_receipt(caller: Caller, source: str):
     first = replay(caller, source).expect(201).data["receipt"]
     assert replay(caller, source).expect(200).data["receipt"] == {**first, "deduplicated": True}
     replay(caller, source, {"delay_ms": 5}).expect(409, "IDEMPOTENCY_CONFLICT")
 
 
-def test_a_task_is_replayed_once_and_another_key_names_the_new_task(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_a_task_is_replayed_once_and_another_key_names_the_new_task(caller: Caller, source: str):
     new = replay(caller, source).expect(201).data["receipt"]["task_id"]
     answer = replay(caller, source, key="other").expect(409, "ALREADY_EXISTS")
     assert answer.error["details"][0]["task_id"] == new
@@ -68,15 +73,13 @@ def test_a_replay_that_breaks_a_rule_is_400(body: dict[str, Any], field: str, ca
     assert replay(caller, failed(tenant), body).expect(400).fields == [field]
 
 
-def test_a_replay_needs_a_key(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_a_replay_needs_a_key(caller: Caller, tenant: Tenant, source: str):
     assert caller.post(f"/v1/tasks/{source}:replay").expect(400).fields == ["Idempotency-Key"]
     body = {"queue_id": tenant.queue_id, "limit": 1}
     assert caller.post("/v1/tasks:replay", body).expect(400).fields == ["Idempotency-Key"]
 
 
-def test_a_full_queue_refuses_a_replay_like_a_submit(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_a_full_queue_refuses_a_replay_like_a_submit(caller: Caller, tenant: Tenant, source: str):
     factories.change_queue(tenant, max_unfinished=0)
     assert replay(caller, source).expect(429, "QUEUE_FULL").headers["Retry-After"] == "1"
     factories.change_queue(tenant, max_unfinished=1)
@@ -152,8 +155,7 @@ def test_the_queue_of_a_selection_is_found_or_refused(caller: Caller, tenant: Te
 # -- dismiss
 
 
-def test_a_dismissed_task_is_no_dead_letter_and_dismissing_again_is_200(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_a_dismissed_task_is_no_dead_letter_and_dismissing_again_is_200(caller: Caller, source: str):
     body = {"revision": "3", "reason": "known"}
     task = caller.post(f"/v1/tasks/{source}:dismiss", body).expect(200).data["task"]
     assert (task["state"], task["revision"]) == ("FAILED", "4")
@@ -161,8 +163,7 @@ def test_a_dismissed_task_is_no_dead_letter_and_dismissing_again_is_200(caller: 
     assert caller.items("/v1/tasks?dead=true") == []
 
 
-def test_a_dismissal_is_guarded_and_needs_a_reason(caller: Caller, tenant: Tenant):
-    source = failed(tenant)
+def test_a_dismissal_is_guarded_and_needs_a_reason(caller: Caller, tenant: Tenant, source: str):
     path = f"/v1/tasks/{source}:dismiss"
     assert caller.post(path, {"revision": "3"}).expect(400).fields == ["reason"]
     assert caller.post(path, {"revision": "3", "reason": ""}).expect(400).fields == ["reason"]

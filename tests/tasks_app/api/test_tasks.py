@@ -57,8 +57,7 @@ def test_losses_are_shown_once_there_are_any(caller: Caller, tenant: Tenant):
     assert caller.task(task_id)["losses"] == 1
 
 
-def test_an_etag_answers_304_until_something_shown_changes(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_an_etag_answers_304_until_something_shown_changes(caller: Caller, tenant: Tenant, task_id: str):
     path = f"/v1/tasks/{task_id}"
     etag = caller.get(path).headers["ETag"]
     assert etag.startswith('W/"')
@@ -93,16 +92,16 @@ def held(answer: Answer) -> dict[str, Any] | None:
 NODE = {waits.ENVIRON_ENABLED: True}
 
 
-def test_a_wait_asks_the_node_to_keep_the_answer_back(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_a_wait_asks_the_node_to_keep_the_answer_back(caller: Caller, task_id: str):
     answer = caller.get(f"/v1/tasks/{task_id}?wait_ms=12000", **NODE).expect(200)
     wait = held(answer)
     assert wait == {"kind": "task", "task_id": task_id, "revision": 1, "baseline": 1, "wait_ms": 12_000}
     assert long_polls.parse_wait(answer.headers[waits.HEADER]).seen == 1
 
 
-def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(
+    caller: Caller, tenant: Tenant, task_id: str
+):
     path = f"/v1/tasks/{task_id}?wait_ms=12000"
     first = held(caller.get(path, **NODE))
     again = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": False}})
@@ -120,8 +119,7 @@ def test_the_last_run_answers_with_the_current_state_whatever_it_is(caller: Call
     assert held(final) is None
 
 
-def test_a_revision_newer_than_the_one_asked_for_answers_at_once(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_a_revision_newer_than_the_one_asked_for_answers_at_once(caller: Caller, tenant: Tenant, task_id: str):
     factories.run_one(tenant)
     assert held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=1", **NODE)) is None
     wait = held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=2", **NODE))
@@ -293,8 +291,7 @@ def test_a_task_that_has_not_started_is_canceled_and_canceling_again_is_200(
     assert (entry.reason, entry.actor) == ("no longer needed", tenant.credential_id)
 
 
-def test_a_running_task_is_asked_to_stop_and_asking_again_is_200(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_a_running_task_is_asked_to_stop_and_asking_again_is_200(caller: Caller, tenant: Tenant, task_id: str):
     factories.run_one(tenant)
     assert "cancel_requested" not in caller.task(task_id)
     task = cancel(caller, task_id, "2").expect(200).data["task"]
@@ -309,8 +306,7 @@ def test_a_task_that_ended_otherwise_or_is_unknown_cannot_be_canceled_judged_bef
     cancel(caller, make(tenant), "99").expect(409, "FAILED_PRECONDITION")
 
 
-def test_a_stale_revision_is_409_with_the_current_one(caller: Caller, tenant: Tenant):
-    task_id = factories.submit(tenant)
+def test_a_stale_revision_is_409_with_the_current_one(caller: Caller, tenant: Tenant, task_id: str):
     factories.run_one(tenant)
     answer = cancel(caller, task_id, "1").expect(409, "REVISION_CONFLICT")
     (detail,) = answer.error["details"]

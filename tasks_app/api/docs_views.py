@@ -15,6 +15,7 @@ from drf_spectacular.views import SpectacularSwaggerSplitView
 
 from tasks_app.api.errors import STATUS, safe_only
 
+_REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."
 # code: (what it means, what to do)
 _GUIDE: Final = {
     "INVALID_ARGUMENT": ("The request breaks a rule.", "Read `details`; mend the request; do not repeat it as it is."),
@@ -34,14 +35,8 @@ _GUIDE: Final = {
     "ALREADY_EXISTS": ("It exists already.", "`details` name what exists."),
     "PAYLOAD_TOO_LARGE": ("The body, or a document in it, is larger than its limit.", "Keep large data elsewhere."),
     "UNSUPPORTED_MEDIA_TYPE": ("A body is JSON, without a content encoding.", "Send `Content-Type: application/json`."),
-    "QUEUE_FULL": (
-        "The queue has as many unfinished tasks as it may.",
-        "Repeat the same request with the same key after `retry_after_ms`.",
-    ),
-    "APPLICATION_FULL": (
-        "The application has as many unfinished tasks as it may.",
-        "Repeat the same request with the same key after `retry_after_ms`.",
-    ),
+    "QUEUE_FULL": ("The queue has as many unfinished tasks as it may.", _REPEAT_LATER),
+    "APPLICATION_FULL": ("The application has as many unfinished tasks as it may.", _REPEAT_LATER),
     "QUOTA_EXCEEDED": ("The quota of this period is used up.", "Repeat after `retry_after_ms`."),
     "RATE_LIMITED": ("Too many failing authentications from this address.", "Mend the credential; then go on at once."),
     "INTERNAL": ("A fault of Orbit's.", "Repeat the same request with the same key; report `request_id`."),

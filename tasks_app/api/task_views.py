@@ -285,10 +285,10 @@ def _filter(query: Query) -> TaskFilter:
 
 def _verdict(fields: Fields) -> reconciliation.Verdict:
     """The decision and the members that belong to it; others are refused."""
-    word, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
-    if word not in allowed:
+    text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
+    if text not in allowed:
         raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)
-    decision = Decision(word)
+    decision = Decision(text)
     for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED)):
         if name in fields and decision is not owner:
             raise InvalidArgument.field(name, f"belongs to the decision {owner.value}")

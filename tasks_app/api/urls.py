@@ -1,4 +1,4 @@
-"""URLs of the API. The view for unknown URLs stands last in the project's list."""
+"""URLs of the API. The view for unknown URLs comes last in the project's list."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.http import HttpRequest, HttpResponse
 
 HEADER: Final = "X-Orbit-Wait"
-ENVIRON_WAIT: Final = "orbit.wait"  # on a run after a wait: what the header said, and "final"
+ENVIRON_WAIT: Final = "orbit.wait"  # on a run after a wait: the content of the header, and "final"
 ENVIRON_ENABLED: Final = "orbit.long_polls"
 
 

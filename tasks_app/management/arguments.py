@@ -77,7 +77,7 @@ def _whole(text: str, lowest: int, highest: int) -> int:
 
 
 @contextlib.contextmanager
-def told_as_command_errors() -> Iterator[None]:
+def as_command_errors() -> Iterator[None]:
     """Turns errors of the domain and of the database into one sentence and exit status 1."""
     try:
         yield

@@ -68,7 +68,7 @@ class Event(models.Model):
     class Meta:
         db_table = "orbit_event"
         constraints = [
-            # No list of types here: to add a word to it would copy the largest table of all.
+            # No list of types here: adding one would copy the largest table of all.
             is_member("event_state_known", "state", TaskState.values),
             at_least("event_revision_positive", "revision", 1),
             models.UniqueConstraint(fields=["namespace", "position"], name="event_position_unique"),

@@ -36,7 +36,7 @@ class Command(BaseCommand):
         except ValueError as error:
             raise CommandError(f"--until {error}, found {options['until']!r}") from None
         began = time.monotonic()
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             write_week(options["tasks"], seed=options["seed"], ends_at=ends_at, on_progress=self._report)
         self.stdout.write(f"{options['tasks']} tasks in {time.monotonic() - began:.0f} s")
 

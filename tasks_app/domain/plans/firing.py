@@ -155,7 +155,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     try:
         for number, at in enumerate(found.fire):
             if 0 < number >= len(found.fire) - may_wait and time.monotonic() > end:
-                found = replace(found, next_fire_at=at)  # the rest has its turn when others had theirs
+                found = replace(found, next_fire_at=at)  # the rest waits until other plans have had their turn
                 break
             result = _fire_one(principal, plan, at, then=found if is_only_one else None)
             if isinstance(result, _NotFired):
@@ -260,7 +260,7 @@ def trigger(
 ) -> Accepted:
     """One firing of the active version now, also of a paused plan and beside an unfinished task of it.
 
-    Answers and is refused like a submit, besides NotFound for the plan. The key stands for the plan, not for the
+    Returns and raises like a submit, plus NotFound for the plan. The key identifies the plan, not for the
     version that was active: a repeat gives the same receipt.
     """
     for _ in range(_TRIES_MAX):

@@ -32,7 +32,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         name = options["application"]
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             if options["verb"] == "set":
                 quotas = arguments.limits_given(options, APPLICATION_QUOTAS)
                 unit(

@@ -53,7 +53,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         order = _order(options)
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             made = write_credential_file(options["output"], lambda: bootstrap(order, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
             f"application {order.application}, namespace {order.namespace} ({made['policy']}),"

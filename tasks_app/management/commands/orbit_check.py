@@ -39,7 +39,7 @@ class Command(BaseCommand):
         began = time.monotonic()
         found: dict[str, list[Finding]] = {}
         repaired: list[Finding] = []
-        with arguments.told_as_command_errors(), long_statements(connection):
+        with arguments.as_command_errors(), long_statements(connection):
             for name in options["only"] or checks.names():
                 found[name] = list(checks.look(name))
                 if not options["json"]:

@@ -74,7 +74,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         verb = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             self.stdout.write(verb(options))
 
 

@@ -38,7 +38,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         names = options["application"], options["namespace"]
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             if options["verb"] == "set":
                 limits = arguments.limits_given(options, NAMESPACE_LIMITS)
                 applications.set_namespace_limits(applications.find_namespace(*names).pk, limits, actor=ACTOR)

@@ -61,7 +61,7 @@ def _change(options: dict[str, Any]) -> str:
         had_one = second_factors.take(user, actor=ACTOR)
         return f"{user.get_username()}: {'the password is enough' if had_one else 'there was none'}"
     names = options.get("application") or []
-    with arguments.told_as_command_errors():
+    with arguments.as_command_errors():
         wanted = frozenset(applications.find(name).application_id for name in names)
         operators.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"

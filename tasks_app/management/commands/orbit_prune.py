@@ -22,7 +22,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         dry_run = options["dry_run"]
-        with arguments.told_as_command_errors():
+        with arguments.as_command_errors():
             for kind in retention.kinds():
                 rows = 0
                 for batch in retention.run(kind, dry_run=dry_run):

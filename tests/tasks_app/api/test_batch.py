@@ -131,9 +131,8 @@ def test_a_semantic_refusal_is_the_item_s_own_and_the_others_go_on(
 def test_a_structural_fault_of_any_item_refuses_the_whole_batch_and_nothing_is_written(change, caller: Caller):
     items = [item(caller, "a"), item(caller, "b")]
     change(items)
-    before = factories.snapshot()
-    send(caller, *items).expect(400, "INVALID_ARGUMENT")
-    assert factories.snapshot() == before
+    with factories.nothing_changes():
+        send(caller, *items).expect(400, "INVALID_ARGUMENT")
 
 
 def test_a_duplicate_json_key_in_the_payload_of_one_item_refuses_the_whole_batch(caller: Caller):
@@ -142,10 +141,9 @@ def test_a_duplicate_json_key_in_the_payload_of_one_item_refuses_the_whole_batch
 
 
 def test_the_idempotency_key_header_is_an_error(caller: Caller):
-    before = factories.snapshot()
-    answer = caller.post(PATH, {"items": [item(caller, "a")]}, key="k")
-    assert answer.expect(400).fields == ["Idempotency-Key"]
-    assert factories.snapshot() == before
+    with factories.nothing_changes():
+        answer = caller.post(PATH, {"items": [item(caller, "a")]}, key="k")
+        assert answer.expect(400).fields == ["Idempotency-Key"]
 
 
 def test_a_body_past_512_kib_is_413_and_one_past_the_limit_of_other_paths_is_not(caller: Caller):

@@ -147,9 +147,8 @@ def all_but(action: Action, tenant: Tenant) -> Caller:
 @every_operation
 def test_all_other_actions_together_are_not_enough(case: Case, tenant: Tenant, things: dict[str, str]):
     caller = all_but(case.action, tenant)
-    before = factories.snapshot()
-    assert case.call(caller, things).expect(403, "PERMISSION_DENIED").error["details"][0]["action"] == case.action
-    assert factories.snapshot() == before
+    with factories.nothing_changes():
+        assert case.call(caller, things).expect(403, "PERMISSION_DENIED").error["details"][0]["action"] == case.action
 
 
 def stranger(tenant: Tenant, token: str | None = None) -> Caller:

@@ -124,9 +124,8 @@ def test_a_missing_or_malformed_key_is_400(key: str | None, caller: Caller):
     ],
 )
 def test_a_request_that_breaks_a_rule_is_400_and_writes_nothing(members: dict[str, Any], field: str, caller: Caller):
-    before = factories.snapshot()
-    assert caller.submit(**members).expect(400, "INVALID_ARGUMENT").fields == [field]
-    assert factories.snapshot() == before
+    with factories.nothing_changes():
+        assert caller.submit(**members).expect(400, "INVALID_ARGUMENT").fields == [field]
 
 
 def test_a_payload_past_256_kib_is_413(caller: Caller):

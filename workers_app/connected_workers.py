@@ -17,7 +17,7 @@ from workers_app.models import WorkerSession
 
 
 def connected_workers(namespace_id: str) -> list[Worker]:
-    """Sessions with a connection whose node gave a sign of life, that did not ask for an end and have a capacity.
+    """Connected sessions that are not draining, have a capacity, and whose node gave a sign of life.
 
     A node marks them every few seconds. Those of one that was killed stay in the table for some minutes, and must not
     pass for free slots meanwhile.
@@ -54,7 +54,7 @@ def silent_workers(tenants: Tenants = None) -> Need:
 
 
 def stranded(tenants: Tenants = None) -> Need:
-    """Handlers of which tasks are due that no connected worker can run, by queue; `count` is that of such pairs."""
+    """The pairs of queue and handler with due tasks that no connected worker can run."""
     busy = only_of(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(
         busy.order_by("application__name", "name").values_list("queue_id", "namespace_id", "application__name", "name")

@@ -16,7 +16,7 @@ def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
     """Attempts of each session that ended by a lost lease; sessions without one are left out.
 
     No index leads from a session to its attempts, and every start would pay for one. The newest `STARTS_LOOKED_AT`
-    starts of all workers are looked through instead: what was lost lately, not an account.
+    starts of all workers are searched instead, so only recent losses are counted.
     """
     if not session_ids:
         return {}

@@ -1,7 +1,7 @@
-"""The model of worker sessions: what a worker announced, and where it is connected.
+"""Defines the model of worker sessions: what a worker announced, and where it is connected.
 
 A session outlives its connection: a worker that comes back with its `session_id` goes on with what it holds. It owns
-nothing by its name; what it holds stands in the task rows.
+nothing by its name; what it holds is in the task rows.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tasks_app.models.tenancy import Namespace
 
 
 class WorkerSession(models.Model):
-    """One session of a worker. Only the connection that `connection_id` names speaks for it."""
+    """One session of a worker. It is owned by the connection that `connection_id` names."""
 
     session_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="tenant")

@@ -1,6 +1,6 @@
-"""What operators may do to worker sessions in the admin site, each with its permission check.
+"""Lets operators drain a worker session from the admin site.
 
-As in `tasks_app.domain.operations.operators`: the verb checks its own right and leaves an audit entry with the
+As in `tasks_app.domain.operations.operators`: the operation checks its own right and leaves an audit entry with the
 user's name.
 """
 
@@ -27,7 +27,7 @@ def drain_session(
     operator: Operator, namespace_id: str, session_id: str, *, connection_id: str | None, reason: str
 ) -> bool:
     """Sends a worker away from the connection that the operator saw; its node acts within a second. False if it was
-    asked before. Raises PermissionDenied, NotFound, and RevisionConflict if another connection, or none, speaks for the
+    asked before. Raises PermissionDenied, NotFound, and RevisionConflict if another connection, or none, owns the
     session by now.
     """
     operator.require(Right.DRAIN)

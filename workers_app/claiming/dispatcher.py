@@ -79,7 +79,7 @@ class Dispatcher:
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
         self._is_pumping = False
-        # Queues and applications whose limit closed a claim: what frees a permit there is news for these lines.
+        # Queues and applications whose limit cut a claim short: only there is a freed permit a reason to claim.
         self._limited_queues: set[str] = set()
         self._limited_applications: set[str] = set()
 
@@ -91,7 +91,7 @@ class Dispatcher:
         self._scheduler.register(connection.connection_id, claimant)
 
     def unregister(self, connection_id: str) -> None:
-        """The connection makes no claims any more. What a running claim still brings is handed to `deliver`."""
+        """The connection makes no claims any more. The tasks of a running claim still go to its `deliver`."""
         if connection_id in self._connections:
             self._scheduler.unregister(connection_id)
             del self._connections[connection_id]
@@ -114,7 +114,7 @@ class Dispatcher:
         elif hint.kind is HintKind.PERMIT_FREED:
             self._permit_freed(hint)
         elif hint.kind is HintKind.LIMITS_CHANGED:
-            # Rare, and it may open what any limit closed: the lines are asked again whatever closed them.
+            # Rare, and any limit may have been lifted: every line claims again, whatever made it rest.
             self._scheduler.clear(queue_id=hint.queue_id or None, namespace_id=hint.namespace_id)
         else:
             return
@@ -176,7 +176,7 @@ class Dispatcher:
         connection, claimant = self._connections[connection_id]
         if not (slots := connection.slots_after(ended)):
             return None
-        # What ends may free the permit that a queue waits for. The hint of that would come only after the commit.
+        # A finish may free the permit that a queue waits for. Its hint would come only after the commit.
         for queue_id in self._limited_queues.intersection(claimant.queue_ids):
             self._scheduler.clear(queue_id=queue_id)
         turn = self._scheduler.next_of(connection_id, slots, time.monotonic(), self._running_attempts())
@@ -188,9 +188,8 @@ class Dispatcher:
         connection, claimant = self._connections[str(turn.connection_id)]
         if claimant.application_id in overload.flooding:
             turn = replace(turn, limit=min(turn.limit, FLOODING_CLAIM_MAX))
-        allocate = (
-            Allocation(self._credits, claimant.namespace_id) if claimant.policy is Policy.STRICT else claims.in_order
-        )
+        is_strict = claimant.policy is Policy.STRICT
+        allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
         order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, connection.starts_at_once)
         self._claims.spawn(self._run(turn, order, connection, claim(order)), "claim")
         # The next claim waits for this one's admission: a claim that waited itself would hold a place of the node's.
@@ -232,11 +231,10 @@ class Dispatcher:
             connection.deliver(offers)  # also if it is gone by now: it gives them back
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remember what may have closed the claim, so that a permit which frees there is answered at once."""
+        """Remembers which limits may have cut the claim short, so that a freed permit wakes its line at once."""
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
-        across = (
-            turn.claimant.policy is Policy.STRICT and not outcome.offers
-        )  # one of several queues may be at its limit
+        # An empty claim across several queues may hide that one of them is at its limit.
+        across = turn.claimant.policy is Policy.STRICT and not outcome.offers
         if is_short or across or outcome.reason in (EmptyReason.QUEUE_LIMIT, EmptyReason.QUEUE_PAUSED):
             self._limited_queues.update(turn.queue_ids)
         if is_short or outcome.reason is EmptyReason.APPLICATION_LIMIT:
@@ -272,7 +270,7 @@ class Dispatcher:
     # -- Shutting down
 
     def shut_down(self) -> None:
-        """Cancel waiting requests; running claims end, and what they bring is handed on to be given back."""
+        """Cancels waiting requests. Running claims end, and their connections give the tasks back."""
         self._scheduler.shut_down()
         if self._wake_up is not None:
             self._wake_up.cancel()

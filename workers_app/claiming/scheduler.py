@@ -190,7 +190,7 @@ class ClaimScheduler:
         return self._turns.first(running_attempts)
 
     def finished(self, turn: ClaimTurn, claimed: int | None, now: float, *, dry: bool = False) -> None:
-        """The claim has ended: `claimed` tasks were reserved; None if that could not be learned or nothing was asked.
+        """The claim has ended: `claimed` tasks were reserved; None if it failed or was not run.
 
         `dry`: the claim saw that nothing else of this line can be claimed now, so that the answer is as good as an
         empty one. The connection goes on wanting what it has not got; where it counts urgent slots, tell the new count
@@ -206,7 +206,7 @@ class ClaimScheduler:
         if not connection.last_full:
             line.promising = line.promised
         if claimed is None:
-            # Nobody knows why. Its next try is for the next cycle, so that a database in trouble is not stormed.
+            # The claim failed. The next try waits for the next cycle, so that a database in trouble is not stormed.
             connection.claims, connection.claims_cycle = self.limits.claims_per_cycle, self._cycle
         else:
             connection.capacity = max(0, connection.capacity - claimed)
@@ -223,7 +223,7 @@ class ClaimScheduler:
             self._queue(connection)
 
     def pause(self, application_id: str, *, paused: bool) -> None:
-        """Leave an application out of the rounds, or let it join them again. It saves up no turns meanwhile."""
+        """Leaves an application out of the rounds, or lets it join them again. It saves up no turns meanwhile."""
         application = self._turns.applications.get(application_id)
         if application is not None:
             application.paused = paused
@@ -241,7 +241,7 @@ class ClaimScheduler:
         resource_key: bool = False,
         work_known: bool = True,
     ) -> None:
-        """Something changed: forget the empty answers that it touches, and do not believe those of running claims.
+        """Something changed: forgets the empty answers that it affects, and distrusts those of running claims.
 
         A task was accepted, came due or was given back: tell its queue, with `handler_ref` and `resource_key` as the
         task has them, and lines that could not take it are left alone. A permit was freed: tell the queue, namespace or
@@ -252,7 +252,7 @@ class ClaimScheduler:
         nearest = self._lines_by_scope.get(scopes[0], {}) if scopes else self._lines.values()
         for line in tuple(nearest):
             if line.promised and line.promising and not line.empty:
-                continue  # it has heard of work already, as it does for every task of a batch
+                continue  # it expects work already; a batch sends a hint for every task
             if handler_ref is not None and handler_ref not in line.key.handler_refs:
                 continue
             if (resource_key and not line.key.resource_keys) or not set(scopes).issubset(_scopes_of(line)):
@@ -264,8 +264,8 @@ class ClaimScheduler:
             self._turns.refresh([line])
 
     def left_out(self) -> frozenset[str]:
-        """Queues that nobody may ask for tasks before the next cycle, only because the claims of all who want to are
-        spent. Tell by `clear` which of them have work."""
+        """Queues that nobody may ask for tasks before the next cycle, only because all their connections have spent
+        their claims. Report those that have work with `clear`."""
         if self.limits.pacing is Pacing.LITERAL:
             return frozenset()
         lines = {line for connection in self._paced for line in connection.lines if not line.empty}
@@ -348,7 +348,7 @@ class ClaimScheduler:
     # -- Requests
 
     def _queue(self, connection: Connection) -> None:
-        """Give the request of this connection a place, or leave it unqueued."""
+        """Gives the connection's request a place, or leaves it unqueued."""
         others_waited_longer = next(iter(self._unqueued.values()), self._cycle) < self._cycle
         if others_waited_longer or not self._make_room():
             self._leave_unqueued(connection)

@@ -109,6 +109,14 @@ async def settled() -> None:
         await asyncio.sleep(0)
 
 
+async def drain(connection: WorkerConnection, *offers: Offer) -> None:
+    """The worker gets the offers, and then asks for a drain."""
+    connection.deliver(offers)
+    await settled()
+    await connection.received('{"type": "drain", "seq": 1}')
+    await settled()
+
+
 async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_error(
     accepted: WorkerConnection, outlet: Outlet
 ) -> None:
@@ -121,10 +129,7 @@ async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_
 async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
     connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
 ) -> None:
-    connection.deliver([offer("1")])
-    await settled()
-    await connection.received('{"type": "drain", "seq": 1}')
-    await settled()
+    await drain(connection, offer("1"))
     connection.deliver([offer("2")])  # the claim was under way when the worker asked for its end
     await settled()
     (first, first_commits), (late, late_commits) = commit_queues.releases
@@ -141,10 +146,7 @@ async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
 async def test_drained_never_comes_before_draining(
     connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
 ) -> None:
-    connection.deliver([offer("1")])
-    await settled()
-    await connection.received('{"type": "drain", "seq": 1}')
-    await settled()
+    await drain(connection, offer("1"))
     ((_, commits),) = commit_queues.releases
     connection.tick(LEASE_END)  # the reservation runs out while it is being given back
     await settled()
@@ -178,8 +180,7 @@ async def test_a_start_that_could_not_be_sent_goes_back(
     connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
 ) -> None:
     """The worker is gone, or drains, by the time that the claim has started something for it."""
-    await connection.received('{"type": "drain", "seq": 1}')
-    await settled()
+    await drain(connection)
     connection.deliver([offer("1", state=TaskState.RUNNING)])
     await settled()
     ((released, _),) = commit_queues.releases

@@ -303,9 +303,8 @@ def test_an_unusual_item_changes_nothing_for_the_usual_ones_beside_it() -> None:
 
 
 def test_escaped_names_and_values_are_read_as_what_they_mean() -> None:
-    text = (
-        f'{{"t\u0079pe":"st\u0061rt","seq":5,"items":[{{"attempt\u005fid":"{ATTEMPT_ID}","fencing_token":"\u0037"}}]}}'
-    )
+    item = rf'{{"attempt\u005fid":"{ATTEMPT_ID}","fencing_token":"\u0037"}}'
+    text = rf'{{"t\u0079pe":"st\u0061rt","seq":5,"items":[{item}]}}'
     assert parse_client_message(text) == messages.Start(seq=5, items=(Item(HELD),))
 
 
@@ -341,7 +340,7 @@ def waiting(**wait: Any) -> Frame:
     return held(outcome="WAITING", wait=wait)
 
 
-# (item, code of INVALID or None, JSON text of the result)
+# (name, item, code of INVALID or None)
 FINISHES: list[tuple[str, Frame, str | None]] = [
     ("SUCCEEDED", succeeded(), None),
     ("SUCCEEDED with result", succeeded(result=[1]), None),
@@ -366,11 +365,7 @@ FINISHES: list[tuple[str, Frame, str | None]] = [
     ("FAILED, message with lines", failed(error={"code": "C", "message": "line 1\nline 2\t"}), None),
     ("FAILED, message with U+0000", failed(error={"code": "C", "message": "a\0b"}), "INVALID_ARGUMENT"),
     ("FAILED, details of 64 KiB", failed(error={"code": "C", "message": "m", "details": "x" * 65534}), None),
-    (
-        "FAILED, details of more",
-        failed(error={"code": "C", "message": "m", "details": "x" * 65535}),
-        "PAYLOAD_TOO_LARGE",
-    ),
+    ("FAILED, more details", failed(error={"code": "C", "message": "m", "details": "x" * 65535}), "PAYLOAD_TOO_LARGE"),
     ("FAILED, retry_after_ms 0", failed(retry_after_ms=0), None),
     ("FAILED, retry_after_ms of 31 days", failed(retry_after_ms=HORIZON_MS_MAX), None),
     ("FAILED, retry_after_ms past them", failed(retry_after_ms=HORIZON_MS_MAX + 1), "INVALID_ARGUMENT"),

@@ -14,16 +14,13 @@ from workers_app.protocol.client_messages import _READERS
 from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNASKED, worker_asyncapi, worker_schema
 
 
-def references(document: Any) -> Iterator[str]:
+def objects(document: Any) -> Iterator[dict[str, Any]]:
+    """Every JSON object in a document, at any depth."""
     if isinstance(document, dict):
-        for key, value in document.items():
-            if key == "$ref":
-                yield value
-            else:
-                yield from references(value)
-    elif isinstance(document, list):
-        for value in document:
-            yield from references(value)
+        yield document
+    if isinstance(document, dict | list):
+        for value in document.values() if isinstance(document, dict) else document:
+            yield from objects(value)
 
 
 def resolve(document: Any, reference: str) -> Any:
@@ -33,17 +30,6 @@ def resolve(document: Any, reference: str) -> Any:
     return document
 
 
-def objects(schema: Any) -> Iterator[dict[str, Any]]:
-    if isinstance(schema, dict):
-        if schema.get("type") == "object":
-            yield schema
-        for value in schema.values():
-            yield from objects(value)
-    elif isinstance(schema, list):
-        for value in schema:
-            yield from objects(value)
-
-
 def test_schema_is_a_valid_2020_12_schema() -> None:
     Draft202012Validator.check_schema(worker_schema())
 
@@ -51,8 +37,7 @@ def test_schema_is_a_valid_2020_12_schema() -> None:
 @pytest.mark.parametrize("document", [worker_schema(), worker_asyncapi()], ids=["json-schema", "asyncapi"])
 def test_documents_are_json_and_every_reference_leads_somewhere(document: dict[str, Any]) -> None:
     assert json.loads(json.dumps(document)) == document
-    for reference in references(document):
-        assert resolve(document, reference)
+    assert all(resolve(document, one["$ref"]) for one in objects(document) if "$ref" in one)
 
 
 def test_every_client_message_has_a_schema_an_example_and_a_reader() -> None:
@@ -60,7 +45,8 @@ def test_every_client_message_has_a_schema_an_example_and_a_reader() -> None:
 
 
 def test_every_object_of_the_protocol_is_closed() -> None:
-    assert all(schema["additionalProperties"] is False for schema in objects(worker_schema()["$defs"]))
+    schemas = [one for one in objects(worker_schema()["$defs"]) if one.get("type") == "object"]
+    assert {schema["additionalProperties"] for schema in schemas} == {False}
 
 
 def test_every_client_message_but_hello_carries_seq_and_every_answer_but_welcome_re() -> None:

@@ -26,6 +26,7 @@ from tests.workers_app.protocol.frames import (
     sent,
 )
 from workers_app.protocol import server_messages
+from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 ATTEMPT = {"attempt_id": ATTEMPT_ID, "fencing_token": 7, "lease_until": NOON}
@@ -155,3 +156,18 @@ def test_revoke_and_cancel_name_their_reasons() -> None:
     assert revoked == ["YIELDED", "CANCELED", "EXPIRED", "QUEUE_PAUSED", "CAPACITY", "LEASE_LOST"]
     canceled = [sent(server_messages.cancel(attempt_id=ATTEMPT_ID, reason=reason))["reason"] for reason in CancelReason]
     assert canceled == ["REQUESTED", "DEADLINE", "ATTEMPT_TIMEOUT"]
+
+
+def test_every_close_code_but_the_normal_one_has_an_error_to_go_before_it() -> None:
+    assert set(CloseCode) == {1000, 1009, 1012, 4400, 4401, 4403, 4408, 4409, 4429} == {1000, *ERROR_CODES}
+    for code in ERROR_CODES.values():
+        assert sent(server_messages.error(code=code, message="why"))["code"] == code
+
+
+def test_only_these_errors_of_the_domain_end_a_connection() -> None:
+    assert CLOSE_CODES == {
+        "INVALID_ARGUMENT": 4400,
+        "UNAUTHENTICATED": 4401,
+        "PERMISSION_DENIED": 4403,
+        "NOT_FOUND": 4403,
+    }

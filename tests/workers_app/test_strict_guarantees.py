@@ -38,7 +38,7 @@ SHOWN_BY = {
     ],
     "what has not started gives way": [
         "test_g2_eight_unstarted_p0_give_exactly_one_place_to_a_p9",
-        "test_of_8_unstarted_reservations_exactly_one_gives_way_to_one_urgent_task",
+        "test_fewest_lowest_newest",
     ],
     "what has started is never interrupted": ["test_g3_a_running_p0_is_never_touched"],
     "yields are no attempts; max_yields": [

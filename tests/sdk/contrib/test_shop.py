@@ -74,6 +74,7 @@ class Shop:
 
     def running(self, *words: str) -> list[int]:
         """The processes that were started in its folder, whoever did; those with one of `words` in their command."""
+        time.sleep(0.05)  # it is polled, and reads all of /proc
         found = []
         for place in Path("/proc").iterdir():
             with suppress(OSError):  # it ended while we looked
@@ -147,7 +148,9 @@ def test_a_charge_whose_worker_is_killed_is_settled_by_a_person_and_the_shop_hea
 def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, step: str) -> None:
     shop = Shop(tmp_path / "shop")
     with ExitStack() as stack:
-        if step == "orbit_serve":  # no need to wait for the migrations
+        if step == "orbit_serve":  # as on a later start, without migrations and a bootstrap to wait for
+            (shop.folder / ".orbit").mkdir()
+            (shop.folder / ".orbit/credentials.json").write_text(f'{{"url": "http://127.0.0.1:{shop.port}"}}')
             shop.environ["ORBIT_DATABASE_URL"] = stack.enter_context(migrated_database("shop"))
         process = stack.enter_context(shop.start("orbit"))
         eventually(lambda: shop.running(step), SECONDS, describe=shop.said)

@@ -14,10 +14,10 @@ from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.jsoncodec import decode
 
-# The model is declared in English, which is what migrations see; here its words are shown in the reader's language.
+# The model is declared in English, which is what migrations see; here its labels are shown in the reader's language.
 OutboxEntry._meta.verbose_name = _("outbox entry")
 OutboxEntry._meta.verbose_name_plural = _("outbox entries")
-for field in OutboxEntry._meta.fields[1:]:  # but `id`, which has no words
+for field in OutboxEntry._meta.fields[1:]:  # except `id`, which has no labels
     field.verbose_name, field.help_text = _(str(field.verbose_name)), _(str(field.help_text))
     if field.choices:
         field.choices = [(value, _(str(label))) for value, label in field.choices]

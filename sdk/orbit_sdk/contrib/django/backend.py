@@ -19,7 +19,7 @@ Priorities run from −100 to 100, higher first. In a STRICT namespace they beco
 below 0 becomes 0): `round(priority × 9 / 100)`, so that eleven neighbours share a level and 0 stays 0.
 
 Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN: it is no end), SUCCESSFUL,
-FAILED (FAILED, CANCELED, EXPIRED). The real one stands in `result.metadata["orbit_state"]`.
+FAILED (FAILED, CANCELED, EXPIRED). The real one is in `result.metadata["orbit_state"]`.
 """
 
 from __future__ import annotations
@@ -110,8 +110,8 @@ class OrbitBackend(compat.BaseTaskBackend):
         except ConfigError as error:
             yield checks.Warning(f"TASKS[{self.alias!r}]: {error}", id="orbit_sdk.W001")
 
-    def _error(self, words: str) -> checks.CheckMessage:
-        return checks.Error(f"TASKS[{self.alias!r}]: {words}", id="orbit_sdk.E001")
+    def _error(self, message: str) -> checks.CheckMessage:
+        return checks.Error(f"TASKS[{self.alias!r}]: {message}", id="orbit_sdk.E001")
 
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)

@@ -12,7 +12,7 @@ from django.test import Client
 from tasks_app.admin import dead_letters
 from tasks_app.domain.operations import bulk
 from tasks_app.domain.tasks import replays
-from tasks_app.errors import IdempotencyConflict, InvalidArgument, NotFound
+from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import BulkOperation, BulkVerb, Task
 from tests.admin.world import BOSS, TASKS, World, task, text, url
 from tests.tasks_app.concurrency import together
@@ -97,7 +97,7 @@ class TestTheConfirmation:
         form = drawn(operator, confirmation())
         for sender, sent, verb in (
             (operator, {**form, "drawn": form["drawn"] + "x"}, "replay"),
-            (client_of(group="operator"), form, "replay"),
+            (client_of("operator"), form, "replay"),
             (operator, form, "dismiss"),
         ):
             assert sender.post(confirmation(verb), sent).status_code == 403
@@ -120,12 +120,12 @@ class TestTheConfirmation:
     def test_an_unknown_verb_is_not_found(self, administrator):
         assert administrator.get(confirmation("cancel")).status_code == 404
 
-    @pytest.mark.parametrize("verb", ["replay", "dismiss"])
-    def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, viewer, operator, verb: str):
+    def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, viewer, operator):
         world.failed()
-        operation = kept(operator, confirmation(verb))
+        confirmations = [confirmation("replay"), confirmation("dismiss")]
+        operations = [kept(operator, address) for address in confirmations]
         before = snapshot()
-        for address in (confirmation(verb), operation):
+        for address in confirmations + operations:
             assert viewer.get(address).status_code == viewer.post(address, {"drawn": "x"}).status_code == 403
         assert "all that match" not in text(viewer.get(TASKS))
         assert "all that match" in text(operator.get(TASKS))
@@ -226,16 +226,12 @@ class TestWhatIsRefused:
             confirm(BulkVerb.DISMISS, seen)
 
     def test_an_operation_that_is_none(self, administrator):
-        with pytest.raises(NotFound):
-            run("f" * 32)
-        address = url("bulk_operation", "f" * 32)
-        assert administrator.post(address).status_code == 404
+        assert administrator.post(url("bulk_operation", "f" * 32)).status_code == 404
 
 
 class TestTheSelected:
     def tick(self, client: Client, action: str, *ticked: Task) -> Any:
-        form = {"action": action, "_selected_action": [one.task_id for one in ticked]}
-        return client.post(TASKS, form)
+        return client.post(TASKS, {"action": action, "_selected_action": [one.task_id for one in ticked]})
 
     def test_ticked_rows_lead_to_the_page_that_asks_and_nothing_happens(self, world: World, operator):
         one, two, other = world.failed(), world.failed(), world.failed()

@@ -69,6 +69,11 @@ def world(tenant: Tenant) -> World:
     return World(tenant)
 
 
+def overflow(page: Any) -> int:
+    """How many pixels the page is wider than the window."""
+    return int(page.evaluate("document.documentElement.scrollWidth - document.documentElement.clientWidth"))
+
+
 def enter(page: Any, username: str, password: str) -> None:
     page.goto("/admin/")
     page.fill("input[name=username]", username)

@@ -12,7 +12,7 @@ import pytest
 from django.urls import reverse
 
 from tests.admin.world import CASES, START, TASKS, World, address, detail, pages, url
-from tests.browser.conftest import WIDTHS
+from tests.browser.conftest import WIDTHS, overflow
 from tests.tasks_app.factories import make_tenant, step
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,6 @@ LOOKS = (
     if LONG
     else [("en", "desktop", False), ("zh-hans", "phone", True)]
 )
-OVERFLOW = "document.documentElement.scrollWidth - document.documentElement.clientWidth"
 SERIOUS_FAULTS = """async exclude => (await axe.run({exclude}, {resultTypes: ["violations"]})).violations
     .filter(fault => ["serious", "critical"].includes(fault.impact))
     .map(fault => `${fault.id}: ${fault.help} (${fault.nodes.length}): ${fault.nodes[0].html.slice(0, 200)}`)"""
@@ -95,7 +94,7 @@ def test_no_page_has_a_fault(world: World, log_in, picture, language: str, width
     for name, place in named.items():
         seen |= kinds_of_elements(page.goto(place).text())
         picture(page, f"{name}-{width}-{language}")
-        assert page.evaluate(OVERFLOW) <= 0, f"{name} is wider than the window"
+        assert overflow(page) <= 0, f"{name} is wider than the window"
         found[name] = faults(page) if name == "start" else faults(page, MENU)
     # The others are made from the same templates: one is examined only if it has a new kind of element.
     for place in generated_pages(with_tables=LONG or language == "en"):

@@ -11,7 +11,7 @@ from django.urls import reverse
 from lifecycle_app.domain import operations, recovery
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import Decision, StorageProtocol
-from tests.browser.test_operators_jobs import overflow
+from tests.browser.conftest import overflow
 from tests.lifecycle_app.conftest import site, upstream_play
 from tests.lifecycle_app.site import Site, failure, progress
 

@@ -20,10 +20,12 @@ import math
 import re
 from collections.abc import Callable
 from decimal import Decimal
-from typing import Any
+from functools import cache
+from typing import Any, NoReturn
 
 DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
-_DIGITS_MAX = 4000  # what int() converts at once; above, Python refuses (a quadratic algorithm)
+_DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a quadratic algorithm)
+_INTEGER_BITS_MAX = 8192  # fewer digits than that
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
 
@@ -41,10 +43,7 @@ class Numbers(enum.Enum):
 
 
 class Literal(str):
-    """A number as the text that was sent; written back unchanged.
-
-    Raises ValueError if the text is not a JSON number.
-    """
+    """A number as the text that was sent; written back unchanged. Raises ValueError for any other text."""
 
     __slots__ = ()
 
@@ -73,7 +72,7 @@ def decode(data: bytes | str, *, numbers: Numbers = Numbers.EXACT) -> Any:
 
 def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any:
     try:
-        return _DECODERS[numbers, parse_int].decode(text)
+        return _decoder(numbers, parse_int).decode(text)
     except RecursionError:
         raise InvalidJson("is nested too deeply") from None
     except json.JSONDecodeError as error:
@@ -81,18 +80,25 @@ def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any
     except InvalidJson:
         raise
     except ValueError:  # the only other one of the scanner: an integer with more digits than int() converts at once
-        return _decode(text, numbers, integer_from_digits)
+        return _decode(text, numbers, _long_integer)
 
 
-def integer_from_digits(text: str) -> int:
-    """`int(text)` for any number of digits, by halves: Python refuses more than 4300 at once."""
+@cache
+def _decoder(numbers: Numbers, parse_int: Callable[[str], int]) -> json.JSONDecoder:
+    fraction = {Numbers.EXACT: _exact_number, Numbers.DECIMAL: _decimal_number, Numbers.LITERAL: Literal}[numbers]
+    integer = Literal if numbers is Numbers.LITERAL else parse_int
+    return json.JSONDecoder(parse_float=fraction, parse_int=integer, parse_constant=_refuse, object_pairs_hook=_object)
+
+
+def _long_integer(text: str) -> int:
+    """`int(text)` for any number of digits, by halves."""
     if text.startswith("-"):
-        return -integer_from_digits(text[1:])
+        return -_long_integer(text[1:])
     if len(text) <= _DIGITS_MAX:
         return int(text)
     low = len(text) // 2
     power: int = 10**low
-    return integer_from_digits(text[:-low]) * power + integer_from_digits(text[-low:])
+    return _long_integer(text[:-low]) * power + _long_integer(text[-low:])
 
 
 def _decimal_number(text: str) -> Decimal | Literal:
@@ -121,23 +127,8 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return result
 
 
-def _no_constant(name: str) -> Any:
-    raise InvalidJson(f"{name} is not JSON")
-
-
-def _decoder(parse_float: Callable[[str], Any], parse_int: Callable[[str], Any]) -> json.JSONDecoder:
-    return json.JSONDecoder(
-        parse_float=parse_float, parse_int=parse_int, parse_constant=_no_constant, object_pairs_hook=_object
-    )
-
-
-_FRACTIONS = {Numbers.EXACT: _exact_number, Numbers.DECIMAL: _decimal_number}
-_DECODERS: dict[tuple[Numbers, Callable[[str], int]], json.JSONDecoder] = {
-    (numbers, parse_int): _decoder(parse_float, parse_int)
-    for numbers, parse_float in _FRACTIONS.items()
-    for parse_int in (int, integer_from_digits)
-}
-_DECODERS[Numbers.LITERAL, int] = _decoder(Literal, Literal)
+def _refuse(constant: object) -> NoReturn:
+    raise InvalidJson(f"{constant} is not JSON")
 
 
 def _refuse_lone_surrogates(value: Any) -> None:
@@ -145,23 +136,27 @@ def _refuse_lone_surrogates(value: Any) -> None:
     while stack:
         item = stack.pop()
         if isinstance(item, str):
-            try:
-                item.encode("utf-8")
-            except UnicodeEncodeError:
-                raise InvalidJson("has a lone surrogate in a string") from None
+            _check_utf8(item)
         elif isinstance(item, dict):
-            stack.extend(item)
-            stack.extend(item.values())
+            stack.extend([*item, *item.values()])
         elif isinstance(item, list):
             stack.extend(item)
 
 
+def _check_utf8(text: str) -> None:
+    try:
+        text.encode("utf-8")
+    except UnicodeEncodeError:
+        raise InvalidJson("has a lone surrogate in a string") from None
+
+
 # -- Writing
+
+_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"))
 
 
 def encode(value: Any) -> bytes:
-    """The compact UTF-8 document of `value`: None, bool, int, float, Decimal, Literal, str, list, tuple, dict with str
-    keys.
+    """The compact UTF-8 document of None, bool, int, float, Decimal, Literal, str, list, tuple or dict.
 
     Raises InvalidJson for anything else: other types, keys that are not strings, `nan`, infinities, lone surrogates,
     more than 64 levels (a circular value included).
@@ -171,24 +166,63 @@ def encode(value: Any) -> bytes:
 
 def encode_text(value: Any, *, level: int = 1) -> str:
     """Like `encode`, as a string that is sure to be valid UTF-8. `level` is that of the value in its document."""
-    if _is_plain(value, level):
-        text = _ENCODER.encode(value)
-    else:
-        pieces: list[str] = []
-        _write(value, pieces.append)
-        text = "".join(pieces)
+    text = _ENCODER.encode(value) if _is_plain(value, level) else _write(value, level)
     if not text.isascii():
-        try:
-            text.encode("utf-8")
-        except UnicodeEncodeError:
-            raise InvalidJson("has a lone surrogate in a string") from None
+        _check_utf8(text)
     return text
 
 
+def _is_plain(value: Any, level: int) -> bool:
+    """Whether `value` is valid and the C encoder writes it exactly."""
+    kind = type(value)
+    if kind is str or kind is bool or value is None:
+        return True
+    if kind is int:
+        return bool(value.bit_length() < _INTEGER_BITS_MAX)
+    if kind is float:
+        return math.isfinite(value)
+    if kind is dict and level <= DEPTH_MAX:
+        for key, item in value.items():
+            if type(key) is not str or not _is_plain(item, level + 1):
+                return False
+        return True
+    if (kind is list or kind is tuple) and level <= DEPTH_MAX:
+        for item in value:
+            if not _is_plain(item, level + 1):
+                return False
+        return True
+    return False
+
+
+def _write(value: Any, level: int) -> str:
+    """The slow way, for subclasses, Decimal, Literal and huge integers. It also refuses what is not JSON."""
+    if isinstance(value, Literal):
+        return str.__str__(value)
+    if value is None or isinstance(value, str | bool):
+        return _ENCODER.encode(value)
+    if isinstance(value, int):
+        return format(Decimal(int(value)), "f")  # unlike `str`, this has no limit on digits
+    if isinstance(value, float):
+        return float.__repr__(value) if math.isfinite(value) else _refuse(value)
+    if isinstance(value, Decimal):
+        return Decimal.__str__(value) if value.is_finite() else _refuse(value)
+    if not isinstance(value, dict | list | tuple):
+        raise InvalidJson(f"a {type(value).__name__} cannot be written as JSON")
+    if level > DEPTH_MAX:
+        raise InvalidJson(f"has more than {DEPTH_MAX} levels")
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{_key(key)}:{_write(item, level + 1)}" for key, item in value.items()) + "}"
+    return "[" + ",".join(_write(item, level + 1) for item in value) + "]"
+
+
+def _key(key: object) -> str:
+    if not isinstance(key, str):
+        raise InvalidJson(f"the key {key!r} is not a string")
+    return _ENCODER.encode(key)
+
+
 def place_of_fault(value: Any) -> str:
-    """Where in `value` the first thing stands that `encode` refuses, such as `payload.lines[3].at`; empty if it is the
-    whole.
-    """
+    """The path of the first thing in `value` that `encode` refuses, such as `payload.lines[3].at`; empty for itself."""
     place = ""
     for _ in range(DEPTH_MAX):
         if isinstance(value, dict):
@@ -197,107 +231,12 @@ def place_of_fault(value: Any) -> str:
             members = [(f"[{index}]", item) for index, item in enumerate(value)]
         else:
             return place
-        refused = next(((name, item) for name, item in members if not _is_writable(item)), None)
-        if refused is None:
+        for name, item in members:
+            try:
+                encode_text(item)
+            except InvalidJson:
+                place, value = place + name, item
+                break
+        else:
             return place
-        place, value = place + refused[0], refused[1]
-    return ""  # it holds itself, or is too deep: no place would say more
-
-
-def _is_writable(value: Any) -> bool:
-    try:
-        encode_text(value)
-    except InvalidJson:
-        return False
-    return True
-
-
-_ENCODER = json.JSONEncoder(ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"))
-_PLAIN_INTEGER_BITS = 8192  # below 4300 digits, whatever they are
-
-
-def _is_plain(value: Any, level: int) -> bool:
-    """Whether the C encoder writes `value` exactly; refuses what must not be written at all."""
-    kind = type(value)
-    if kind is str or kind is bool or value is None:
-        return True
-    if kind is int:
-        return bool(value.bit_length() < _PLAIN_INTEGER_BITS)
-    if kind is float:
-        if not math.isfinite(value):
-            raise InvalidJson(f"{value} is not JSON")
-        return True
-    if kind is dict:
-        _check_level(level)
-        plain = True
-        for key, item in value.items():
-            if type(key) is not str:
-                if not isinstance(key, str):
-                    raise InvalidJson(f"the key {key!r} is not a string")
-                plain = False
-            plain = _is_plain(item, level + 1) and plain
-        return plain
-    if kind is list or kind is tuple:
-        _check_level(level)
-        plain = True
-        for item in value:
-            plain = _is_plain(item, level + 1) and plain
-        return plain
-    if isinstance(value, Decimal):
-        if not value.is_finite():
-            raise InvalidJson(f"{value} is not JSON")
-        return False
-    if isinstance(value, str | int | float):
-        if isinstance(value, float) and not math.isfinite(value):
-            raise InvalidJson(f"{value} is not JSON")
-        return False
-    if isinstance(value, dict):
-        return _is_plain(dict(value), level) and False
-    if isinstance(value, list | tuple):
-        return _is_plain(list(value), level) and False
-    raise InvalidJson(f"a {kind.__name__} cannot be written as JSON")
-
-
-def _check_level(level: int) -> None:
-    if level > DEPTH_MAX:
-        raise InvalidJson(f"has more than {DEPTH_MAX} levels")
-
-
-def _write(value: Any, put: Callable[[str], None]) -> None:
-    """For what the C encoder cannot write: subclasses, Decimal, Literal, integers of thousands of digits."""
-    if isinstance(value, Literal):
-        put(str.__str__(value))
-    elif isinstance(value, str):
-        put(_ENCODER.encode(str.__str__(value)))
-    elif value is None or isinstance(value, bool):
-        put(_ENCODER.encode(value))
-    elif isinstance(value, int):
-        put(integer_digits(int(value)))
-    elif isinstance(value, float):
-        put(float.__repr__(value))
-    elif isinstance(value, Decimal):
-        put(_decimal_digits(value))
-    elif isinstance(value, dict):
-        put("{")
-        for number, (key, item) in enumerate(value.items()):
-            put("," if number else "")
-            put(_ENCODER.encode(str.__str__(key)))
-            put(":")
-            _write(item, put)
-        put("}")
-    else:
-        put("[")
-        for number, item in enumerate(value):
-            put("," if number else "")
-            _write(item, put)
-        put("]")
-
-
-def integer_digits(number: int) -> str:
-    """`str(number)` for any size: `Decimal` has no limit on digits."""
-    return str(number) if number.bit_length() < _PLAIN_INTEGER_BITS else format(Decimal(number), "f")
-
-
-def _decimal_digits(number: Decimal) -> str:
-    text = str(number)
-    return text if _NUMBER.fullmatch(text) is not None else format(number, "f")
+    return ""  # it contains itself, or is too deep: no path would help

@@ -1,8 +1,9 @@
-"""What names, ids and revisions look like."""
+"""Checks the form of names, ids and revisions."""
 
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Annotated
 
 from orbit_sdk.errors import ConfigError
@@ -18,17 +19,14 @@ def is_id(text: object) -> bool:
     return isinstance(text, str) and _ID.fullmatch(text) is not None
 
 
-def _text_like(pattern: re.Pattern[str], words: str) -> ReadBy:
-    def read(value: object) -> str:
-        if not isinstance(value, str) or pattern.fullmatch(value) is None:
-            raise Misfit(f"must be {words}")
-        return value
-
-    return ReadBy(read)
+def _matching(pattern: re.Pattern[str], description: str, value: object) -> str:
+    if not isinstance(value, str) or pattern.fullmatch(value) is None:
+        raise Misfit(f"must be {description}")
+    return value
 
 
-Id = Annotated[str, _text_like(_ID, "32 lower-case hex digits")]
-Revision = Annotated[str, _text_like(_REVISION, "a decimal string")]
+Id = Annotated[str, ReadBy(partial(_matching, _ID, "32 lower-case hex digits"))]
+Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string"))]
 
 
 def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) -> str:
@@ -36,13 +34,7 @@ def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) 
 
     Raises ConfigError, which says `what` is wrong.
     """
-    if (
-        not isinstance(text, str)
-        or not 1 <= len(text) <= length_max
-        or not text.isprintable()
-        or text != text.strip(" ")
-    ):
-        raise ConfigError(
-            f"{what} must be 1 to {length_max} printable characters without a blank at either end, not {text!r}"
-        )
-    return text
+    if isinstance(text, str) and 1 <= len(text) <= length_max and text.isprintable() and text == text.strip(" "):
+        return text
+    rule = f"1 to {length_max} printable characters without a blank at either end"
+    raise ConfigError(f"{what} must be {rule}, not {text!r}")

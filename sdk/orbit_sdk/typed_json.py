@@ -1,6 +1,6 @@
-"""Reads decoded JSON as what a type annotation says: payloads of handlers, answers of Orbit, files.
+"""Validates decoded JSON against a type annotation and converts it: payloads of handlers, API answers, files.
 
-Understood are dataclasses, TypedDicts, and what they are made of (`str int float bool None Any Literal Decimal
+It supports dataclasses, TypedDicts, and their member types (`str int float bool None Any Literal Decimal
 datetime`, enums of strings, `list`, `tuple`, `dict`, unions, other dataclasses and TypedDicts); pydantic models where
 pydantic is installed. Nothing is converted but JSON arrays to tuples, objects to dataclasses, strings to times and
 enums, and numbers to the `float` or `Decimal` that is asked for.
@@ -11,14 +11,14 @@ from __future__ import annotations
 import dataclasses
 import math
 import threading
-import types
 import typing
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from decimal import Decimal
 from enum import StrEnum
-from functools import cache
+from functools import cache, partial
 from itertools import cycle, repeat
+from types import NoneType, UnionType
 from typing import Annotated, Any
 
 from orbit_sdk.errors import ConfigError
@@ -36,7 +36,7 @@ class Misfit(ValueError):
         super().__init__(f"{place} {reason}".lstrip())
 
     def within(self, place: str) -> Misfit:
-        """The same, seen from outside of what stands at `place`."""
+        """The same error, with `place` put in front of its path."""
         return Misfit(self.reason, place + self.place)
 
 
@@ -48,9 +48,7 @@ class ReadBy:
 
 
 class Model:
-    """A dataclass for objects that others write, maybe a newer version of them: unknown members are left aside, and
-    null stands for a default.
-    """
+    """A dataclass for objects that a newer server may write: unknown members are ignored, null means the default."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -63,13 +61,13 @@ class RawModel(Model):
 def read(annotation: Any, value: Any, place: str) -> Any:
     """The value as that type. Raises Misfit, which names the place."""
     try:
-        return _known_reader(annotation)(value)
+        return _cached_reader(annotation)(value)
     except Misfit as error:
         raise error.within(place) from None
 
 
 def reader_of(annotation: Any) -> Reader:
-    """What turns a decoded value into `annotation`, or raises Misfit.
+    """A function that turns a decoded value into `annotation`, or raises Misfit.
 
     Raises ConfigError for an annotation that a value cannot be checked against.
     """
@@ -78,9 +76,9 @@ def reader_of(annotation: Any) -> Reader:
         if annotation in _PLAIN:
             return _PLAIN[annotation]
         if isinstance(annotation, type) and issubclass(annotation, StrEnum):
-            return _word(annotation)
+            return partial(_enum, annotation)
         if hasattr(annotation, "model_validate") and hasattr(annotation, "model_fields"):
-            return _pydantic(annotation)
+            return partial(_pydantic, annotation)
         if dataclasses.is_dataclass(annotation) or typing.is_typeddict(annotation):
             with _BUILDING:
                 return _OBJECTS.get(annotation) or _object(annotation)
@@ -90,45 +88,43 @@ def reader_of(annotation: Any) -> Reader:
     if origin in (typing.Required, typing.NotRequired):
         return reader_of(arguments[0])
     if origin is typing.Literal:
-        return _literal(arguments)
+        return partial(_literal, arguments)
     if origin is list:
-        return _list(reader_of(arguments[0]))
+        return partial(_elements, repeat(reader_of(arguments[0])))
     if origin is tuple:
-        return _tuple([reader_of(argument) for argument in arguments if argument is not Ellipsis], ... in arguments)
+        return partial(_tuple, [reader_of(one) for one in arguments if one is not Ellipsis], ... in arguments)
     if origin in (dict, Mapping):
-        return _dict(reader_of(arguments[1]))
-    if origin in (typing.Union, types.UnionType):
-        return _union([reader_of(argument) for argument in arguments if argument is not type(None)], arguments)
+        item = reader_of(arguments[1])
+        return _members if item is _unchanged else lambda value: _values(_members(value), lambda name: item)
+    if origin in (typing.Union, UnionType):
+        return partial(_union, [reader_of(one) for one in arguments if one is not NoneType], NoneType in arguments)
     raise ConfigError(f"a payload cannot be checked against {annotation!r}")
 
 
-_known_reader = cache(reader_of)
+_cached_reader = cache(reader_of)
 
 
 # -- Plain values
 
 
-def _as_it_is(value: Any) -> Any:
+def _unchanged(value: Any) -> Any:
     return value
 
 
-def _exactly(kind: type, words: str) -> Reader:
-    def read(value: Any) -> Any:
-        if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-            raise Misfit(f"must be {words}")
-        return value
-
-    return read
+def _instance(kind: Any, description: str, value: Any) -> Any:
+    if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
+        raise Misfit(f"must be {description}")
+    return value
 
 
-_text, _array, _members = _exactly(str, "a str"), _exactly(list, "an array"), _exactly(dict, "an object")
+_array = partial(_instance, list, "an array")
+_members = partial(_instance, dict, "an object")
+_number = partial(_instance, int | float | Decimal)
 
 
 def _float(value: Any) -> float:
-    if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
-        raise Misfit("must be a float")
     try:
-        number = float(value)
+        number = float(_number("a float", value))
     except OverflowError:
         number = math.inf
     if math.isinf(number):
@@ -137,13 +133,11 @@ def _float(value: Any) -> float:
 
 
 def _decimal(value: Any) -> Decimal:
-    if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
-        raise Misfit("must be a Decimal")
-    return Decimal(repr(value)) if isinstance(value, float) else Decimal(value)
+    return Decimal(repr(value) if isinstance(value, float) else _number("a Decimal", value))
 
 
 def _instant(value: Any) -> datetime:
-    text = _text(value)
+    text = _instance(str, "a str", value)
     try:
         return parse_instant(text)
     except ValueError as error:
@@ -151,13 +145,13 @@ def _instant(value: Any) -> datetime:
 
 
 _PLAIN: Mapping[Any, Reader] = {
-    Any: _as_it_is,
-    object: _as_it_is,
-    None: _exactly(type(None), "null"),
-    type(None): _exactly(type(None), "null"),
-    str: _text,
-    int: _exactly(int, "a int"),
-    bool: _exactly(bool, "a bool"),
+    Any: _unchanged,
+    object: _unchanged,
+    None: partial(_instance, NoneType, "null"),
+    NoneType: partial(_instance, NoneType, "null"),
+    str: partial(_instance, str, "a str"),
+    int: partial(_instance, int, "a int"),
+    bool: partial(_instance, bool, "a bool"),
     float: _float,
     Decimal: _decimal,
     datetime: _instant,
@@ -167,80 +161,61 @@ _PLAIN: Mapping[Any, Reader] = {
 }
 
 
-def _word(kind: type[StrEnum]) -> Reader:
-    def read(value: Any) -> StrEnum:
-        try:
-            return kind(value)
-        except ValueError:
-            raise Misfit(f"must be {' or '.join(kind)}, not {value!r}") from None
-
-    return read
+def _enum(kind: type[StrEnum], value: Any) -> StrEnum:
+    try:
+        return kind(value)
+    except ValueError:
+        raise Misfit(f"must be {' or '.join(kind)}, not {value!r}") from None
 
 
-def _literal(words: tuple[Any, ...]) -> Reader:
-    def read(value: Any) -> Any:
-        if not any(value == word and type(value) is type(word) for word in words):
-            raise Misfit(f"must be one of {', '.join(map(repr, words))}")
-        return value
-
-    return read
+def _literal(choices: tuple[Any, ...], value: Any) -> Any:
+    if not any(value == choice and type(value) is type(choice) for choice in choices):
+        raise Misfit(f"must be one of {', '.join(map(repr, choices))}")
+    return value
 
 
-# -- What is made of others
+# -- Containers
 
 
-def _in_order(readers: Iterable[Reader], values: list[Any]) -> list[Any]:
+def _elements(readers: Iterable[Reader], value: Any) -> list[Any]:
+    elements = _array(value)
     found: list[Any] = []
     try:
-        for reader, one in zip(readers, values, strict=False):
-            found.append(reader(one))
+        for reader, element in zip(readers, elements, strict=False):
+            found.append(reader(element))
     except Misfit as error:
         raise error.within(f"[{len(found)}]") from None
     return found
 
 
-def _list(item: Reader) -> Reader:
-    return lambda value: _in_order(repeat(item), _array(value))
+def _tuple(readers: list[Reader], any_length: bool, value: Any) -> tuple[Any, ...]:
+    if not any_length and len(_array(value)) != len(readers):
+        raise Misfit(f"must have {len(readers)} elements")
+    return tuple(_elements(cycle(readers), value))
 
 
-def _tuple(items: list[Reader], is_endless: bool) -> Reader:
-    def read(value: Any) -> tuple[Any, ...]:
-        if not is_endless and len(_array(value)) != len(items):
-            raise Misfit(f"must have {len(items)} elements")
-        return tuple(_in_order(cycle(items), _array(value)))
-
-    return read
-
-
-def _dict(item: Reader) -> Reader:
-    return _members if item is _as_it_is else lambda value: _each(_members(value), lambda name: item)
-
-
-def _each(members: Mapping[str, Any], reader: Callable[[str], Reader]) -> dict[str, Any]:
+def _values(members: Mapping[str, Any], reader_for: Callable[[str], Reader]) -> dict[str, Any]:
     found, name = {}, ""
     try:
         for name, one in members.items():
-            found[name] = reader(name)(one)
+            found[name] = reader_for(name)(one)
     except Misfit as error:
         raise error.within(f".{name}") from None
     return found
 
 
-def _union(options: list[Reader], arguments: tuple[Any, ...]) -> Reader:
-    def read(value: Any) -> Any:
-        if value is None and type(None) in arguments:
-            return None
-        reasons: list[str] = []
-        for option in options:
-            try:
-                return option(value)
-            except Misfit as error:
-                if len(options) == 1:
-                    raise
-                reasons.append(str(error))
-        raise Misfit("; or ".join(reasons))
-
-    return read
+def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
+    if value is None and nullable:
+        return None
+    if len(options) == 1:
+        return options[0](value)
+    reasons = []
+    for option in options:
+        try:
+            return option(value)
+        except Misfit as error:
+            reasons.append(str(error))
+    raise Misfit("; or ".join(reasons))
 
 
 _OBJECTS: dict[Any, Reader] = {}
@@ -248,7 +223,7 @@ _BUILDING = threading.RLock()  # no other thread uses a reader that does not kno
 
 
 def _object(annotation: Any) -> Reader:
-    """Of a dataclass or a TypedDict, which may contain itself."""
+    """The reader of a dataclass or a TypedDict, which may contain itself."""
     readers: dict[str, Reader] = {}
     required: set[str] = set()
     make = dict if typing.is_typeddict(annotation) else annotation
@@ -265,7 +240,7 @@ def _object(annotation: Any) -> Reader:
             }
         elif not members.keys() <= readers.keys():
             raise Misfit("is not known", f".{min(members.keys() - readers.keys())}")
-        given = _each(members, readers.__getitem__)
+        given = _values(members, readers.__getitem__)
         try:
             return make(**given, raw=value) if has_raw else make(**given)
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
@@ -290,19 +265,16 @@ def _members_of(annotation: Any) -> tuple[dict[str, Any], set[str]]:
         raise ConfigError(f"the annotations of {annotation!r} cannot be resolved: {error}") from None
     if typing.is_typeddict(annotation):
         # `__required_keys__` misses NotRequired where a module postpones the evaluation of its annotations.
-        said = {name: typing.get_origin(hint) for name, hint in hints.items()}
-        needed = {name for name in annotation.__required_keys__ if said[name] is not typing.NotRequired}
-        return hints, needed | {name for name in hints if said[name] is typing.Required}
+        origins = {name: typing.get_origin(hint) for name, hint in hints.items()}
+        needed = {name for name in annotation.__required_keys__ if origins[name] is not typing.NotRequired}
+        return hints, needed | {name for name in hints if origins[name] is typing.Required}
     fields = [field for field in dataclasses.fields(annotation) if field.init]
     needed = {field.name for field in fields if field.default is field.default_factory is dataclasses.MISSING}
     return {field.name: hints[field.name] for field in fields}, needed
 
 
-def _pydantic(annotation: Any) -> Reader:
-    def read(value: Any) -> Any:
-        try:
-            return annotation.model_validate(value)
-        except ValueError as error:  # pydantic's ValidationError is one
-            raise Misfit(f"does not fit: {error}") from error
-
-    return read
+def _pydantic(model: Any, value: Any) -> Any:
+    try:
+        return model.model_validate(value)
+    except ValueError as error:  # pydantic's ValidationError is one
+        raise Misfit(f"does not fit: {error}") from error

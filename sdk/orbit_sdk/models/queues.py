@@ -1,16 +1,17 @@
-"""Queues, their limits and what stands in them."""
+"""Models of queues, their limits and their statistics."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Annotated, Any
 
 from orbit_sdk.models.tasks import Waiting
 from orbit_sdk.names import Id, Revision
 from orbit_sdk.states import RetryPriority, TaskState
-from orbit_sdk.typed_json import Misfit, Model, RawModel, ReadBy, reader_of
+from orbit_sdk.typed_json import Misfit, Model, RawModel, ReadBy, read
 
 
 @dataclass(frozen=True)
@@ -40,27 +41,22 @@ class Queue(RawModel):
     retry_priority: RetryPriority = RetryPriority.KEEP
 
 
-def _numbers_by(key: Callable[[str], Any]) -> ReadBy:
-    """An object of numbers. What is named by integers comes with the largest first."""
-    numbers_of = reader_of(dict[str, int])
-
-    def read(value: Any) -> dict[Any, int]:
-        try:
-            found = {key(word): number for word, number in numbers_of(value).items()}
-        except ValueError as error:
-            raise Misfit(f"does not fit: {error}") from None
-        return dict(sorted(found.items(), reverse=True)) if key is int else found
-
-    return ReadBy(read)
+def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
+    """An object of numbers with its keys converted. Priorities are sorted, the most urgent first."""
+    try:
+        found = {key(name): number for name, number in read(dict[str, int], value, "").items()}
+    except ValueError as error:
+        raise Misfit(f"does not fit: {error}") from None
+    return dict(sorted(found.items(), reverse=True)) if key is int else found
 
 
 @dataclass(frozen=True)
 class QueueStats(RawModel):
-    """What stands in a queue. Priorities are integers, the larger the more urgent; waits are milliseconds."""
+    """The statistics of a queue. Priorities are integers, the larger the more urgent; waits are milliseconds."""
 
-    counts: Annotated[Mapping[TaskState, int], _numbers_by(TaskState)]
-    backlog_by_priority: Annotated[Mapping[int, int], _numbers_by(int)]
-    oldest_waiting_ms_by_priority: Annotated[Mapping[int, int], _numbers_by(int)]
+    counts: Annotated[Mapping[TaskState, int], ReadBy(partial(_numbers_by, TaskState))]
+    backlog_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]
+    oldest_waiting_ms_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]
     running: int
     reserved: int
     start_budget: Mapping[str, Any] | None = None

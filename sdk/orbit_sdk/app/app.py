@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from orbit_sdk import in_memory
 from orbit_sdk.app.config import Config, QueueConfig
+from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import AlreadyExists, ConfigError
 from orbit_sdk.models.queues import Queue
-from orbit_sdk.models.tasks import RetryPolicy
+from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.queue_names import with_asked_names
 from orbit_sdk.worker.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
@@ -23,7 +25,7 @@ R = TypeVar("R")
 
 
 class WorkerOptions(TypedDict, total=False):
-    """Those of `App.worker`."""
+    """The options of `App.worker`."""
 
     queues: Iterable[str] | None
     concurrency: int | None
@@ -124,34 +126,33 @@ class App:
 
         return make if function is None else make(function)
 
+    def _submit(self, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
+        key = f"app:{secrets.token_hex(16)}" if key is None else key
+        return TaskHandle(self, self.client.submit_task_until_known(key, task, deadline=self.config.submit_seconds))
+
     @property
     def queue_names(self) -> list[str]:
         """The queues of the configuration and of the tasks."""
         return sorted({*self.config.queues, *(task.queue for task in self.tasks.values())})
 
     def ensure_queues(self) -> list[Queue]:
-        """Make the queues that are missing, and give all of them the weights and default priorities of the
-        configuration.
+        """Create the queues that are missing, and apply the configured weights and default priorities.
 
-        Needs queues:manage. Not done by itself: what stands in the namespace may be meant.
+        Needs queues:manage. It never happens by itself: an operator may have changed a queue on purpose.
         """
-        return [self._ensure_queue(name, self.config.queues.get(name)) for name in self.queue_names]
+        return [self._ensure_queue(name) for name in self.queue_names]
 
-    def _ensure_queue(self, name: str, wanted: QueueConfig | None) -> Queue:
-        weight = None if wanted is None else wanted.weight
-        default_priority = None if wanted is None else wanted.default_priority
+    def _ensure_queue(self, name: str) -> Queue:
+        client, wanted = self.client, self.config.queues.get(name, QueueConfig())
+        weight, priority = wanted.weight, wanted.default_priority
         try:
-            return self.client.create_queue(
-                name, weight=None if weight == 1 else weight, default_priority=default_priority
-            )
+            return client.create_queue(name, weight=None if weight == 1 else weight, default_priority=priority)
         except AlreadyExists as exists:
-            queue = self.client.get_queue(str(exists.detail("queue_id")))
-        self.client.credentials = self.client.credentials.with_queues({name: queue.queue_id})
-        if wanted is None or (queue.weight, queue.default_priority) == (wanted.weight, wanted.default_priority):
+            queue = client.get_queue(str(exists.detail("queue_id")))
+        client.credentials = client.credentials.with_queues({name: queue.queue_id})
+        if name not in self.config.queues or (queue.weight, queue.default_priority) == (weight, priority):
             return queue
-        return self.client.update_queue(
-            queue.queue_id, queue.revision, weight=wanted.weight, default_priority=wanted.default_priority
-        )
+        return client.update_queue(queue.queue_id, queue.revision, weight=weight, default_priority=priority)
 
     def worker(
         self,
@@ -169,14 +170,14 @@ class App:
         """
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
+        if normal_reserved_slots is None:
+            normal_reserved_slots = self.config.normal_reserved_slots
         worker = Worker.from_credentials(
             self.credentials,
             queues=list(queues) if queues is not None else self.queue_names,
             concurrency=self.config.concurrency if concurrency is None else concurrency,
             prefetch=prefetch,
-            normal_reserved_slots=(
-                self.config.normal_reserved_slots if normal_reserved_slots is None else normal_reserved_slots
-            ),
+            normal_reserved_slots=normal_reserved_slots,
             name=name,
             drain_timeout=self.config.drain_timeout,
         )
@@ -196,6 +197,5 @@ class App:
             handlers.add(task.handler(), name=task.name, version=task.version, steps=task.steps)
 
     def run_worker(self, *, json: bool = False, **options: Unpack[WorkerOptions]) -> int:
-        """Run a worker here until a signal drains it; options as for `worker`. The number of attempts that were left to
-        their leases."""
+        """Run `worker(**options)` until a signal drains it. Returns how many attempts were left to their leases."""
         return self.worker(**options).run(json=json)

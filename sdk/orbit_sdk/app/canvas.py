@@ -1,4 +1,4 @@
-"""`chain`, `group` and `chord`: tasks of an App that run one after the other, beside each other, or both.
+"""`chain`, `group` and `chord`: tasks of an App that run in sequence, in parallel, or both.
 
     chain(fetch.s(url), parse.s(), store.s()).delay()
     chord(group(price.s(line) for line in lines), total.s()).delay()
@@ -8,7 +8,6 @@ What is sent is one task (`orbit.flow`) that any worker of the queue runs; the o
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -35,18 +34,17 @@ class Signature:
 
     def part(self) -> dict[str, Any]:
         task = self.task
-        return without_none(
-            {
-                "handler": task.name,
-                "handler_version": task.version,
-                "queue": task.app.client.credentials.queue_id(task.queue),
-                "args": list(self.args),
-                "kwargs": dict(self.kwargs),
-                "immutable": self.immutable or None,
-                "priority": task.priority,
-                "retry": None if task.retry is None else task.retry.as_json(),
-            }
-        )
+        part = {
+            "handler": task.name,
+            "handler_version": task.version,
+            "queue": task.app.credentials.queue_id(task.queue),
+            "args": list(self.args),
+            "kwargs": dict(self.kwargs),
+            "immutable": self.immutable or None,
+            "priority": task.priority,
+            "retry": None if task.retry is None else task.retry.as_json(),
+        }
+        return without_none(part)
 
 
 @dataclass(frozen=True)
@@ -63,12 +61,9 @@ class Flow:
 
     @property
     def tasks(self) -> Iterator[AppTask[Any, Any]]:
-        """Those that it will run, in order."""
+        """The tasks that it will run, in order."""
         for one in [*self.parts, *([] if self.then is None else [self.then])]:
-            if isinstance(one, Signature):
-                yield one.task
-            else:
-                yield from one.tasks
+            yield from [one.task] if isinstance(one, Signature) else one.tasks
 
     def delay(self) -> TaskHandle[Any]:
         """Send the flow, into the queue of its first task. The handle's result is the flow's."""
@@ -79,16 +74,8 @@ class Flow:
         first = next(self.tasks, None)
         if first is None:
             raise ConfigError(f"there is no task in this {self.kind}")
-        app = first.app
-        task = SubmitTask(
-            queue=first.queue,
-            handler=FLOW_HANDLER,
-            handler_version=FLOW_VERSION,
-            payload={"flow": self.part()},
-            retry=RetryPolicy.safe(),
-        )
-        key = f"app:{secrets.token_hex(16)}" if key is None else key
-        return TaskHandle(app, app.client.submit_task_until_known(key, task, deadline=app.config.submit_seconds))
+        task = SubmitTask(first.queue, FLOW_HANDLER, {"flow": self.part()}, FLOW_VERSION, retry=RetryPolicy.safe())
+        return first.app._submit(key, task)
 
 
 def chain(*parts: Signature | Flow) -> Flow:
@@ -97,21 +84,21 @@ def chain(*parts: Signature | Flow) -> Flow:
 
 
 def group(*parts: Signature | Flow | Iterable[Signature | Flow]) -> Flow:
-    """Beside each other; the result is the list of theirs."""
+    """In parallel; the result is the list of theirs."""
     if len(parts) == 1 and not isinstance(parts[0], Signature | Flow):
-        return _flow("group", tuple(parts[0]))
+        return _flow("group", parts[0])
     return _flow("group", parts)
 
 
 def chord(header: Flow | Iterable[Signature | Flow], then: Signature | Flow) -> Flow:
     """A group, and then a task that is given the list of its results; of an empty group, the empty list."""
-    parts = header.parts if isinstance(header, Flow) and header.kind == "group" else header
-    flow = _flow("chord", tuple(parts) if not isinstance(parts, Flow) else (parts,))
-    return Flow(flow.kind, flow.parts, then)
+    if isinstance(header, Flow):
+        header = header.parts if header.kind == "group" else [header]
+    return _flow("chord", header, then)
 
 
-def _flow(kind: str, parts: Iterable[Any]) -> Flow:
+def _flow(kind: str, parts: Iterable[Any], then: Signature | Flow | None = None) -> Flow:
     found = tuple(parts)
     if not all(isinstance(part, Signature | Flow) for part in found):
         raise ConfigError(f"a {kind} is made of task.s(…) and of other flows")
-    return Flow(kind, found)
+    return Flow(kind, found, then)

@@ -22,9 +22,6 @@ class Priority:
     CRITICAL: Final = 9
 
 
-SUBMIT_SECONDS = 30.0
-
-
 @dataclass(frozen=True)
 class QueueConfig:
     """A queue of the app. `weight` (1 to 100) shares a tier of equal priority; it never beats a higher priority.
@@ -64,14 +61,12 @@ class Config:
     concurrency: int = 10
     drain_timeout: float = 30.0
     normal_reserved_slots: int = 0
-    submit_seconds: float = SUBMIT_SECONDS
+    submit_seconds: float = 30.0
     outbox: bool = False
 
     @classmethod
     def from_env(cls, **settings: Any) -> Config:
-        """With the credentials of `ORBIT_URL` and `ORBIT_CREDENTIALS_FILE` | `ORBIT_TOKEN`, read now; settings as for
-        the class. Raises ConfigError.
-        """
+        """These settings with the credentials of the environment, which is read now. Raises ConfigError."""
         return cls(Credentials.from_env(), **settings)
 
     @property

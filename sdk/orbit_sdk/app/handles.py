@@ -1,7 +1,8 @@
-"""What a sent task is to its sender."""
+"""The handle of a submitted task, and the errors that `get` raises."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from orbit_sdk.errors import OrbitError, RevisionConflict
@@ -17,13 +18,13 @@ R = TypeVar("R")
 class TaskNotSucceeded(OrbitError):
     """The task will not give its result. `task` is its last state."""
 
-    def __init__(self, task: Task, words: str) -> None:
+    def __init__(self, task: Task, outcome: str) -> None:
         self.task = task
-        super().__init__(f"task {task.task_id} ({task.handler}) {words}")
+        super().__init__(f"task {task.task_id} ({task.handler}) {outcome}")
 
 
 class TaskFailed(TaskNotSucceeded):
-    """The handler failed for good. `code`, `message` and `details` are its words."""
+    """The handler failed for good. `code`, `message` and `details` are what it reported."""
 
     def __init__(self, task: Task) -> None:
         self.code = task.error.code if task.error else ""
@@ -41,10 +42,7 @@ class TaskExpired(TaskNotSucceeded):
 
 
 class TaskOutcomeUnknown(TaskNotSucceeded):
-    """Nobody knows whether it took effect.
-
-    It is not over: an operator reconciles it, and then `get` gives the result.
-    """
+    """Nobody knows whether it took effect. Once an operator has reconciled it, `get` gives the result."""
 
 
 _ENDS = {
@@ -90,8 +88,8 @@ class TaskHandle(Generic[R]):
         if task.state is TaskState.SUCCEEDED:
             return cast(R, task.result)
         if task.state in _ENDS:
-            kind, words = _ENDS[task.state]
-            raise kind(task, words)
+            kind, outcome = _ENDS[task.state]
+            raise kind(task, outcome)
         raise TaskFailed(task)
 
     def cancel(self, reason: str | None = None) -> Task:
@@ -101,7 +99,5 @@ class TaskHandle(Generic[R]):
         """
         while True:
             task = self.task()
-            try:
+            with suppress(RevisionConflict):  # it changed since it was read: read it again
                 return self._app.client.cancel_task(task.task_id, task.revision, reason=reason)
-            except RevisionConflict:
-                continue  # it moved between the look and the cancel: look again

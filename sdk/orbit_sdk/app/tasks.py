@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import secrets
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -49,7 +48,7 @@ class AppTask(Generic[P, R]):
         self.version = checked_name(version, "a task's version")
         self.queue = checked_name(queue or app.config.default_queue, "a task's queue")
         self.priority = app.config.checked_priority(priority, f"the priority of task {self.name!r}")
-        # What lies outside the steps of a task bears repetition.
+        # The code between the steps of a task must be safe to repeat.
         self.retry = _checked_retry(retry, self.name) or (RetryPolicy.safe() if steps else None)
         self.steps = steps
         self.app = app
@@ -103,11 +102,7 @@ class AppTask(Generic[P, R]):
             from orbit_sdk.contrib.django.handles import commit
 
             return commit(self.app, key, task)
-        client = self.app.client
-        accepted = client.submit_task_until_known(
-            f"app:{secrets.token_hex(16)}" if key is None else key, task, deadline=self.app.config.submit_seconds
-        )
-        return TaskHandle(self.app, accepted)
+        return self.app._submit(key, task)
 
     def request(
         self,
@@ -123,16 +118,15 @@ class AppTask(Generic[P, R]):
 
         Raises as `apply_async` does before it sends.
         """
+        config, queue = self.app.config, queue or self.queue
+        payload = self.payload(args, kwargs)
+        config.checked_priority(priority, "priority")
         return SubmitTask(
-            queue=queue or self.queue,
+            queue=queue,
             handler=self.name,
             handler_version=self.version,
-            payload=self.payload(args, kwargs),
-            priority=self.app.config.resolve_priority(
-                call=self.app.config.checked_priority(priority, "priority"),
-                task=self.priority,
-                queue=queue or self.queue,
-            ),
+            payload=payload,
+            priority=config.resolve_priority(call=priority, task=self.priority, queue=queue),
             delay_ms=_milliseconds(delay),
             expires_in_ms=_milliseconds(expires_in),
             retry=self.retry,
@@ -143,23 +137,17 @@ class AppTask(Generic[P, R]):
         self._signature.bind(*args, **(kwargs or {}))
         return {"args": list(args), "kwargs": dict(kwargs or {})}
 
-    # -- In the worker
-
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function as a worker's handler."""
-        if inspect.iscoroutinefunction(self.function):
-
-            async def run_coroutine(ctx: Context, payload: Any) -> Any:
-                args, kwargs = self._read(ctx, payload)
-                return await self.function(*args, **kwargs)  # type: ignore[misc]  # a coroutine function
-
-            return run_coroutine
 
         def run(ctx: Context, payload: Any) -> Any:
             args, kwargs = self._read(ctx, payload)
             return self.function(*args, **kwargs)
 
-        return run
+        async def run_coroutine(ctx: Context, payload: Any) -> Any:
+            return await run(ctx, payload)
+
+        return run_coroutine if inspect.iscoroutinefunction(self.function) else run
 
     def _read(self, ctx: Context, payload: Any) -> tuple[Any, Any]:
         shaped = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
@@ -177,10 +165,8 @@ def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | 
     if retry is None or isinstance(retry, RetryPolicy):
         return retry
     if type(retry) is not int or not 1 <= retry <= RETRY_ATTEMPTS_MAX:
-        raise ConfigError(
-            f"the retry of task {name!r} must be a RetryPolicy or a number of attempts from 1 to {RETRY_ATTEMPTS_MAX}, "
-            f"not {retry!r}"
-        )
+        rule = f"a RetryPolicy or a number of attempts from 1 to {RETRY_ATTEMPTS_MAX}"
+        raise ConfigError(f"the retry of task {name!r} must be {rule}, not {retry!r}")
     return RetryPolicy.safe(retry)
 
 

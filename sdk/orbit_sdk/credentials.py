@@ -27,7 +27,7 @@ _TOKEN = re.compile(r"[\x21-\x7e]+", re.ASCII)
 
 
 class QueueNames(dict[str, str]):
-    """Names of queues with their ids. A name that is not among them is looked for in what `ask` gives."""
+    """Names of queues with their ids. `ask` is called to look up a name that is missing."""
 
     def __init__(self, known: Mapping[str, str], ask: Callable[[str], Mapping[str, str]]) -> None:
         super().__init__(known)
@@ -100,9 +100,9 @@ class Credentials:
     def with_queues(self, queues: Mapping[str, str]) -> Credentials:
         """The same credential with more names of queues."""
         known = {**self.queues, **queues}
-        return replace(
-            self, queues=QueueNames(known, self.queues.ask) if isinstance(self.queues, QueueNames) else known
-        )
+        if isinstance(self.queues, QueueNames):
+            known = QueueNames(known, self.queues.ask)
+        return replace(self, queues=known)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str], *, url: str | None = None) -> Credentials:
@@ -124,10 +124,7 @@ class Credentials:
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Credentials:
         """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN` (the file wins; its own url is used if ORBIT_URL
-        is unset).
-
-        Raises ConfigError, naming the variable that is missing.
-        """
+        is unset). Raises ConfigError, naming the variable that is missing."""
         values = os.environ if environ is None else environ
         url = values.get(URL_VARIABLE)
         if values.get(FILE_VARIABLE):

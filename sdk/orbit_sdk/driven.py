@@ -1,39 +1,37 @@
-"""Runs what is written once for threads and for coroutines: a generator that yields whatever it has to wait for."""
+"""Runs a generator that yields its I/O, so that one piece of code serves both blocking and async callers."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
-W = TypeVar("W")
+S = TypeVar("S")
 T = TypeVar("T")
 
 
-async def adrive(work: Generator[W, Any, T], do: Callable[[W], Awaitable[Any]]) -> T:
-    """Runs it to its end. What `do` makes of each wish goes back into it, an exception too."""
-    go_on: Callable[[Any], W] = work.send
+async def adrive(work: Generator[S, Any, T], do: Callable[[S], Awaitable[Any]]) -> T:
+    """Runs `work` to its end. `do` performs each step; its result, or its exception, is sent back into `work`."""
+    resume: Callable[[Any], S] = work.send
     answer: Any = None
     while True:
         try:
-            wish = go_on(answer)
+            step = resume(answer)
         except StopIteration as end:
-            result: T = end.value
-            return result
+            return cast(T, end.value)
         try:
-            go_on, answer = work.send, await do(wish)
+            resume, answer = work.send, await do(step)
         except BaseException as error:
-            go_on, answer = work.throw, error
+            resume, answer = work.throw, error
 
 
-def drive(work: Generator[W, Any, T], do: Callable[[W], Any]) -> T:
-    """The same in a thread, which `do` may hold up."""
+def drive(work: Generator[S, Any, T], do: Callable[[S], Any]) -> T:
+    """The same with a `do` that blocks."""
 
-    async def done(wish: W) -> Any:
-        return do(wish)
+    async def blocking(step: S) -> Any:
+        return do(step)
 
     try:
-        adrive(work, done).send(None)  # nothing in it is waited for, so that one step takes it to its end
+        adrive(work, blocking).send(None)  # it never suspends, so one `send` runs it to its end
     except StopIteration as end:
-        result: T = end.value
-        return result
-    raise AssertionError("a coroutine that awaits nothing has stopped on its way")
+        return cast(T, end.value)
+    raise AssertionError("a coroutine that awaits nothing was suspended")

@@ -86,9 +86,7 @@ class ConnectionLost(OutcomeUnknown):
 
 
 class UnverifiableResponse(OutcomeUnknown):
-    """The answer does not fit the request (shape, order, count, ownership), so that nothing can be concluded from
-    it.
-    """
+    """The answer does not fit the request (shape, order, count, ownership): nothing can be concluded from it."""
 
     def __init__(self, reason: str, *, status: int | None = None, request_id: str | None = None) -> None:
         self.reason = reason
@@ -102,7 +100,7 @@ ERROR_CLASSES: dict[str, type[ApiError]] = {}  # by code
 
 
 class _Refusal(OrbitError):
-    """What an error object of the API says."""
+    """An error object of the API."""
 
     def __init__(
         self, code: str, message: str, *, details: Sequence[Detail] = (), retry_after_ms: int | None = None
@@ -227,6 +225,6 @@ class Internal(ApiError, code="INTERNAL"):
     outcome_unknown: ClassVar[bool] = True
 
 
-def api_error(*, code: str, status: int, message: str, **said: Any) -> ApiError:
+def api_error(*, code: str, status: int, message: str, **more: Any) -> ApiError:
     """The error of `code`: its own class, or `ApiError` for a code that this SDK does not know."""
-    return ERROR_CLASSES.get(code, ApiError)(code=code, status=status, message=message, **said)
+    return ERROR_CLASSES.get(code, ApiError)(code=code, status=status, message=message, **more)

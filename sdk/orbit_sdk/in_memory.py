@@ -1,4 +1,4 @@
-"""The Orbit in memory that stands in for the configured one while a test lasts: see `orbit_sdk.testing`."""
+"""Holds the in-memory Orbit that replaces the configured one during a test: see `orbit_sdk.testing`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs a program in a child process and starts it anew whenever a Python file changes: for development."""
+"""Runs a program in a child process and restarts it whenever a Python file changes: for development."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from orbit_sdk.stop_signals import LOOK_SECONDS, stop_signals
@@ -28,9 +29,7 @@ class Reloader:
         with stop_signals(self._on_signal):
             while not self._signals:
                 seen = fingerprint(self._folder)
-                child = subprocess.Popen(  # noqa: S603 (the caller's own program)
-                    self._command, env=self._environ, start_new_session=True
-                )
+                child = subprocess.Popen(self._command, env=self._environ, start_new_session=True)  # noqa: S603
                 code = self._wait(child, seen)
         return code
 
@@ -62,11 +61,7 @@ def fingerprint(folder: Path) -> int:
     stamps = []
     for place, folders, files in os.walk(folder):
         folders[:] = [name for name in folders if name not in _SKIPPED and not name.startswith(".")]
-        for name in files:
-            if name.endswith(".py"):
-                path = os.path.join(place, name)
-                try:
-                    stamps.append((path, os.stat(path).st_mtime_ns))
-                except FileNotFoundError:
-                    continue  # removed while we looked
+        for path in (os.path.join(place, name) for name in files if name.endswith(".py")):
+            with suppress(FileNotFoundError):  # removed meanwhile
+                stamps.append((path, os.stat(path).st_mtime_ns))
     return hash(tuple(sorted(stamps)))

@@ -1,4 +1,4 @@
-"""Enums of states, events and other words of the API; a test compares them with the server's."""
+"""Enums of states, events and other constants of the API; a test compares them with the server's."""
 
 from enum import StrEnum
 
@@ -70,7 +70,7 @@ class Decision(StrEnum):
     SUCCEEDED = "SUCCEEDED"
     FAILED = "FAILED"
     RETRY = "RETRY"
-    CONTINUE = "CONTINUE"  # the open step did happen: the task goes on behind it
+    CONTINUE = "CONTINUE"  # the open step did happen: the task resumes after it
 
 
 class OperationState(StrEnum):

@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT, by which a program is asked to end in order."""
+"""Handles SIGTERM and SIGINT, which ask a program to shut down gracefully."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
-LOOK_SECONDS = 0.3  # between two looks of a main thread at what `act` noted: another thread may have got the signal
+LOOK_SECONDS = 0.3  # how often a main thread polls for what `act` noted: another thread may have got the signal
 
 
 @contextmanager

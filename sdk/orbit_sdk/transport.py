@@ -35,7 +35,7 @@ _STEPS: Final = ("connect", "read", "write", "pool")
 
 
 class _Address:
-    """Where the requests of one client go, and what each of them says."""
+    """The base URL, the common headers and the proxy of one client's requests."""
 
     def __init__(self, credentials: Credentials) -> None:
         headers = {
@@ -49,8 +49,8 @@ class _Address:
             first = httpx2.Request("GET", self._url, headers=headers)
         except httpx2.InvalidURL as error:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
-        self._place = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without a user that may stand in it
-        self._headers = first.headers.raw  # with that of the host
+        self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
+        self._headers = first.headers.raw  # with Host
         self.proxy = _proxy_for(first.url)
 
     def request(self, request: Request, *, timeout: float) -> httpx2.Request:
@@ -68,7 +68,7 @@ class _Address:
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
         what = str(error) or type(error).__name__
-        return ConnectionLost(f"no answer from {self._place} to {request.method} {request.path}: {what}")
+        return ConnectionLost(f"no answer from {self._origin} to {request.method} {request.path}: {what}")
 
 
 def _proxy_for(url: httpx2.URL) -> str | None:

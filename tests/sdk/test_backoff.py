@@ -5,16 +5,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_sdk.backoff import backoff_seconds, jittered
-
-CHANCES = st.floats(0, 1, exclude_max=True)
+from orbit_sdk.backoff import jittered
 
 
-@given(failures=st.integers(1, 10_000), chance=CHANCES)
-def test_a_delay_lies_in_the_upper_half_of_a_doubling_ceiling(failures: int, chance: float) -> None:
+@given(failures=st.integers(1, 10_000))
+def test_a_delay_lies_in_the_upper_half_of_a_doubling_ceiling(failures: int) -> None:
     ceiling = min(30.0, 0.5 * 2.0 ** min(failures - 1, 32))
 
-    assert ceiling / 2 <= backoff_seconds(failures, first=0.5, longest=30.0, chance=chance) <= ceiling
+    assert ceiling / 2 <= jittered(failures, first=0.5, longest=30.0) <= ceiling
 
 
 @given(failures=st.integers(1, 20))

@@ -1,4 +1,4 @@
-"""Events of tasks, in the order of the feed, and what their handlers wrote."""
+"""Models of task events and attempt logs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Event(RawModel):
 
 @dataclass(frozen=True)
 class EventPage:
-    """A piece of the feed. `next_cursor` is where to go on, also at the end of the feed."""
+    """A piece of the feed. `next_cursor` is where to resume, also at the end of the feed."""
 
     items: tuple[Event, ...]
     next_cursor: str

@@ -39,7 +39,7 @@ class Operation(RawModel):
 
 @dataclass(frozen=True)
 class Reconciliation:
-    """What a decision left: no operation where it released the intent; `lookup` is the upstream's word after LOOKUP."""
+    """A decision's result: `operation` is None if it released the intent; `lookup` is what LOOKUP found upstream."""
 
     operation: Operation | None
     lookup: Any = None

@@ -24,58 +24,49 @@ ROOM = 4
 def main() -> None:
     signal.alarm(SCENE_SECONDS)
     run = secrets.token_hex(4)
+    handler = f"file.convert.{run}"
     with OrbitClient.from_env() as orbit:
         queue = orbit.create_queue(f"batch-{run}", max_unfinished=ROOM)
         # In a real program these stand in your own database before they are sent.
-        items = [
-            BatchItem(
-                key=f"conversion-{run}-{number:03}",
-                task=SubmitTask(
-                    queue=queue.queue_id, handler=f"file.convert.{run}", payload={"source_ref": f"objects/{number}"}
-                ),
-            )
-            for number in range(ITEMS)
-        ]
+        tasks = [SubmitTask(queue.queue_id, handler, {"source_ref": f"objects/{n}"}) for n in range(ITEMS)]
+        items = [BatchItem(key=f"conversion-{run}-{n:03}", task=task) for n, task in enumerate(tasks)]
         first = orbit.submit_tasks(items)
         refused = [items[item.index] for item in first.items if item.status is BatchStatus.REJECTED]
-        assert statuses(first) == ["ACCEPTED"] * ROOM + ["REJECTED"] * (ITEMS - ROOM), statuses(first)
-        assert codes(first) == Counter(QUEUE_FULL=ITEMS - ROOM), codes(first)
+        assert outcomes(first) == ["ACCEPTED"] * ROOM + ["REJECTED QUEUE_FULL"] * (ITEMS - ROOM), outcomes(first)
         print(f"{ITEMS} sent: {ROOM} ACCEPTED, {len(refused)} REJECTED QUEUE_FULL")
 
         runs: Counter[str] = Counter()
         worker = Worker.from_env(queues=[queue.queue_id], concurrency=4, drain_timeout=10)
 
-        @worker.handler(f"file.convert.{run}")
+        @worker.handler(handler)
         def convert(ctx: Context, payload: Any) -> str:
             runs[payload["source_ref"]] += 1
             return str(payload["source_ref"])
 
         with worker:
-            for item in first.items:
-                if item.receipt is not None:
-                    assert orbit.wait_task(item.receipt.task_id, timeout=SCENE_SECONDS).state is TaskState.SUCCEEDED
+            wait_for_accepted(orbit, first)
             second = orbit.submit_tasks(refused)
-            assert second.all_accepted, statuses(second)
-            for item in second.items:
-                assert item.receipt is not None
-                assert not item.receipt.deduplicated
-                assert orbit.wait_task(item.receipt.task_id, timeout=SCENE_SECONDS).state is TaskState.SUCCEEDED
+            assert outcomes(second) == ["ACCEPTED"] * len(refused), outcomes(second)
+            wait_for_accepted(orbit, second)
             # The whole batch once more, as after a lost answer: eight original receipts and not one task more.
             again = orbit.submit_tasks(items)
             assert worker.close() == 0
 
-    tasks = [item.receipt.task_id for item in again.items if item.receipt is not None and item.receipt.deduplicated]
-    assert len(set(tasks)) == ITEMS, statuses(again)
+    task_ids = {item.receipt.task_id for item in again.items if item.receipt and item.receipt.deduplicated}
+    assert len(task_ids) == ITEMS, outcomes(again)
     assert sorted(runs.values()) == [1] * ITEMS, runs
     print(f"room made: {len(second.items)} ACCEPTED with the same keys, {sum(runs.values())} run, 0 doubled")
 
 
-def statuses(result: BatchResult) -> list[str]:
-    return [str(item.status) for item in result.items]
+def outcomes(result: BatchResult) -> list[str]:
+    return [f"{item.status} {item.error.code}" if item.error else str(item.status) for item in result.items]
 
 
-def codes(result: BatchResult) -> Counter[str]:
-    return Counter(item.error.code for item in result.items if item.error is not None)
+def wait_for_accepted(orbit: OrbitClient, result: BatchResult) -> None:
+    for item in result.items:
+        if item.receipt is not None:
+            assert not item.receipt.deduplicated
+            assert orbit.wait_task(item.receipt.task_id, timeout=SCENE_SECONDS).state is TaskState.SUCCEEDED
 
 
 if __name__ == "__main__":

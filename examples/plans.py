@@ -9,15 +9,15 @@ with a status that is not 0.
 
 from __future__ import annotations
 
-import contextlib
 import secrets
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any, TypeVar
 
-from orbit_sdk import Context, Firing, OrbitClient, Plan, RevisionConflict, SubmitTask, TaskState, Worker
+from orbit_sdk import Context, OrbitClient, RevisionConflict, SubmitTask, TaskState, Worker
 
 SCENE_SECONDS = 25
 T = TypeVar("T")
@@ -39,17 +39,16 @@ def main() -> None:
         def report(form: str) -> SubmitTask:
             return SubmitTask(queue=queue.queue_id, handler=f"report.render.{run}", payload={"format": form})
 
-        with worker, paused_in_the_end(orbit) as plans:
+        with worker, ExitStack() as at_the_end:
             say("1. A plan that renders a report every second")
             every_second = orbit.plan_definition(report("html"), interval_ms=1000, misfire="SKIP", overlap="ALLOW")
             plan = orbit.create_plan(f"report-{run}", every_second)
-            plans.append(plan)
+            at_the_end.callback(orbit.pause_plan, plan.plan_id, note="the example is over")
             until(lambda: rendered["html"] >= 2)
 
             say("2. Its next version renders another format; it fires once it is activated")
-            version = orbit.create_plan_version(
-                plan.plan_id, orbit.plan_definition(report("pdf"), interval_ms=1000, misfire="SKIP", overlap="ALLOW")
-            )
+            as_pdf = orbit.plan_definition(report("pdf"), interval_ms=1000, misfire="SKIP", overlap="ALLOW")
+            version = orbit.create_plan_version(plan.plan_id, as_pdf)
             try:
                 orbit.activate_plan(plan.plan_id, version.version, plan.revision)
                 raise AssertionError("an activation from an old view must be refused")
@@ -60,7 +59,7 @@ def main() -> None:
 
             say("3. The queue takes nothing more: what was not fired is kept, with the reason")
             orbit.update_queue(queue.queue_id, orbit.get_queue(queue.queue_id).revision, max_unfinished=0)
-            refused = until(lambda: next((one for one in firings(orbit, plan) if one.status == "REFUSED"), None))
+            refused = until(lambda: [f for f in orbit.list_plan_firings(plan.plan_id) if f.status == "REFUSED"])[0]
             assert refused.error is not None and refused.task_id is None
             say(f"   {refused.status} {refused.error['code']}")
             orbit.update_queue(queue.queue_id, orbit.get_queue(queue.queue_id).revision, max_unfinished=None)
@@ -75,18 +74,16 @@ def main() -> None:
             say(
                 "5. A plan by the clock of a place: 07:30 on working days in Shanghai is 23:30 of the day before in UTC"
             )
-            mornings = orbit.create_plan(
-                f"mornings-{run}",
-                orbit.plan_definition(
-                    report("html"), cron="30 7 * * 1-5", timezone="Asia/Shanghai", misfire="FIRE_ONCE", overlap="SKIP"
-                ),
+            by_clock = orbit.plan_definition(
+                report("html"), cron="30 7 * * 1-5", timezone="Asia/Shanghai", misfire="FIRE_ONCE", overlap="SKIP"
             )
-            plans.append(mornings)
+            mornings = orbit.create_plan(f"mornings-{run}", by_clock)
+            at_the_end.callback(orbit.pause_plan, mornings.plan_id, note="the example is over")
             assert {moment.strftime("%H:%M") for moment in mornings.next_fire_times} == {"23:30"}
             assert len(mornings.next_fire_times) == 5
             assert worker.close() == 0
 
-        found = firings(orbit, plan)
+        found = list(orbit.list_plan_firings(plan.plan_id))
     fired = [one.task_id for one in found if one.status == "ACCEPTED"]
     assert len(fired) == len(set(fired)), "one firing is one task"
     assert {one.version for one in found} == {1, 2}
@@ -97,26 +94,11 @@ def say(line: str) -> None:
     print(line, flush=True)
 
 
-def firings(orbit: OrbitClient, plan: Plan) -> list[Firing]:
-    """Newest first."""
-    return list(orbit.list_plan_firings(plan.plan_id))
-
-
 def until(look: Callable[[], T | None]) -> T:
     """What `look` finds, as soon as there is something; the alarm ends it otherwise."""
     while not (found := look()):
         time.sleep(0.1)
     return found
-
-
-@contextlib.contextmanager
-def paused_in_the_end(orbit: OrbitClient) -> Iterator[list[Plan]]:
-    plans: list[Plan] = []
-    try:
-        yield plans
-    finally:
-        for plan in plans:
-            orbit.pause_plan(plan.plan_id, note="the example is over")
 
 
 if __name__ == "__main__":

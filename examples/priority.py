@@ -25,46 +25,33 @@ BIG = 9_007_199_254_740_993  # no float holds it
 def main() -> None:
     signal.alarm(SCENE_SECONDS)  # whatever hangs, hangs no longer than this
     run = secrets.token_hex(4)
+    handler = f"object.prepare.{run}"
     with OrbitClient.from_env() as orbit:
         queue = orbit.create_queue(f"priority-{run}")
-        accepted = {
-            priority: orbit.submit_task(
-                f"priority-{run}-{priority}",
-                SubmitTask(
-                    queue=queue.queue_id,
-                    handler=f"object.prepare.{run}",
-                    payload={"object_ref": f"objects/{priority}", "sequence": BIG},
-                    priority=priority,
-                    expires_in_ms=TASK_DEADLINE_MS,
-                ),
-            )
-            for priority in PRIORITIES
-        }
+        task_ids = {}
+        for priority in PRIORITIES:
+            payload = {"object_ref": f"objects/{priority}", "sequence": BIG}
+            task = SubmitTask(queue.queue_id, handler, payload, priority=priority, expires_in_ms=TASK_DEADLINE_MS)
+            task_ids[priority] = orbit.submit_task(f"priority-{run}-{priority}", task).task_id
 
         executed: list[int] = []
         worker = Worker.from_env(queues=[queue.queue_id], concurrency=1, drain_timeout=10)
 
-        @worker.handler(f"object.prepare.{run}")
+        @worker.handler(handler)
         def prepare(ctx: Context, payload: Any) -> Any:
             executed.append(ctx.priority)
             return payload
 
         with worker:
-            done = {
-                priority: orbit.wait_task(receipt.task_id, timeout=SCENE_SECONDS)
-                for priority, receipt in accepted.items()
-            }
-            left_running = worker.close()
+            for priority, task_id in task_ids.items():
+                done = orbit.wait_task(task_id, timeout=SCENE_SECONDS)
+                assert (done.state, done.attempts) == (TaskState.SUCCEEDED, 1), done
+                assert done.result == {"object_ref": f"objects/{priority}", "sequence": BIG}, done.result
+            assert worker.close() == 0, "attempts were left running"
 
-    attempts = {task.attempts for task in done.values()}
-    for priority, task in done.items():
-        assert task.state is TaskState.SUCCEEDED, f"priority {priority}: {task.state}, {task.error}"
-        assert task.result == {"object_ref": f"objects/{priority}", "sequence": BIG}, task.result
     assert executed == sorted(PRIORITIES, reverse=True), f"executed {executed}"
-    assert attempts == {1}, f"attempts {attempts}"
-    assert left_running == 0
     print(f"submitted_priorities={joined(PRIORITIES)} executed_priorities={joined(executed)}")
-    print(f"completed={len(done)} attempts_per_task=1 worker_drained=true")
+    print(f"completed={len(task_ids)} attempts_per_task=1 worker_drained=true")
 
 
 def joined(numbers: tuple[int, ...] | list[int]) -> str:

@@ -63,10 +63,8 @@ def main() -> None:
     books = Path(tempfile.mkdtemp()) / "payments"
     with OrbitClient.from_env() as orbit:
         queue_id = orbit.create_queue(f"steps-{run}").queue_id
-        task = SubmitTask(
-            queue=queue_id, handler="order.fulfil", payload=ORDER, retry=RetryPolicy.safe(),
-            attempt_timeout_ms=ATTEMPT_TIMEOUT_MS,
-        )  # fmt: skip
+        safe = RetryPolicy.safe()
+        task = SubmitTask(queue_id, "order.fulfil", ORDER, retry=safe, attempt_timeout_ms=ATTEMPT_TIMEOUT_MS)
         task_id = orbit.submit_task(f"order-{run}", task).task_id
         killed = subprocess.run([sys.executable, __file__, queue_id, str(books)], check=False)  # noqa: S603
         assert killed.returncode == -signal.SIGKILL, killed
@@ -78,17 +76,16 @@ def main() -> None:
 
         payments = books.read_text().split()
         print(f"the provider's books have {len(payments)} payment: it did")
+        reason = "it stands in the provider's books"
         orbit.reconcile_task(
-            task_id, left.revision, Decision.CONTINUE, "it stands in the provider's books", step=step.name,
-            result={"id": payments[0]},
-        )  # fmt: skip
+            task_id, left.revision, Decision.CONTINUE, reason, step=step.name, result={"id": payments[0]}
+        )
         with worker(queue_id, books):
             orbit.signal_task(f"approve-{run}", task_id, "approved", {"by": "ann"})
             done = orbit.wait_task(task_id, timeout=SCENE_SECONDS)
     assert done.state is TaskState.SUCCEEDED, (done.state, done.error)
-    print(
-        f"{done.state}: {done.result['charge']}, {len(done.result['photos'])} photos, by {done.result['approved_by']}"
-    )
+    result = done.result
+    print(f"{done.state}: {result['charge']}, {len(result['photos'])} photos, by {result['approved_by']}")
     assert books.read_text().split() == payments
     print("charged once: the second worker found the charge recorded and went on behind it")
 

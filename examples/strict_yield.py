@@ -52,7 +52,7 @@ def main() -> None:
             assert running.wait(SCENE_SECONDS)
             wait_until(lambda: orbit.queue_stats(queue).reserved == HELD - 1)
             urgent = submit(HELD, Priority.CRITICAL)
-            wait_until(lambda: sum(orbit.get_task(task_id).raw.get("yields", 0) for task_id in normal) == 1)
+            wait_until(lambda: sum(orbit.get_task(task_id).yields for task_id in normal) == 1)
             go_on.set()
             done = [orbit.wait_task(task_id, timeout=SCENE_SECONDS) for task_id in [*normal, urgent]]
             assert worker.close() == 0

@@ -1,26 +1,42 @@
-"""The client for coroutines."""
-
-from __future__ import annotations
+"""The async client, which runs the methods of the blocking one on an async transport."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from typing import Any, Self, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 
-from orbit_sdk.calls.answers import Page
+from orbit_sdk.answers import Page
+from orbit_sdk.base_client import BaseClient
+from orbit_sdk.client import OrbitClient
 from orbit_sdk.driven import adrive
+from orbit_sdk.repeating import Script
 from orbit_sdk.transport import AsyncHttpTransport, AsyncTransport
-from orbit_sdk.verbs import Verbs
-from orbit_sdk.wire import Call, Script, conclude
+from orbit_sdk.wire import Call
 
+P = ParamSpec("P")
 T = TypeVar("T")
+# Jedi does not know ParamSpec. It cannot read an alias in quotes, and so follows the code to the parameters instead.
+Method: TypeAlias = "Callable[Concatenate[Any, P], T]"
 
 
-class AsyncOrbitClient(Verbs[AsyncTransport], is_async=True):
+def _awaitable(method: "Method[P, T]") -> "Method[P, Coroutine[Any, Any, T]]":
+    @wraps(method)
+    async def coroutine(*args, **kwargs):  # type: ignore[no-untyped-def]  # for Jedi too
+        return await method(*args, **kwargs)  # type: ignore[misc]  # it returns the coroutine of `call` or `_drive`
+
+    return coroutine
+
+
+def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]":
+    return method  # type: ignore[return-value]  # it returns the async generator of `_items`
+
+
+class AsyncOrbitClient(BaseClient[AsyncTransport]):
     """`OrbitClient` for coroutines: the same verbs, to be awaited. Belongs to one event loop; close it, or use it in an
     `async with`.
     """
 
-    _over_http = AsyncHttpTransport
+    _http_transport = AsyncHttpTransport
 
     async def close(self) -> None:
         await self._transport.close()
@@ -34,16 +50,60 @@ class AsyncOrbitClient(Verbs[AsyncTransport], is_async=True):
     async def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify its answer."""
         response = await self._transport.send(call.request, timeout=min(self.timeout, call.seconds_max))
-        return conclude(call, response, numbers=self._numbers)
+        return call.read(response, self._numbers)
 
-    async def _do(self, asked: Call[Any] | Script[Any] | float) -> Any:
-        if isinstance(asked, Call):
-            return await self.call(asked)
-        return await (asyncio.sleep(asked) if isinstance(asked, float) else adrive(asked, self._do))
+    async def _drive(self, script: Script[T]) -> T:
+        return await adrive(script, lambda step: self.call(step) if isinstance(step, Call) else asyncio.sleep(step))
 
     async def _items(self, call: Call[Page[T]] | None) -> AsyncIterator[T]:
         while call is not None:
-            page = await self.call(call)
-            for item in page.items:
+            found = await self.call(call)
+            for item in found.items:
                 yield item
-            call = page.following
+            call = found.following
+
+    submit_task = _awaitable(OrbitClient.submit_task)
+    submit_task_until_known = _awaitable(OrbitClient.submit_task_until_known)
+    submit_tasks = _awaitable(OrbitClient.submit_tasks)
+    get_task = _awaitable(OrbitClient.get_task)
+    wait_task = _awaitable(OrbitClient.wait_task)
+    list_tasks = _iterable(OrbitClient.list_tasks)
+    cancel_task = _awaitable(OrbitClient.cancel_task)
+    reconcile_task = _awaitable(OrbitClient.reconcile_task)
+    signal_task = _awaitable(OrbitClient.signal_task)
+    dismiss_task = _awaitable(OrbitClient.dismiss_task)
+    replay_task = _awaitable(OrbitClient.replay_task)
+    replay_tasks = _awaitable(OrbitClient.replay_tasks)
+
+    task_events = _iterable(OrbitClient.task_events)
+    task_steps = _awaitable(OrbitClient.task_steps)
+    task_logs = _awaitable(OrbitClient.task_logs)
+    events = _awaitable(OrbitClient.events)
+    follow_events = _iterable(OrbitClient.follow_events)
+
+    create_queue = _awaitable(OrbitClient.create_queue)
+    list_queues = _iterable(OrbitClient.list_queues)
+    get_queue = _awaitable(OrbitClient.get_queue)
+    update_queue = _awaitable(OrbitClient.update_queue)
+    pause_queue = _awaitable(OrbitClient.pause_queue)
+    resume_queue = _awaitable(OrbitClient.resume_queue)
+    queue_stats = _awaitable(OrbitClient.queue_stats)
+
+    create_plan = _awaitable(OrbitClient.create_plan)
+    list_plans = _iterable(OrbitClient.list_plans)
+    get_plan = _awaitable(OrbitClient.get_plan)
+    create_plan_version = _awaitable(OrbitClient.create_plan_version)
+    list_plan_versions = _iterable(OrbitClient.list_plan_versions)
+    list_plan_firings = _iterable(OrbitClient.list_plan_firings)
+    activate_plan = _awaitable(OrbitClient.activate_plan)
+    pause_plan = _awaitable(OrbitClient.pause_plan)
+    resume_plan = _awaitable(OrbitClient.resume_plan)
+    trigger_plan = _awaitable(OrbitClient.trigger_plan)
+
+    create_operation = _awaitable(OrbitClient.create_operation)
+    list_operations = _iterable(OrbitClient.list_operations)
+    get_operation = _awaitable(OrbitClient.get_operation)
+    delete_operation = _awaitable(OrbitClient.delete_operation)
+    add_favorite = _awaitable(OrbitClient.add_favorite)
+    remove_favorite = _awaitable(OrbitClient.remove_favorite)
+    reconcile_operation = _awaitable(OrbitClient.reconcile_operation)

@@ -1,21 +1,51 @@
-"""The blocking client."""
+"""The blocking client, with one method for each operation of the API.
+
+`AsyncOrbitClient` runs these same functions on its own `call`, `_drive` and `_items`. So a method does its I/O by
+exactly one of those three, and returns that result untouched (docs/decisions/two-clients.md).
+"""
 
 from __future__ import annotations
 
+import enum
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from functools import partial
 from typing import Any, Self, TypeVar
+from urllib.parse import quote
 
-from orbit_sdk.calls.answers import Page
+from orbit_sdk import answers, limits
+from orbit_sdk.answers import Page, accepted, one, page
+from orbit_sdk.base_client import BaseClient
 from orbit_sdk.driven import drive
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, read_batch
+from orbit_sdk.models.events import AttemptLog, Event, EventPage
+from orbit_sdk.models.operations import Operation, Reconciliation
+from orbit_sdk.models.plans import Firing, Plan, PlanVersion
+from orbit_sdk.models.queues import Queue, QueueStats, StartRate
+from orbit_sdk.models.tasks import Accepted, Step, SubmitTask, Task, TaskSummary
+from orbit_sdk.repeating import Script, until_ended, until_known
+from orbit_sdk.states import Decision, OperationDecision, OperationState, RetryPriority, TaskState
 from orbit_sdk.transport import HttpTransport, Transport
-from orbit_sdk.verbs import Verbs
-from orbit_sdk.wire import Call, Script, conclude
+from orbit_sdk.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 
 T = TypeVar("T")
+_CREATED = (201,)
+_OK_OR_CREATED = (200, 201)
 
 
-class OrbitClient(Verbs[Transport], is_async=False):
+class Unset(enum.Enum):
+    """The default of an argument that is left unchanged, where None lifts a limit."""
+
+    UNSET = "unset"
+
+
+UNSET = Unset.UNSET
+
+
+class OrbitClient(BaseClient[Transport]):
     """Orbit over HTTP, one method per verb. Safe to share between threads; close it, or use it in a `with`.
 
     Every method raises `ApiError` (Orbit refused; a class per code), `ConnectionLost` (no answer),
@@ -27,7 +57,7 @@ class OrbitClient(Verbs[Transport], is_async=False):
     `Decimal` digit for digit; otherwise as `float` where that is the same number, else as `Decimal`.
     """
 
-    _over_http = HttpTransport
+    _http_transport = HttpTransport
 
     def close(self) -> None:
         self._transport.close()
@@ -41,15 +71,354 @@ class OrbitClient(Verbs[Transport], is_async=False):
     def call(self, call: Call[T]) -> T:
         """Send one prepared call and verify its answer."""
         response = self._transport.send(call.request, timeout=min(self.timeout, call.seconds_max))
-        return conclude(call, response, numbers=self._numbers)
+        return call.read(response, self._numbers)
 
-    def _do(self, asked: Call[Any] | Script[Any] | float) -> Any:
-        if isinstance(asked, Call):
-            return self.call(asked)
-        return time.sleep(asked) if isinstance(asked, float) else drive(asked, self._do)
+    def _drive(self, script: Script[T]) -> T:
+        return drive(script, lambda step: self.call(step) if isinstance(step, Call) else time.sleep(step))
 
     def _items(self, call: Call[Page[T]] | None) -> Iterator[T]:
         while call is not None:
-            page = self.call(call)
-            yield from page.items
-            call = page.following
+            found = self.call(call)
+            yield from found.items
+            call = found.following
+
+    # -- Tasks
+
+    def submit_task(self, key: str, task: SubmitTask) -> Accepted:
+        """Submit one task.
+
+        `key` is yours: store it before sending, repeat it with the same content until the outcome is known.
+        """
+        return self.call(_submission(key, task.as_json(self.credentials)))
+
+    def submit_task_until_known(self, key: str, task: SubmitTask, *, deadline: float) -> Accepted:
+        """Repeat the very same request with back-off until its outcome is known, for at most `deadline` seconds.
+
+        A refusal is known and raised at once. When the time is up, the last error is raised: keep the key.
+        """
+        return self._drive(until_known(_submission(key, task.as_json(self.credentials)), deadline))
+
+    def submit_tasks(self, items: Sequence[BatchItem]) -> BatchResult:
+        """Submit 1 to 32 independent tasks in one request. Not atomic: each has its own answer; read every one."""
+        document = batch_document(items, self.credentials)
+        verify = partial(read_batch, queue_ids=[item["task"]["queue_id"] for item in document["items"]])
+        return self.call(post("/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX))
+
+    def get_task(self, task_id: str, *, wait_ms: int | None = None, revision: str | None = None) -> Task:
+        """The task now; with `wait_ms` (at most 30000) once its revision is newer than `revision`, or time is up."""
+        return self.call(_task_poll(task_id, wait_ms=wait_ms, revision=revision))
+
+    def wait_task(self, task_id: str, *, timeout: float | None = None) -> Task:
+        """The task once it ended or its outcome is UNKNOWN (which is no end: look at `state`).
+
+        Waits on the server, over interruptions of the connection too. Raises WaitTimeout after `timeout` seconds.
+        """
+        return self._drive(until_ended(task_id, _task_poll, timeout))
+
+    def list_tasks(
+        self,
+        *,
+        queue: str | None = None,
+        states: Iterable[TaskState | str] = (),
+        handler: str | None = None,
+        priority: int | None = None,
+        resource_key: str | None = None,
+        created_from: datetime | None = None,
+        created_to: datetime | None = None,
+        dead: bool | None = None,
+        parent_task_id: str | None = None,
+        results: bool | None = None,
+        page_size: int | None = None,
+        cursor: str | None = None,
+    ) -> Iterator[TaskSummary]:
+        """All matching tasks, newest first, page by page. `dead` = FAILED, neither replayed nor dismissed.
+
+        With `results` each has its result in `raw`. `cursor` is where an earlier page ended.
+        """
+        query = query_of(
+            queue_id=None if queue is None else self.credentials.queue_id(queue),
+            state=states,
+            handler=handler,
+            priority=priority,
+            resource_key=resource_key,
+            created_from=created_from,
+            created_to=created_to,
+            dead=dead,
+            parent_task_id=parent_task_id,
+            results=results,
+        )
+        return self._items(page("/v1/tasks", TaskSummary, page_size, cursor, query))
+
+    def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = False) -> Task:
+        """Cancel a task as it was seen at `revision`. A running one is asked to stop. Repeatable.
+
+        With `children` its unfinished descendants are canceled too, except those whose outcome is UNKNOWN.
+        """
+        return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
+
+    def reconcile_task(
+        self,
+        task_id: str,
+        revision: str,
+        decision: Decision | str,
+        reason: str,
+        *,
+        result: Any = None,
+        error: Mapping[str, Any] | None = None,
+        step: str | None = None,
+    ) -> Task:
+        """Settle an UNKNOWN task: SUCCEEDED, FAILED or RETRY, with the reason that goes into the audit.
+
+        CONTINUE with `step`: its open step of that name did happen, with `result`, and the task resumes after it.
+        """
+        outcome = {"result": result, "error": error} if step is None else {"step": {"name": step, "result": result}}
+        call = _task_action(task_id, ":reconcile", revision=revision, decision=decision, reason=reason, **outcome)
+        return self.call(call)
+
+    def signal_task(self, key: str, task_id: str, name: str, payload: Any = None) -> Task:
+        """Send a task the message that `ctx.wait_for(name)` returns. Each name once; the same key changes nothing."""
+        document = {"name": name, "payload": payload}
+        return self.call(post(_task_path(task_id, ":signal"), document, one(Task, "task", task_id=task_id), key=key))
+
+    def dismiss_task(self, task_id: str, revision: str, reason: str) -> Task:
+        """Take a failed task out of the dead letters."""
+        return self.call(_task_action(task_id, ":dismiss", revision=revision, reason=reason))
+
+    def replay_task(
+        self, key: str, task_id: str, *, priority: int | None = None, delay_ms: int | None = None, steps: bool = True
+    ) -> Accepted:
+        """Submit a FAILED, EXPIRED or CANCELED task again as a new one. The priority is kept unless given; with
+        `steps=False` it also repeats the steps that are recorded as done."""
+        document = without_none({"priority": priority, "delay_ms": delay_ms, "steps": None if steps else False})
+        verify = accepted(replayed_from=task_id)
+        return self.call(post(_task_path(task_id, ":replay"), document, verify, _OK_OR_CREATED, key=key))
+
+    def replay_tasks(
+        self,
+        key: str,
+        queue: str,
+        *,
+        limit: int,
+        states: Sequence[TaskState | str] | None = None,
+        handler: str | None = None,
+        priority: int | None = None,
+    ) -> BatchResult:
+        """Replay up to `limit` (1 to 500) tasks of a queue, oldest first. The same key always covers the same tasks."""
+        if not limits.REPLAY_LIMIT_MIN <= limit <= limits.REPLAY_LIMIT_MAX:
+            raise InvalidRequest("limit", f"must be {limits.REPLAY_LIMIT_MIN} to {limits.REPLAY_LIMIT_MAX}")
+        queue_id = self.credentials.queue_id(queue)
+        document = {"queue_id": queue_id, "states": states, "handler": handler, "limit": limit, "priority": priority}
+        verify = partial(read_batch, queue_ids=[queue_id] * limit, replay=True)
+        return self.call(post("/v1/tasks:replay", without_none(document), verify, key=key))
+
+    # -- Events, steps and logs
+
+    def task_events(self, task_id: str, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Event]:
+        """The events of one task."""
+        return self._items(page(_task_path(task_id, "/events"), Event, page_size, cursor, task_id=task_id))
+
+    def task_steps(self, task_id: str) -> list[Step]:
+        """The recorded steps of a task, in the order in which they were first recorded."""
+        return self.call(get(_task_path(task_id, "/steps"), one(list[Step], "items")))
+
+    def task_logs(self, task_id: str) -> tuple[AttemptLog, ...]:
+        """What the task's handler wrote with `ctx.log`, by attempt, oldest first."""
+        return self.call(get(_task_path(task_id, "/logs"), one(tuple[AttemptLog, ...], "items")))
+
+    def events(self, *, after: str | None = None, limit: int | None = None, wait_ms: int | None = None) -> EventPage:
+        """A piece of the namespace's feed after `after`. At least once: an event may come again, none is missed."""
+        return self.call(answers.events(after, limit, wait_ms))
+
+    def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
+        """The feed without an end. To resume later, give the `cursor` of the last event you dealt with."""
+        return self._items(answers.feed(after, wait_ms))
+
+    # -- Queues
+
+    def create_queue(
+        self,
+        name: str,
+        *,
+        max_unfinished: int | None = None,
+        max_running: int | None = None,
+        start_rate: StartRate | None = None,
+        weight: int | None = None,
+        default_priority: int | None = None,
+        retry_priority: RetryPriority | str | None = None,
+    ) -> Queue:
+        """Make a queue; this client knows it by name from then on. Limits that are None do not exist."""
+        document = {
+            "name": name,
+            "max_unfinished": max_unfinished,
+            "max_running": max_running,
+            "start_rate": None if start_rate is None else asdict(start_rate),
+            "weight": weight,
+            "default_priority": default_priority,
+            "retry_priority": retry_priority,
+        }
+
+        def remember(answer: Answer) -> Queue:
+            queue = one(Queue, "queue", name=name)(answer)
+            self.credentials = self.credentials.with_queues({name: queue.queue_id})
+            return queue
+
+        return self.call(post("/v1/queues", without_none(document), remember, _CREATED))
+
+    def list_queues(self, *, page_size: int | None = None) -> Iterator[Queue]:
+        return self._items(page("/v1/queues", Queue, page_size))
+
+    def get_queue(self, queue: str) -> Queue:
+        queue_id = self.credentials.queue_id(queue)
+        return self.call(get(f"/v1/queues/{queue_id}", one(Queue, "queue", queue_id=queue_id)))
+
+    def update_queue(
+        self,
+        queue: str,
+        revision: str,
+        *,
+        max_unfinished: int | None | Unset = UNSET,
+        max_running: int | None | Unset = UNSET,
+        start_rate: StartRate | None | Unset = UNSET,
+        weight: int | Unset = UNSET,
+        default_priority: int | None | Unset = UNSET,
+        retry_priority: RetryPriority | str | Unset = UNSET,
+    ) -> Queue:
+        """Change a queue as it was seen at `revision`. None lifts a limit; what is not given stays."""
+        document: dict[str, Any] = {
+            "revision": revision,
+            "max_unfinished": max_unfinished,
+            "max_running": max_running,
+            "start_rate": asdict(start_rate) if isinstance(start_rate, StartRate) else start_rate,
+            "weight": weight,
+            "default_priority": default_priority,
+            "retry_priority": retry_priority,
+        }
+        changes = {name: value for name, value in document.items() if value is not UNSET}
+        return self.call(_queue_action(self.credentials.queue_id(queue), "", changes, method="PATCH"))
+
+    def pause_queue(self, queue: str, *, reason: str | None = None) -> Queue:
+        """Stop claims and starts of a queue; it keeps accepting tasks. Repeatable."""
+        return self.call(_queue_action(self.credentials.queue_id(queue), ":pause", without_none({"reason": reason})))
+
+    def resume_queue(self, queue: str) -> Queue:
+        return self.call(_queue_action(self.credentials.queue_id(queue), ":resume", {}))
+
+    def queue_stats(self, queue: str) -> QueueStats:
+        return self.call(get(f"/v1/queues/{self.credentials.queue_id(queue)}/stats", one(QueueStats, "stats")))
+
+    # -- Plans
+
+    def create_plan(self, name: str, definition: Mapping[str, Any]) -> Plan:
+        document = {"name": name, "definition": definition}
+        return self.call(post("/v1/plans", document, one(Plan, "plan", name=name), _CREATED))
+
+    def list_plans(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Plan]:
+        return self._items(page("/v1/plans", Plan, page_size, cursor))
+
+    def get_plan(self, plan_id: str) -> Plan:
+        return self.call(get(_plan_path(plan_id), one(Plan, "plan", plan_id=plan_id)))
+
+    def create_plan_version(self, plan_id: str, definition: Mapping[str, Any]) -> PlanVersion:
+        """Add the next immutable version; it fires only once it is activated."""
+        path = _plan_path(plan_id, "/versions")
+        return self.call(post(path, {"definition": definition}, one(PlanVersion, "version"), _CREATED))
+
+    def list_plan_versions(self, plan_id: str, *, page_size: int | None = None) -> Iterator[PlanVersion]:
+        return self._items(page(_plan_path(plan_id, "/versions"), PlanVersion, page_size))
+
+    def list_plan_firings(self, plan_id: str, *, page_size: int | None = None) -> Iterator[Firing]:
+        return self._items(page(_plan_path(plan_id, "/firings"), Firing, page_size))
+
+    def activate_plan(self, plan_id: str, version: int, revision: str) -> Plan:
+        return self.call(_plan_action(plan_id, ":activate", version=version, revision=revision))
+
+    def pause_plan(self, plan_id: str, *, note: str | None = None) -> Plan:
+        return self.call(_plan_action(plan_id, ":pause", note=note))
+
+    def resume_plan(self, plan_id: str, *, note: str | None = None) -> Plan:
+        return self.call(_plan_action(plan_id, ":resume", note=note))
+
+    def trigger_plan(self, key: str, plan_id: str) -> Accepted:
+        """One firing now, under your key."""
+        return self.call(post(_plan_path(plan_id, ":trigger"), {}, accepted(plan_id=plan_id), _OK_OR_CREATED, key=key))
+
+    # -- Operation intents
+
+    def create_operation(self, gid: int, name: str, requester: str) -> Operation:
+        """Register an intent and submit it upstream once. `state` UNKNOWN: nobody knows whether it took effect."""
+        document = {"gid": _checked_gid(gid), "name": name, "requester": requester}
+        return self.call(post("/v1/operations", document, one(Operation, "operation", gid=gid), (201, 202)))
+
+    def list_operations(
+        self, *, state: OperationState | str | None = None, requester: str | None = None, page_size: int | None = None
+    ) -> Iterator[Operation]:
+        query = query_of(state=state, requester=requester)
+        return self._items(page("/v1/operations", Operation, page_size, query=query))
+
+    def get_operation(self, gid: int) -> Operation:
+        return self.call(get(_operation_path(gid), one(Operation, "operation", gid=gid)))
+
+    def delete_operation(self, gid: int) -> Operation:
+        """Ask the storage node to delete; the row goes only once the node confirmed. Repeatable."""
+        return self.call(Call(Request("DELETE", _operation_path(gid)), one(Operation, "operation", gid=gid), (202,)))
+
+    def add_favorite(self, gid: int, requester: str) -> None:
+        return self.call(post(_favorite_path(gid, requester), {}, answers.any_object, _OK_OR_CREATED))
+
+    def remove_favorite(self, gid: int, requester: str) -> None:
+        return self.call(Call(Request("DELETE", _favorite_path(gid, requester)), answers.any_object, _OK_OR_CREATED))
+
+    def reconcile_operation(
+        self, gid: int, operation_id: str, state: OperationState | str, decision: OperationDecision | str, reason: str
+    ) -> Reconciliation:
+        """Settle an intent as it was seen: `operation_id` and `state` must still hold."""
+        check_id(operation_id, place="operation_id")
+        document = {"operation_id": operation_id, "state": state, "decision": decision, "reason": reason}
+
+        def verify(answer: Answer) -> Reconciliation:
+            operation = answer.member("operation", Operation | None) and one(Operation, "operation", gid=gid)(answer)
+            return Reconciliation(operation=operation, lookup=answer.member("lookup", Any))
+
+        return self.call(post(_operation_path(gid, ":reconcile"), document, verify))
+
+
+def _submission(key: str, document: Mapping[str, Any]) -> Call[Accepted]:
+    return post("/v1/tasks", document, accepted(queue_id=document["queue_id"]), _OK_OR_CREATED, key=key)
+
+
+def _task_path(task_id: str, suffix: str = "") -> str:
+    return f"/v1/tasks/{check_id(task_id, place='task_id')}{suffix}"
+
+
+def _task_poll(task_id: str, *, wait_ms: int | None, revision: str | None) -> Call[Task]:
+    return long_poll(_task_path(task_id), one(Task, "task", task_id=task_id), wait_ms, revision=revision)
+
+
+def _task_action(task_id: str, suffix: str, **members: Any) -> Call[Task]:
+    return post(_task_path(task_id, suffix), without_none(members), one(Task, "task", task_id=task_id))
+
+
+def _queue_action(queue_id: str, suffix: str, document: Mapping[str, Any], method: str = "POST") -> Call[Queue]:
+    return post(f"/v1/queues/{queue_id}{suffix}", document, one(Queue, "queue", queue_id=queue_id), method=method)
+
+
+def _plan_path(plan_id: str, suffix: str = "") -> str:
+    return f"/v1/plans/{check_id(plan_id, place='plan_id')}{suffix}"
+
+
+def _plan_action(plan_id: str, suffix: str, **members: Any) -> Call[Plan]:
+    return post(_plan_path(plan_id, suffix), without_none(members), one(Plan, "plan", plan_id=plan_id))
+
+
+def _checked_gid(gid: int) -> int:
+    if type(gid) is not int or not 0 < gid < 2**63:
+        raise InvalidRequest("gid", "must be an integer from 1 to 2^63 - 1")
+    return gid
+
+
+def _operation_path(gid: int, suffix: str = "") -> str:
+    return f"/v1/operations/{_checked_gid(gid)}{suffix}"
+
+
+def _favorite_path(gid: int, requester: str) -> str:
+    return _operation_path(gid, f"/favorites/{quote(requester, safe='')}")

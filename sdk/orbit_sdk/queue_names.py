@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from orbit_sdk.base_client import DEFAULT_TIMEOUT_SECONDS
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials, QueueNames
 from orbit_sdk.errors import AlreadyExists, PermissionDenied
-from orbit_sdk.verbs import DEFAULT_TIMEOUT_SECONDS
 
 
 def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
@@ -18,7 +18,7 @@ def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEO
 
     def ask(name: str) -> dict[str, str]:
         with OrbitClient.from_credentials(credentials, timeout=timeout) as client:
-            return _seen(client)
+            return _visible_queues(client)
 
     return replace(credentials, queues=QueueNames(credentials.queues, ask))
 
@@ -27,20 +27,20 @@ def make_missing_queues(client: OrbitClient) -> None:
     """Let this client do the same, and make a queue that does not exist, if it has the right `queues:manage`."""
 
     def ask(name: str) -> dict[str, str]:
-        found = _seen(client)
-        return found if name in found else {**found, **_made(client, name)}
+        found = _visible_queues(client)
+        return found if name in found else {**found, **_create(client, name)}
 
     client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, ask))
 
 
-def _seen(client: OrbitClient) -> dict[str, str]:
+def _visible_queues(client: OrbitClient) -> dict[str, str]:
     try:
         return {queue.name: queue.queue_id for queue in client.list_queues(page_size=200)}
     except PermissionDenied:
         return {}
 
 
-def _made(client: OrbitClient, name: str) -> dict[str, str]:
+def _create(client: OrbitClient, name: str) -> dict[str, str]:
     try:
         return {name: client.create_queue(name).queue_id}
     except AlreadyExists as exists:  # by another process, a moment ago

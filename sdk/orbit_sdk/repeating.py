@@ -1,24 +1,31 @@
-"""Verbs of several requests: submit until the outcome is known, wait for the end of a task."""
+"""Repeats a request: a submit until its outcome is known, a long poll until the task ends.
+
+Both loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
+"""
 
 from __future__ import annotations
 
 import math
 import time
+from collections.abc import Callable, Generator
 from dataclasses import replace
+from typing import Any, TypeVar
 
 from orbit_sdk.backoff import jittered
-from orbit_sdk.calls import tasks
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.limits import WAIT_MS_MAX
-from orbit_sdk.models.tasks import Accepted, SubmitTask, Task
+from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.wire import Client, Script
+from orbit_sdk.wire import Call
+
+T = TypeVar("T")
+Script = Generator[Call[Any] | float, Any, T]  # a float is a pause in seconds
 
 FIRST_DELAY_SECONDS = 0.1
 LONGEST_DELAY_SECONDS = 5.0
 SHORTEST_TIMEOUT_SECONDS = 0.5
-INTERRUPTION_SECONDS_MAX = 60.0  # how long a wait without a time limit puts up with a server that does not answer
-POLL_SECONDS_MIN = 0.1  # between two looks at a task that did not change, if the server does not hold its answer back
+INTERRUPTION_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
+POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
 
 
 class Repetition:
@@ -43,35 +50,26 @@ class Repetition:
         return min(delay, self.seconds_left)
 
 
-def submit_task_until_known(client: Client, key: str, task: SubmitTask, *, deadline: float) -> Script[Accepted]:
-    """Repeat the very same request with back-off until its outcome is known, for at most `deadline` seconds.
-
-    A refusal is known and raised at once. When the time is up, the last error is raised: keep the key.
-    """
-    call = tasks.submit_task(client, key, task)
-    repetition = Repetition(deadline)
+def until_known(call: Call[T], seconds: float) -> Script[T]:
+    repetition = Repetition(seconds)
     while True:
         try:
-            accepted: Accepted = yield replace(call, seconds_max=max(SHORTEST_TIMEOUT_SECONDS, repetition.seconds_left))
-            return accepted
+            value: T = yield replace(call, seconds_max=max(SHORTEST_TIMEOUT_SECONDS, repetition.seconds_left))
+            return value
         except OrbitError as error:
             yield repetition.delay_after(error)
 
 
-def wait_task(client: Client, task_id: str, *, timeout: float | None = None) -> Script[Task]:
-    """The task once it ended or its outcome is UNKNOWN (which is no end: look at `state`).
-
-    Waits on the server, over interruptions of the connection too. Raises WaitTimeout after `timeout` seconds.
-    """
+def until_ended(task_id: str, poll: Callable[..., Call[Task]], timeout: float | None) -> Script[Task]:
     deadline = math.inf if timeout is None else time.monotonic() + timeout
     revision: str | None = None
     repetition: Repetition | None = None
     while True:
         asked_at = time.monotonic()
-        # The first look does not wait: the task may have ended long ago.
+        # The first request does not wait: the task may have ended long ago.
         wait_ms = None if revision is None else int(min(WAIT_MS_MAX, max(0.0, deadline - asked_at) * 1000))
         try:
-            task: Task = yield tasks.get_task(client, task_id, wait_ms=wait_ms, revision=revision)
+            task: Task = yield poll(task_id, wait_ms=wait_ms, revision=revision)
         except OrbitError as error:
             left = INTERRUPTION_SECONDS_MAX if timeout is None else deadline - time.monotonic()
             repetition = repetition or Repetition(left)

@@ -1,31 +1,28 @@
-"""Requests and responses of both clients without I/O: builds a request, validates an answer.
+"""Builds requests and reads responses for both clients, without I/O.
 
 A `Call` is one request together with the function that verifies its answer. A client only moves bytes: it sends
-`call.request` and gives what comes back to `conclude`.
+`call.request` and passes the response to `call.read`.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Generator, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
-from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
 from orbit_sdk.instants import format_instant
 from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode, place_of_fault
-from orbit_sdk.limits import BODY_BYTES_MAX
+from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
 from orbit_sdk.names import is_id
 from orbit_sdk.typed_json import Misfit, Model, read
 
 T = TypeVar("T")
 Query = tuple[tuple[str, str], ...]
-SUBMIT_STATUSES = frozenset({200, 201})
-_OK = frozenset({200})
 _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 
 
@@ -50,14 +47,14 @@ class Response:
 
 @dataclass(frozen=True)
 class Answer:
-    """The opened envelope of a success."""
+    """The contents of a success envelope."""
 
     status: int
     request_id: str
     data: Any
 
     def member(self, name: str, kind: Any) -> Any:
-        """What stands there in the data, read as that type. Raises UnverifiableResponse."""
+        """That member of the data, read as the type `kind`. Raises UnverifiableResponse."""
         try:
             return read(kind, read(dict, self.data, "data").get(name), f"data.{name}")
         except Misfit as error:
@@ -78,42 +75,28 @@ class Refusal(Model):
 class Call(Generic[T]):
     """A request, the statuses that mean success, and how the data of a success becomes a value.
 
-    `verify` raises UnverifiableResponse. The answer is waited for as long as the client waits, but not more than
-    `seconds_max`.
+    `verify` raises UnverifiableResponse. `seconds_max` shortens the client's time-out for this call.
     """
 
     request: Request
     verify: Callable[[Answer], T]
-    statuses: frozenset[int] = _OK
+    statuses: Collection[int] = (200,)
     seconds_max: float = math.inf
 
-
-# A verb of several requests: it yields each call, and the seconds that it wants to wait.
-Script = Generator[Call[Any] | float, Any, T]
-
-
-class Client(Protocol):
-    """What a verb needs to know of the client that it belongs to."""
-
-    credentials: Credentials
-
-
-def conclude(call: Call[T], response: Response, *, numbers: Numbers = Numbers.EXACT) -> T:
-    """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
-    answer = open_envelope(response, numbers=numbers)
-    if answer.status not in call.statuses:
-        raise UnverifiableResponse(
-            f"{call.request.method} {call.request.path} does not answer with this status",
-            status=answer.status,
-            request_id=answer.request_id,
-        )
-    try:
-        return call.verify(answer)
-    except UnverifiableResponse as error:
-        raise UnverifiableResponse(error.reason, status=answer.status, request_id=answer.request_id) from None
+    def read(self, response: Response, numbers: Numbers) -> T:
+        """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
+        answer = _open_envelope(response, numbers)
+        try:
+            if answer.status not in self.statuses:
+                raise UnverifiableResponse(
+                    f"{self.request.method} {self.request.path} does not answer with this status"
+                )
+            return self.verify(answer)
+        except UnverifiableResponse as error:
+            raise UnverifiableResponse(error.reason, status=answer.status, request_id=answer.request_id) from None
 
 
-def open_envelope(response: Response, *, numbers: Numbers = Numbers.EXACT) -> Answer:
+def _open_envelope(response: Response, numbers: Numbers) -> Answer:
     """The data of a success. Raises ApiError for a failure envelope, UnverifiableResponse for anything else."""
     status = response.status
     content_type = response.headers.get("content-type", "")
@@ -152,19 +135,22 @@ def check_id(value: str, *, place: str) -> str:
     return value
 
 
+def checked_instant(moment: datetime, *, place: str) -> str:
+    """`moment` as the API writes it. Raises InvalidRequest for a naive datetime."""
+    try:
+        return format_instant(moment)
+    except ValueError as error:
+        raise InvalidRequest(place, str(error)) from None
+
+
 def query_of(**filters: str | int | bool | datetime | Iterable[str] | None) -> Query:
     """Query parameters: None is left out, booleans are `true`/`false`, an iterable is repeated."""
     pairs: list[tuple[str, str]] = []
-    for name, value in filters.items():
-        if value is None:
-            continue
+    for name, value in without_none(filters).items():
         if isinstance(value, bool):
             pairs.append((name, "true" if value else "false"))
         elif isinstance(value, datetime):
-            try:
-                pairs.append((name, format_instant(value)))
-            except ValueError as error:
-                raise InvalidRequest(name, str(error)) from None
+            pairs.append((name, checked_instant(value, place=name)))
         elif isinstance(value, str | int):
             pairs.append((name, str(value)))
         else:
@@ -172,18 +158,27 @@ def query_of(**filters: str | int | bool | datetime | Iterable[str] | None) -> Q
     return tuple(pairs)
 
 
-def get(path: str, *, query: Query = (), wait_seconds: float = 0.0) -> Request:
-    return Request(method="GET", path=path, query=query, wait_seconds=wait_seconds)
+def get(path: str, verify: Callable[[Answer], T], query: Query = ()) -> Call[T]:
+    return Call(Request("GET", path, query), verify)
+
+
+def long_poll(path: str, verify: Callable[[Answer], T], wait_ms: int | None, **filters: str | int | None) -> Call[T]:
+    """A GET that is answered when there is something new, or after `wait_ms`. Raises InvalidRequest."""
+    if wait_ms is not None and not 0 <= wait_ms <= WAIT_MS_MAX:
+        raise InvalidRequest("wait_ms", f"must be 0 to {WAIT_MS_MAX}")
+    return Call(Request("GET", path, query_of(wait_ms=wait_ms, **filters), wait_seconds=(wait_ms or 0) / 1000), verify)
 
 
 def post(
     path: str,
     document: Mapping[str, Any],
+    verify: Callable[[Answer], T],
+    statuses: Collection[int] = (200,),
     *,
     method: str = "POST",
     key: str | None = None,
     bytes_max: int = BODY_BYTES_MAX,
-) -> Request:
+) -> Call[T]:
     """A request with a JSON body. Raises InvalidRequest for what cannot be written as JSON and for too many bytes."""
     try:
         body = encode(document)
@@ -195,7 +190,7 @@ def post(
     headers = {"Content-Type": "application/json"}
     if key is not None:
         headers["Idempotency-Key"] = check_key(key)
-    return Request(method=method, path=path, headers=headers, body=body)
+    return Call(Request(method, path, headers=headers, body=body), verify, statuses)
 
 
 def without_none(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -6,11 +6,13 @@ import importlib
 import importlib.util
 import os
 import sys
+from functools import reduce
 from pathlib import Path
 from typing import Any
 
+from typer import BadParameter
+
 from orbit_sdk.app import App, AppTask
-from orbit_sdk.cli.session import fail
 from orbit_sdk.worker.worker import Worker
 
 
@@ -23,7 +25,7 @@ def load_worker_target(spec: str) -> App | Worker:
         found = _attribute(module, name)
         if isinstance(found, App | Worker):
             return found
-    raise fail(f"{spec}: no App or Worker there (looked for {' and '.join(names)})")
+    raise BadParameter(f"{spec}: no App or Worker there (looked for {' and '.join(names)})")
 
 
 def load_task(spec: str) -> AppTask[Any, Any]:
@@ -32,15 +34,15 @@ def load_task(spec: str) -> AppTask[Any, Any]:
     if not separator:
         module_name, _, attribute = spec.rpartition(".")
     if not module_name or not attribute:
-        raise fail(f"{spec}: give module.task")
+        raise BadParameter(f"{spec}: give module.task")
     module = _import(module_name)
     found = _attribute(module, attribute)
     if found is None:
         tasks = sorted(name for name, value in vars(module).items() if isinstance(value, AppTask))
         known = f"; its tasks: {', '.join(tasks)}" if tasks else ""
-        raise fail(f"there is no {attribute!r} in {module_name}{known}")
+        raise BadParameter(f"there is no {attribute!r} in {module_name}{known}")
     if not isinstance(found, AppTask):
-        raise fail(f"{spec} is not a task: decorate the function with @app.task(…)")
+        raise BadParameter(f"{spec} is not a task: decorate the function with @app.task(…)")
     return found
 
 
@@ -54,12 +56,9 @@ def _import(name: str) -> Any:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name and (name == error.name or name.startswith(error.name + ".")):
-            raise fail(f"there is no module {error.name!r} in {here} or on the path") from None
+            raise BadParameter(f"there is no module {error.name!r} in {here} or on the path") from None
         raise
 
 
 def _attribute(module: Any, path: str) -> Any:
-    found = module
-    for name in path.split("."):
-        found = getattr(found, name, None)
-    return found
+    return reduce(lambda found, name: getattr(found, name, None), path.split("."), module)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
-from orbit_sdk.cli.session import ExitCode, Session, exit_code_of
-from orbit_sdk.errors import OrbitError
+from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
+from orbit_sdk.jsoncodec import encode_text
 from orbit_sdk.version import VERSION
 
 HELP = """Orbit on the command line.
@@ -42,26 +43,26 @@ def _version(value: bool) -> None:
 
 @app.callback()
 def root(
-    context: typer.Context,
     json: Annotated[bool, typer.Option("--json", help="For programs; before or after the command.")] = False,
     timeout: Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="For one request.")] = 30.0,
     version: Annotated[
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
 ) -> None:
-    context.obj = Session(json=json, timeout=timeout)
+    session.start(json=json, timeout=timeout)
 
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command line; its exit code."""
-    hoisted = _with_json_first(arguments)
     try:
-        app(args=hoisted, prog_name="orbit")
+        app(args=_with_json_first(arguments), prog_name="orbit")
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
     except OrbitError as error:
-        Session(json="--json" in hoisted[:1]).complain(error)
-        return exit_code_of(error)
+        print(_error_object(error) if session.json else _error_lines(error), file=sys.stderr)
+        if isinstance(error, ConfigError | InvalidRequest):
+            return ExitCode.USAGE
+        return ExitCode.UNKNOWN if error.outcome_unknown or isinstance(error, WaitTimeout) else ExitCode.REFUSED
     except KeyboardInterrupt:
         print(file=sys.stderr)
         return 128 + 2
@@ -74,3 +75,19 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
     before = [argument for argument in arguments[:end] if argument != "--json"]
     flag = ["--json"] if len(before) < end else []
     return [*flag, *before, *arguments[end:]]
+
+
+def _error_lines(error: OrbitError) -> str:
+    details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
+    return f"orbit: {error}" + "".join(f"\n  {detail.get('field')}: {detail.get('reason')}" for detail in details)
+
+
+def _error_object(error: OrbitError) -> str:
+    body: dict[str, Any] = {"code": type(error).__name__, "message": str(error)}
+    if isinstance(error, _Refusal):
+        body = {"code": error.code, "message": error.message, "details": list(error.details)}
+        if error.retry_after_ms is not None:
+            body["retry_after_ms"] = error.retry_after_ms
+    if isinstance(error, ApiError):
+        body["status"] = error.status
+    return encode_text({"error": {**body, "outcome_unknown": error.outcome_unknown}})

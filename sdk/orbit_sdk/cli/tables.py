@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from datetime import datetime
 
 from rich.cells import cell_len
 from rich.console import Group, RenderableType
@@ -14,25 +15,30 @@ _GAP = 2  # columns between two cells, and how far the lines of a block are inde
 NOTHING = "-"
 
 
-def laid_out(headers: Sequence[str], rows: Sequence[Sequence[str]], *, width: int) -> RenderableType:
+def cell_text(value: object) -> str:
+    if value is None:
+        return NOTHING
+    if isinstance(value, datetime):
+        return value.strftime("%Y-%m-%d %H:%M:%SZ")
+    return str(value).replace("\t", " ").replace("\n", " ")
+
+
+def laid_out(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:
     """The rows for a terminal of `width` columns. A cell of Chinese text takes two columns a character."""
-    if not rows:
+    texts = [[cell_text(cell) for cell in row] for row in rows]
+    if not texts:
         return Text("nothing", style="dim")
-    widest = [max(map(cell_len, column)) for column in zip(headers, *rows, strict=True)]
-    if sum(widest) + _GAP * (len(widest) - 1) <= width:
-        return _table(headers, rows)
-    return Group(*(block for row in rows for block in _block(headers, row)))
-
-
-def _table(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
+    widest = [max(map(cell_len, column)) for column in zip(headers, *texts, strict=True)]
+    if sum(widest) + _GAP * (len(widest) - 1) > width:
+        return Group(*(_block(headers, row) for row in texts))
     table = Table(*headers, box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
-    for row in rows:
-        table.add_row(*[Text(cell) for cell in row])
+    for row in texts:
+        table.add_row(*map(Text, row))
     return table
 
 
-def _block(headers: Sequence[str], row: Sequence[str]) -> tuple[RenderableType, RenderableType]:
-    """The first cell as a heading, the others that say something below it."""
-    said = [f"{header} {cell}" for header, cell in zip(headers[1:], row[1:], strict=True) if cell not in ("", NOTHING)]
+def _block(headers: Sequence[str], row: Sequence[str]) -> Group:
+    """The first cell as a heading, and below it the others that are not empty."""
+    rest = [f"{header} {cell}" for header, cell in zip(headers[1:], row[1:], strict=True) if cell not in ("", NOTHING)]
     heading = Text(row[0], style="bold", overflow="fold")
-    return heading, Padding(Text(" · ".join(said), overflow="fold"), (0, 0, 0, _GAP))
+    return Group(heading, Padding(Text(" · ".join(rest), overflow="fold"), (0, 0, 0, _GAP)))

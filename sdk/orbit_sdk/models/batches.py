@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
-from orbit_sdk.errors import BatchItemError, UnverifiableResponse
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.errors import BatchItemError, InvalidRequest, UnverifiableResponse
+from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
 from orbit_sdk.names import Id
 from orbit_sdk.states import BatchStatus
 from orbit_sdk.typed_json import Model
-from orbit_sdk.wire import Answer, Refusal
+from orbit_sdk.wire import Answer, Refusal, check_key
 
 
 @dataclass(frozen=True)
@@ -51,6 +54,21 @@ class BatchResult:
     @property
     def all_accepted(self) -> bool:
         return all(item.status is BatchStatus.ACCEPTED for item in self.items)
+
+
+def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict[str, Any]:
+    """The body of the request. Raises InvalidRequest."""
+    if not BATCH_ITEMS_MIN <= len(items) <= BATCH_ITEMS_MAX:
+        raise InvalidRequest("items", f"must be {BATCH_ITEMS_MIN} to {BATCH_ITEMS_MAX}, not {len(items)}")
+    first_index: dict[str, int] = {}
+    documents = []
+    for index, item in enumerate(items):
+        check_key(item.key, place=f"items[{index}].key")
+        if first_index.setdefault(item.key, index) != index:
+            raise InvalidRequest(f"items[{index}].key", f"is the key of items[{first_index[item.key]}] too")
+        task = item.task.as_json(credentials, place=f"items[{index}].task")
+        documents.append({"idempotency_key": item.key, "task": task})
+    return {"items": documents}
 
 
 _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED: "BATCH_STOPPED"}

@@ -1,4 +1,4 @@
-"""Tasks: what is submitted, what comes back, what can be read."""
+"""Models of tasks: the submission, its receipt, and a task as the API shows it."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from typing import Any
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.instants import format_instant
 from orbit_sdk.names import Id, Revision
 from orbit_sdk.states import ENDS, RetryMode, TaskState
 from orbit_sdk.typed_json import Model, RawModel
-from orbit_sdk.wire import without_none
+from orbit_sdk.wire import checked_instant, without_none
 
 
 @dataclass(frozen=True)
@@ -76,11 +75,9 @@ class SubmitTask:
     parent_fencing_token: str | None = None
 
     def members(self, *, place: str = "task") -> dict[str, Any]:
-        """What was given, as JSON. Raises InvalidRequest for what the SDK can judge without asking."""
-        try:
-            available_at = None if self.available_at is None else format_instant(self.available_at)
-        except ValueError as error:
-            raise InvalidRequest(f"{place}.available_at", str(error)) from None
+        """The fields that were given, as JSON. Raises InvalidRequest."""
+        moment = self.available_at
+        available_at = None if moment is None else checked_instant(moment, place=f"{place}.available_at")
         retry: object = self.retry
         if not isinstance(retry, RetryPolicy | None):  # such as the bare number that `App.task` takes
             reason = f"must be a RetryPolicy, such as RetryPolicy.safe(3), not {retry!r}"
@@ -115,7 +112,7 @@ class Receipt(Model):
 
 @dataclass(frozen=True)
 class TaskError(Model):
-    """Why a task failed, in its handler's words."""
+    """The error that a task's handler reported."""
 
     code: str
     message: str
@@ -124,7 +121,7 @@ class TaskError(Model):
 
 @dataclass(frozen=True)
 class Waiting(Model):
-    """The first gate that holds a waiting task back, and what is known about it."""
+    """The first reason why a waiting task does not start, with details."""
 
     reason: str
     detail: Any = None

@@ -3,39 +3,34 @@
 from __future__ import annotations
 
 import os
+import platform
 import shlex
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 
 import httpx2
-import typer
+from typer import Exit
 
-from orbit_sdk.cli.session import ExitCode, Session, session_of
+from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
 from orbit_sdk.version import VERSION
 
 SKEW_SECONDS_MAX = 5.0
-PYTHON_MIN = (3, 11)
 
 
-def env(context: typer.Context) -> None:
+def env() -> None:
     """Print the exports that programs need. The token itself is never printed."""
-    session = session_of(context)
     credentials = session.credentials
     exports = {URL_VARIABLE: credentials.url}
     if credentials.path is not None:
         exports[FILE_VARIABLE] = str(credentials.path.absolute())
-    if session.json:
-        session.show_json(exports)
-        return
-    for name, value in exports.items():
-        session.line(f"export {name}={shlex.quote(value)}")
+    lines = [f"export {name}={shlex.quote(value)}" for name, value in exports.items()]
     if credentials.path is None:
-        session.line(f"# {TOKEN_VARIABLE} is set, and not shown")
+        lines.append(f"# {TOKEN_VARIABLE} is set, and not shown")
+    session.show("\n".join(lines), data=exports)
 
 
 @dataclass(frozen=True)
@@ -46,29 +41,23 @@ class Finding:
     found: str
     fix: str = ""
 
+    def __str__(self) -> str:
+        line = f"{self.what:<12} {self.found}"
+        return f"FIX  {line}\n     {self.fix}" if self.fix else f"OK   {line}"
 
-def doctor(context: typer.Context) -> None:
+
+def doctor() -> None:
     """Look whether all is in place, and say what to do.
 
     Each line is OK, or FIX with what to do; exits with 1 if there is anything to fix.
     """
-    session = session_of(context)
-    findings = list(_examine(session))
-    if session.json:
-        session.show_json({"items": [finding.__dict__ for finding in findings]})
-    else:
-        for finding in findings:
-            mark = "FIX" if finding.fix else "OK "
-            session.line(f"{mark}  {finding.what:<12} {finding.found}")
-            if finding.fix:
-                session.line(f"     {finding.fix}")
-    raise typer.Exit(ExitCode.REFUSED if any(finding.fix for finding in findings) else ExitCode.OK)
+    findings = list(_examine())
+    session.show("\n".join(map(str, findings)), data={"items": [vars(finding) for finding in findings]})
+    raise Exit(ExitCode.REFUSED if any(finding.fix for finding in findings) else ExitCode.OK)
 
 
-def _examine(session: Session) -> Iterator[Finding]:
-    version = ".".join(map(str, sys.version_info[:3]))
-    old = sys.version_info[:2] < PYTHON_MIN
-    yield Finding("python", f"{version}, orbit-sdk {VERSION}", "use Python 3.11 or newer" if old else "")
+def _examine() -> Iterator[Finding]:
+    yield Finding("python", f"{platform.python_version()}, orbit-sdk {VERSION}")
     try:
         credentials = session.credentials
     except ConfigError as error:
@@ -79,7 +68,7 @@ def _examine(session: Session) -> Iterator[Finding]:
     found = list(_node(credentials))
     yield from found
     if not found[0].fix:  # a node that does not answer says nothing of the credential
-        yield _rights(session)
+        yield _rights()
 
 
 def _credentials(credentials: Credentials) -> Finding:
@@ -109,12 +98,11 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
     yield Finding("node", f"{credentials.url} is ready")
     if "date" in answer.headers:
         skew = abs((datetime.now(UTC) - parsedate_to_datetime(answer.headers["date"])).total_seconds())
-        late = skew > SKEW_SECONDS_MAX
-        fix = "let NTP set this machine's clock: deadlines are shown wrongly" if late else ""
+        fix = "let NTP set this machine's clock: deadlines are shown wrongly" if skew > SKEW_SECONDS_MAX else ""
         yield Finding("clock", f"{skew:.0f} s from the node's", fix)
 
 
-def _rights(session: Session) -> Finding:
+def _rights() -> Finding:
     try:
         queues = sum(1 for _ in session.client.list_queues(page_size=200))
     except PermissionDenied:

@@ -8,33 +8,31 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
-import typer
+from typer import Argument, BadParameter, Exit, Option
 
 from orbit_sdk.app import App
 from orbit_sdk.cli.loading import load_worker_target
-from orbit_sdk.cli.session import ExitCode, fail, session_of
+from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.reloading import Reloader
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
 
 def worker(
-    context: typer.Context,
-    target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="An App or a Worker of yours.")],
-    queue: Annotated[list[str] | None, typer.Option(help="Only these queues (of an App).")] = None,
-    concurrency: Annotated[int | None, typer.Option(min=1, max=1000, help="Handlers at once (of an App).")] = None,
-    prefetch: Annotated[int | None, typer.Option(min=1, max=1000, help="Attempts held at once (of an App).")] = None,
+    target: Annotated[str, Argument(metavar="MODULE:APP", help="An App or a Worker of yours.")],
+    queue: Annotated[list[str] | None, Option(help="Only these queues (of an App).")] = None,
+    concurrency: Annotated[int | None, Option(min=1, max=1000, help="Handlers at once (of an App).")] = None,
+    prefetch: Annotated[int | None, Option(min=1, max=1000, help="Attempts held at once (of an App).")] = None,
     normal_reserved_slots: Annotated[
-        int | None, typer.Option(min=0, help="Slots kept free of urgent tasks (of an App).")
+        int | None, Option(min=0, help="Slots kept free of urgent tasks (of an App).")
     ] = None,
-    name: Annotated[str | None, typer.Option(help="Shown to operators (of an App).")] = None,
-    reload: Annotated[bool, typer.Option("--reload", help="Restart when a Python file here changes.")] = False,
+    name: Annotated[str | None, Option(help="Shown to operators (of an App).")] = None,
+    reload: Annotated[bool, Option("--reload", help="Restart when a Python file here changes.")] = False,
 ) -> None:
     """Run a worker until SIGTERM or Ctrl-C; then it drains. 1 if attempts had to be left to their leases."""
-    session = session_of(context)
     if reload and RELOADED not in os.environ:
         command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
-        raise typer.Exit(Reloader(command, Path.cwd(), {RELOADED: "1"}).run())
+        raise Exit(Reloader(command, Path.cwd(), {RELOADED: "1"}).run())
     found = load_worker_target(target)
     _show_logs()
     if isinstance(found, App):
@@ -48,9 +46,9 @@ def worker(
         )
     else:
         if queue or concurrency or prefetch or normal_reserved_slots or name:
-            raise fail(f"{target} is a Worker: what it does stands in its own code")
+            raise BadParameter(f"{target} is a Worker: what it does stands in its own code")
         left = found.run(json=session.json)
-    raise typer.Exit(ExitCode.REFUSED if left else ExitCode.OK)
+    raise Exit(ExitCode.REFUSED if left else ExitCode.OK)
 
 
 def _show_logs() -> None:
@@ -58,5 +56,5 @@ def _show_logs() -> None:
     if logging.getLogger().handlers:
         return
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    for talkative in ("httpx2", "orbit_sdk.worker"):  # each request of a child's submit; each connection
-        logging.getLogger(talkative).setLevel(logging.WARNING)
+    for noisy in ("httpx2", "orbit_sdk.worker"):  # each request of a child's submit; each connection
+        logging.getLogger(noisy).setLevel(logging.WARNING)

@@ -8,15 +8,15 @@ from typing import Any, Generic, TypeVar
 
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
 from orbit_sdk.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
+from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
-from orbit_sdk.wire import Answer, Call, Query, get, query_of
+from orbit_sdk.wire import Answer, Call, Query, get, long_poll, query_of
 
 T = TypeVar("T")
 
 
 def one(kind: type[T], member: str, **asked: Any) -> Callable[[Answer], T]:
     """The object at `member`. Its attributes must be those that were `asked` for."""
-
     return lambda answer: _checked(answer.member(member, kind), member, asked)
 
 
@@ -26,6 +26,10 @@ def _checked(found: T, what: str, asked: dict[str, Any]) -> T:
             reason = f"the {name} of the {what} is {getattr(found, name)}, and {value} was asked for"
             raise UnverifiableResponse(reason)
     return found
+
+
+def any_object(answer: Answer) -> None:
+    answer.member("", Any)
 
 
 def accepted(**asked: Any) -> Callable[[Answer], Accepted]:
@@ -47,26 +51,42 @@ def accepted(**asked: Any) -> Callable[[Answer], Accepted]:
 
 @dataclass(frozen=True)
 class Page(Generic[T]):
-    """Some items of a list, and the call for those that follow."""
+    """Some items of a list, and the call for the next page if there is one."""
 
     items: tuple[T, ...]
-    next_cursor: str | None = None
-    following: Call[Page[T]] | None = None
+    following: Call[Page[T]] | None
 
 
 def page(
-    path: str, kind: type[T], *, page_size: int | None, cursor: str | None = None, query: Query = (), **asked: Any
+    path: str, kind: type[T], size: int | None, cursor: str | None = None, query: Query = (), **asked: Any
 ) -> Call[Page[T]]:
-    """Asks for a page. Raises InvalidRequest for a size outside 1 to 200: it is never clamped."""
-    if page_size is not None and not PAGE_LIMIT_MIN <= page_size <= PAGE_LIMIT_MAX:
+    """The call for one page, whose items must be what was `asked` for. Raises InvalidRequest; never clamps `size`."""
+    if size is not None and not PAGE_LIMIT_MIN <= size <= PAGE_LIMIT_MAX:
         raise InvalidRequest("page_size", f"must be {PAGE_LIMIT_MIN} to {PAGE_LIMIT_MAX}")
 
     def verify(answer: Answer) -> Page[T]:
-        found: tuple[T, ...] = answer.member("items", tuple[kind, ...])  # type: ignore[valid-type]
-        for item in found:
+        items = answer.member("items", tuple[kind, ...])  # type: ignore[valid-type]
+        for item in items:
             _checked(item, "item", asked)
-        if (further := answer.member("next_cursor", str | None)) is None:
-            return Page(found)
-        return Page(found, further, page(path, kind, page_size=page_size, cursor=further, query=query, **asked))
+        further = answer.member("next_cursor", str | None)
+        return Page(items, None if further is None else page(path, kind, size, further, query, **asked))
 
-    return Call(get(path, query=(*query, *query_of(limit=page_size, cursor=cursor))), verify)
+    return get(path, verify, query + query_of(limit=size, cursor=cursor))
+
+
+def events(after: str | None, limit: int | None, wait_ms: int | None) -> Call[EventPage]:
+    def verify(answer: Answer) -> EventPage:
+        return EventPage(answer.member("items", tuple[Event, ...]), answer.member("next_cursor", str))
+
+    return long_poll("/v1/events", verify, wait_ms, after=after, limit=limit)
+
+
+def feed(after: str | None, wait_ms: int) -> Call[Page[Event]]:
+    """The event feed as a list whose pages never end."""
+    call = events(after, None, wait_ms)
+
+    def verify(answer: Answer) -> Page[Event]:
+        found = call.verify(answer)
+        return Page(found.items, feed(found.next_cursor, wait_ms))
+
+    return Call(call.request, verify)

@@ -1,0 +1,86 @@
+"""The base of both clients: how they are made, and the methods that send nothing."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, Self, TypeVar
+
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.jsoncodec import Numbers
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.wire import without_none
+
+TransportT = TypeVar("TransportT")
+DEFAULT_TIMEOUT_SECONDS = 30.0
+
+
+class BaseClient(Generic[TransportT]):
+    _http_transport: Callable[[Credentials], TransportT]
+
+    def __init__(
+        self,
+        url: str = "",
+        token: str = "",
+        *,
+        credentials: Credentials | None = None,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        decimals: bool = False,
+        queues: Mapping[str, str] | None = None,
+        transport: TransportT | None = None,
+    ) -> None:
+        self.credentials = credentials or Credentials(url=url, token=token, queues=queues or {})
+        self.timeout = timeout
+        self._numbers = Numbers.DECIMAL if decimals else Numbers.EXACT
+        self._transport = transport or self._http_transport(self.credentials)
+
+    @classmethod
+    def from_credentials(
+        cls,
+        credentials: Credentials,
+        *,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        decimals: bool = False,
+        transport: TransportT | None = None,
+    ) -> Self:
+        return cls(credentials=credentials, timeout=timeout, decimals=decimals, transport=transport)
+
+    @classmethod
+    def from_credentials_file(
+        cls,
+        path: str | os.PathLike[str],
+        *,
+        url: str | None = None,
+        timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        decimals: bool = False,
+    ) -> Self:
+        """A client of a file that `orbit_bootstrap` wrote; its queues may be given by name. Raises ConfigError."""
+        return cls.from_credentials(Credentials.from_file(path, url=url), timeout=timeout, decimals=decimals)
+
+    @classmethod
+    def from_env(cls, *, timeout: float = DEFAULT_TIMEOUT_SECONDS, decimals: bool = False) -> Self:
+        """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
+        return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.credentials.url!r}, token=<hidden>)"
+
+    def plan_definition(
+        self,
+        task: SubmitTask,
+        *,
+        cron: str | None = None,
+        timezone: str | None = None,
+        interval_ms: int | None = None,
+        misfire: str = "FIRE_ONCE",
+        catch_up_limit: int | None = None,
+        overlap: str = "ALLOW",
+    ) -> dict[str, Any]:
+        """The document of a plan: `cron` (five fields) with `timezone`, or `interval_ms` (at least 1000)."""
+        return {
+            "schedule": without_none({"cron": cron, "timezone": timezone, "interval_ms": interval_ms}),
+            "misfire": misfire,
+            **without_none({"catch_up_limit": catch_up_limit}),
+            "overlap": overlap,
+            "task": task.as_json(self.credentials, place="definition.task"),
+        }

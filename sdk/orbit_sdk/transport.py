@@ -6,6 +6,7 @@ Orbit has, would take half of the time that a submit costs its caller.
 
 from __future__ import annotations
 
+import ssl
 from typing import Final, Protocol
 from urllib.request import getproxies, proxy_bypass
 
@@ -52,6 +53,8 @@ class _Address:
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
         self._headers = first.headers.raw  # with Host
         self.proxy = _proxy_for(first.url)
+        # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
+        self.verify = True if first.url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
     def request(self, request: Request, *, timeout: float) -> httpx2.Request:
         headers = [*self._headers, *((name.encode(), value.encode()) for name, value in request.headers.items())]
@@ -90,7 +93,7 @@ class HttpTransport:
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        self._connections = httpx2.HTTPTransport(proxy=self._address.proxy)
+        self._connections = httpx2.HTTPTransport(proxy=self._address.proxy, verify=self._address.verify)
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
@@ -112,7 +115,7 @@ class AsyncHttpTransport:
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        self._connections = httpx2.AsyncHTTPTransport(proxy=self._address.proxy)
+        self._connections = httpx2.AsyncHTTPTransport(proxy=self._address.proxy, verify=self._address.verify)
 
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import subprocess
-import sys
-from collections.abc import Iterator
+import shlex
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-import orbit_sdk
+from tests.sdk.shell import ORBIT, Shell
 from tests.support.fixtures import RunningOrbit
-from tests.support.server import ROOT, bootstrap
+from tests.support.server import ROOT
 
 DOCS = ROOT / "docs"
 BEFORE, AFTER = (ROOT / "examples/from_celery" / name for name in ("before.py", "after.py"))
-SDK = Path(orbit_sdk.__file__).parents[1]
-SECONDS = 60.0
 PRODUCTION_OPTIONS = ['"OPTIONS": {"URL": "https://orbit.example", "CREDENTIALS_FILE": "/etc/shop/orbit.json"}']
 
 
@@ -28,75 +23,26 @@ def blocks(page: str, language: str) -> list[str]:
 
 
 @pytest.fixture
-def environ(request: pytest.FixtureRequest, orbit_server: RunningOrbit, tmp_path: Path) -> Iterator[dict[str, str]]:
-    """A reader's shell in an empty folder, with the queues `email` and `work` of a STRICT namespace."""
-    credentials = bootstrap(
-        orbit_server.site.database_url,
-        application="guides",
-        namespace=request.node.name.replace("_", "-")[:60],
-        policy="STRICT",
-        more=("--queue", "email", "--queue", "work"),
-    )
-    (tmp_path / "orbit.json").write_bytes(credentials.path.read_bytes())
-    (tmp_path / "orbit.json").chmod(0o600)
-    yield {
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
-        "PYTHONPATH": os.pathsep.join([str(SDK), str(tmp_path)]),
-        "LANG": "C.UTF-8",
-        "ORBIT_URL": orbit_server.url,
-        "ORBIT_CREDENTIALS_FILE": "orbit.json",
-    }
+def shell(orbit_server: RunningOrbit, tmp_path: Path) -> Shell:
+    return Shell.in_new_namespace(tmp_path, orbit_server, "email", "work")
 
 
-def write_files(folder: Path, programs: list[str]) -> list[str]:
-    """Blocks that begin with `# a/file.py` become that file; the others are left."""
-    left = []
-    for program in programs:
-        named = re.match(r"# ([\w/]+\.py)\n", program)
-        if named is None:
-            left.append(program)
-            continue
-        path = folder / named[1]
-        path.parent.mkdir(exist_ok=True)
-        if path.parent != folder:
-            (path.parent / "__init__.py").touch()
-        path.write_text(program)
-    return left
-
-
-def stopped(process: subprocess.Popen[str]) -> str:
-    process.send_signal(signal.SIGTERM)
-    said, _ = process.communicate(timeout=SECONDS)
-    assert process.returncode == 0, said
-    return said
-
-
-@pytest.mark.slow
-def test_the_guide_to_the_sdk_runs_from_top_to_bottom(environ: dict[str, str], tmp_path: Path) -> None:
+def test_the_guide_to_the_sdk_runs_from_top_to_bottom(shell: Shell) -> None:
     """All its blocks are one program."""
-    (tmp_path / "guide.py").write_text("\n".join(blocks("sdk.md", "python")))
-    done = subprocess.run(
-        [sys.executable, "guide.py"], env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
+    shell.python(shell.write("guide.py", "\n".join(blocks("sdk.md", "python"))))
 
 
-def commands(text: str) -> list[tuple[str, str]]:
-    """`$ command` with the lines that it printed."""
-    found: list[tuple[str, list[str]]] = []
-    for line in text.splitlines():
-        if line.startswith("$ "):
-            found.append((line[2:], []))
-        else:
-            found[-1][1].append(line)
-    return [(command, "\n".join(lines)) for command, lines in found]
+def test_the_first_program_of_the_guide_to_steps_runs_as_it_stands(shell: Shell) -> None:
+    lines = shell.python(shell.write("order.py", blocks("steps.md", "python")[0])).splitlines()
+
+    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
+    assert [line for line in lines if line in expected] == expected
 
 
-def normal(text: str, environ: dict[str, str]) -> list[str]:
-    """What is another value on every machine and every run is replaced by what it is."""
+def normal(text: str) -> list[str]:
+    """The lines, with placeholders for what differs between machines and runs."""
     for pattern, word in (
-        (re.escape(environ["ORBIT_URL"].removeprefix("http://")), "ADDRESS"),
-        (r"127\.0\.0\.1:8080", "ADDRESS"),
+        (r"127\.0\.0\.1:\d+", "ADDRESS"),
         (r"\b[0-9a-f]{32}\b", "ID"),
         (r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ", "TIME"),
         (r"\b\d+\.\d s\b", "SECONDS"),
@@ -111,50 +57,23 @@ def normal(text: str, environ: dict[str, str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_first_program_of_the_guide_to_steps_runs_as_it_stands(environ: dict[str, str], tmp_path: Path) -> None:
-    (tmp_path / "order.py").write_text(blocks("steps.md", "python")[0])
-    run = subprocess.run(
-        [sys.executable, "order.py"], env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS
-    )
-    assert run.returncode == 0, run.stderr
-    expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
-    assert [line for line in run.stdout.splitlines() if line in expected] == expected
-
-
-def test_the_guide_to_the_command_line_shows_what_the_commands_print(environ: dict[str, str], tmp_path: Path) -> None:
-    write_files(tmp_path, blocks("cli.md", "python"))
-    workers: list[tuple[subprocess.Popen[str], str]] = []
-    try:
-        for command, expected in (pair for block in blocks("cli.md", "console") for pair in commands(block)):
+def test_the_guide_to_the_command_line_shows_what_the_commands_print(shell: Shell) -> None:
+    shell.write("shop.py", *blocks("cli.md", "python"))
+    examples = re.split(r"^\$ ", "".join(blocks("cli.md", "console")), flags=re.MULTILINE)[1:]
+    with ExitStack() as background:
+        for example in examples:
+            command, _, expected = example.partition("\n")
+            arguments = (*ORBIT, *shlex.split(command)[1:])
             if command.startswith("orbit worker"):
-                process = subprocess.Popen(
-                    command.split(), env=environ, cwd=tmp_path,
-                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-                )  # fmt: skip
-                workers.append((process, expected))
-                settle(environ, tmp_path)
-                continue
-            done = subprocess.run(
-                ["bash", "-c", command], env=environ, cwd=tmp_path, capture_output=True, text=True, timeout=SECONDS
-            )
-            printed = normal(done.stdout + done.stderr, environ)
-            assert printed == normal(expected, environ), f"$ {command}\n{done.stdout}{done.stderr}"
-    finally:
-        said = [(stopped(process), expected) for process, expected in workers]
-    assert [normal(words, environ)[0] for words, _ in said] == [normal(expected, environ)[0] for _, expected in said]
-
-
-def settle(environ: dict[str, str], folder: Path) -> None:
-    """What the guide submitted has ended, so that what it shows next is the same every time."""
-    for key, arguments in (
-        ("mail-1", ["send_email", '["a@b.com"]']),
-        ("report-1999", ["report", "[1999]", "--priority", "9"]),
-    ):
-        name, args, *more = arguments
-        subprocess.run(
-            ["orbit", "call", f"shop.{name}", "--args", args, *more, "--key", key, "--wait", "30"],
-            env=environ, cwd=folder, capture_output=True, timeout=SECONDS,
-        )  # fmt: skip
+                background.enter_context(shell.in_background(*arguments))
+                # The guide's tasks must have ended, so that what it shows next is the same every time.
+                for task_id in re.findall(r"[0-9a-f]{32}", shell.python(*ORBIT, "task", "list")):
+                    shell.run(*ORBIT, "task", "wait", task_id)
+                printed = (shell.folder / "stdout").read_text().splitlines()[0]
+            else:
+                done = shell.bash(command) if re.search(r"[|>$]", command) else shell.run(*arguments)
+                printed = done.stdout + done.stderr
+            assert normal(printed) == normal(expected), f"$ {command}\n{printed}"
 
 
 def test_what_the_page_for_celery_users_quotes_stands_in_the_project() -> None:

@@ -18,8 +18,7 @@ from pathlib import Path
 
 import pytest
 
-import orbit_sdk
-from tests.support.databases import private_database
+from tests.sdk.shell import SDK
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ServerProcess, orbit_environ
 
@@ -51,16 +50,15 @@ def test_the_previous_sdk_works_with_this_node(previous: Path, orbit_server: Run
     run_everyday_program(previous / "sdk", orbit_server.url, orbit_server.aged.path)
 
 
-@pytest.mark.each_engine
-@pytest.mark.database
+@pytest.mark.processes
 @pytest.mark.slow
 def test_this_sdk_works_with_the_previous_node(previous: Path, tmp_path: Path) -> None:
-    credentials = tmp_path / "credentials.json"
-    with private_database("previous_version") as url:
-        tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
-        for command in (["migrate"], ["orbit_bootstrap", *tenant, "--worker-access", "--output", str(credentials)]):
-            subprocess.run([sys.executable, "manage.py", *command], cwd=previous, env=orbit_environ(url), check=True)
-        node = ServerProcess(url)
-        node.checkout = previous
-        with node:
-            run_everyday_program(Path(orbit_sdk.__file__).parents[1], node.url, credentials)
+    """On SQLite, where migrating costs least: nothing of this version touches that database."""
+    url, credentials = f"sqlite:///{tmp_path}/orbit.sqlite3", tmp_path / "credentials.json"
+    tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
+    for command in (["migrate"], ["orbit_bootstrap", *tenant, "--worker-access", "--output", str(credentials)]):
+        subprocess.run([sys.executable, "manage.py", *command], cwd=previous, env=orbit_environ(url), check=True)
+    node = ServerProcess(url)
+    node.checkout = previous
+    with node:
+        run_everyday_program(SDK, node.url, credentials)

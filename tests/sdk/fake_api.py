@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import queue
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -12,9 +11,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+from orbit_sdk import SubmitTask
+
 QUEUE = "1" * 32
 TASK = "2" * 32
 REQUEST = "3" * 32
+OTHER = "9" * 32
 NOW = "2026-09-17T00:00:00Z"
 
 
@@ -35,91 +37,68 @@ class Seen:
 
 @dataclass
 class Reply:
-    """An answer; `cut` closes the connection without one."""
-
-    status: int = 200
-    body: bytes = b""
-    headers: dict[str, str] = field(default_factory=lambda: {"Content-Type": "application/json"})
-    cut: bool = False
+    status: int
+    body: bytes
+    headers: dict[str, str] = field(default_factory=dict)
 
 
-Behaviour = Callable[[Seen], Reply]
+Behaviour = Callable[[Seen], Reply | None]  # None closes the connection without an answer
 
 
-class FakeApi:
-    """`script` holds the answers in order; `seen` what arrived. An unscripted request is answered 500 and noted."""
+class _Handler(BaseHTTPRequestHandler):
+    server: FakeApi
+    protocol_version = "HTTP/1.1"
+    wbufsize = 65536  # head and body in one segment: no delayed acknowledgement between them
+
+    def handle_any(self) -> None:
+        url, headers = urlsplit(self.path), {name.lower(): value for name, value in self.headers.items()}
+        body = self.rfile.read(int(headers.get("content-length", 0)))
+        query = parse_qsl(url.query, keep_blank_values=True)
+        reply = self.server.answer(Seen(self.command, url.path, query, headers, body))
+        if reply is None:
+            self.close_connection = True
+            return
+        self.send_response_only(reply.status)
+        self.send_header("Content-Length", str(len(reply.body)))
+        for name, value in {"Content-Type": "application/json", **reply.headers}.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(reply.body)
+
+    do_GET = do_POST = do_PATCH = do_DELETE = handle_any
+
+
+class FakeApi(ThreadingHTTPServer):
+    """`script` holds the answers in order; `seen` what arrived. An unscripted request is answered 500."""
 
     def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
         self.seen: list[Seen] = []
-        self.script: queue.SimpleQueue[Behaviour] = queue.SimpleQueue()
-        self.always: Behaviour | None = None
-        api = self
+        self.script: list[Behaviour] = []
+        self.always: Behaviour = lambda seen: Reply(500, b"unscripted")
 
-        class Handler(BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-            wbufsize = 65536  # head and body in one segment: no delayed acknowledgement between them
-
-            def handle_any(self) -> None:
-                length = int(self.headers.get("Content-Length") or 0)
-                parts = urlsplit(self.path)
-                seen = Seen(
-                    self.command,
-                    parts.path,
-                    parse_qsl(parts.query, keep_blank_values=True),
-                    {name.lower(): value for name, value in self.headers.items()},
-                    self.rfile.read(length),
-                )
-                api.seen.append(seen)
-                reply = api._next(seen)
-                if reply.cut:
-                    self.close_connection = True
-                    return
-                self.send_response(reply.status)
-                for name, value in reply.headers.items():
-                    self.send_header(name, value)
-                self.send_header("Content-Length", str(len(reply.body)))
-                self.end_headers()
-                self.wfile.write(reply.body)
-
-            do_GET = do_POST = do_PATCH = do_DELETE = handle_any
-
-            def log_message(self, format: str, *args: Any) -> None:
-                pass
-
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-        self._server.daemon_threads = True
-        self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
-        self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.02}, daemon=True)
-        self._thread.start()
-
-    def _next(self, seen: Seen) -> Reply:
-        if self.always is not None:
-            return self.always(seen)
-        try:
-            return self.script.get_nowait()(seen)
-        except queue.Empty:
-            return Reply(500, b"unscripted")
-
-    def close(self) -> None:
-        self._server.shutdown()
-        self._server.server_close()
-        self._thread.join()
-
-    # -- Words for scripts
+    def answer(self, seen: Seen) -> Reply | None:
+        self.seen.append(seen)
+        return (self.script.pop(0) if self.script else self.always)(seen)
 
     def success(self, data: Any, status: int = 200) -> None:
-        self.script.put(lambda seen: success(data, status))
+        self.script.append(lambda seen: success(data, status))
+
+    def task(self, **changes: Any) -> None:
+        self.success({"task": task_object(**changes)})
+
+    def page(self, *items: Any, cursor: str | None = None) -> None:
+        self.success({"items": items, "next_cursor": cursor})
 
     def failure(self, status: int, code: str, **more: Any) -> None:
-        self.script.put(lambda seen: failure(status, code, **more))
+        self.script.append(lambda seen: failure(status, code, **more))
 
-    def raw(self, status: int, body: bytes, **headers: str) -> None:
-        names = {name.replace("_", "-"): value for name, value in headers.items()}
-        names.setdefault("Content-Type", "application/json")
-        self.script.put(lambda seen: Reply(status, body, names))
+    def raw(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
+        self.script.append(lambda seen: Reply(status, body, headers or {}))
 
     def cut(self) -> None:
-        self.script.put(lambda seen: Reply(cut=True))
+        self.script.append(lambda seen: None)
 
 
 def success(data: Any, status: int = 200) -> Reply:
@@ -133,11 +112,16 @@ def failure(status: int, code: str, **more: Any) -> Reply:
 
 @contextmanager
 def running_api() -> Iterator[FakeApi]:
-    api = FakeApi()
-    try:
-        yield api
-    finally:
-        api.close()
+    with FakeApi() as api:
+        threading.Thread(target=api.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True).start()
+        try:
+            yield api
+        finally:
+            api.shutdown()
+
+
+def a_task(queue: str = "reports", **changes: Any) -> SubmitTask:
+    return SubmitTask(**{"queue": queue, "handler": "object.prepare", "payload": {"n": 1}, **changes})
 
 
 def task_object(**changes: Any) -> dict[str, Any]:
@@ -162,34 +146,31 @@ def task_object(**changes: Any) -> dict[str, Any]:
 
 
 def receipt_object(**changes: Any) -> dict[str, Any]:
-    return {
-        "task_id": TASK,
-        "queue_id": QUEUE,
-        "revision": "1",
-        "created_at": NOW,
-        "deduplicated": False,
-        **changes,
-    }
+    return {"task_id": TASK, "queue_id": QUEUE, "revision": "1", "created_at": NOW, "deduplicated": False, **changes}
 
 
 def accepted_object(**changes: Any) -> dict[str, Any]:
     return {"task": task_object(), "receipt": receipt_object(), **changes}
 
 
+def batch_item(index: int, status: str = "ACCEPTED", **changes: Any) -> dict[str, Any]:
+    """The result of one item, with the receipt or the error that fits its status."""
+    code = {"REJECTED": "QUEUE_FULL", "UNKNOWN": "UNAVAILABLE", "NOT_ATTEMPTED": "BATCH_STOPPED"}.get(status)
+    outcome = {"error": {"code": code, "message": "m"}} if code else {"receipt": receipt_object()}
+    return {"index": index, "status": status, **outcome, **changes}
+
+
 def queue_object(**changes: Any) -> dict[str, Any]:
-    return {
-        "queue_id": QUEUE,
-        "name": "reports",
-        "paused": False,
-        "pause_reason": None,
-        "max_unfinished": None,
-        "max_running": None,
-        "start_rate": None,
-        "weight": 1,
-        "default_priority": None,
-        "retry_priority": "KEEP",
-        "revision": "1",
-        "created_at": NOW,
-        "updated_at": NOW,
-        **changes,
-    }
+    times = {"created_at": NOW, "updated_at": NOW}
+    return {"queue_id": QUEUE, "name": "reports", "paused": False, "revision": "1", **times, **changes}
+
+
+def plan_object(**changes: Any) -> dict[str, Any]:
+    versions = {"active_version": 1, "versions": 1, "definition": {}, "revision": "1"}
+    times = {"next_fire_times": [NOW], "created_at": NOW}
+    return {"plan_id": OTHER, "name": "nightly", "paused": False, **versions, **times, **changes}
+
+
+def stats_object(backlog: dict[str, int], **changes: Any) -> dict[str, Any]:
+    counts = {"counts": {"READY": sum(backlog.values())}, "running": 1, "reserved": 0}
+    return {**counts, "backlog_by_priority": backlog, "oldest_waiting_ms_by_priority": {}, **changes}

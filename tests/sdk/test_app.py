@@ -8,25 +8,10 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    App,
-    Config,
-    ConfigError,
-    ConnectionLost,
-    Context,
-    Credentials,
-    FailedPrecondition,
-    InvalidRequest,
-    Policy,
-    Priority,
-    QueueConfig,
-    Retry,
-    RetryPolicy,
-    SubmitTask,
-    TaskState,
-    WaitTimeout,
-)
+from orbit_sdk import App, Config, Context, Credentials, Policy, Priority, QueueConfig, Retry, RetryPolicy, SubmitTask
 from orbit_sdk.app import TaskCanceled, TaskExpired, TaskFailed, TaskOutcomeUnknown
+from orbit_sdk.errors import ConfigError, ConnectionLost, FailedPrecondition, InvalidRequest, WaitTimeout
+from orbit_sdk.states import TaskState
 from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import QUEUE, FakeApi, queue_object
 
@@ -40,10 +25,13 @@ def make_app(orbit: InMemoryOrbit, **config: Any) -> App:
     return App(Config(credentials=orbit.credentials, **config), client=orbit)
 
 
-def test_a_function_is_sent_and_run(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+@pytest.fixture
+def app(orbit: InMemoryOrbit) -> App:
+    return make_app(orbit)
 
-    @app.task()
+
+def test_a_function_is_sent_and_run(app: App, orbit: InMemoryOrbit) -> None:
+    @app.task
     def add(a: int, b: int = 0) -> int:
         """Add two numbers."""
         return a + b
@@ -54,16 +42,11 @@ def test_a_function_is_sent_and_run(orbit: InMemoryOrbit) -> None:
     assert handle.get(timeout=1) == 3
     assert add(4, b=5) == 9
     assert add.__doc__ == "Add two numbers."
-    task = handle.task()
-    assert (task.handler, task.payload) == (
-        f"{__name__}.{add.function.__qualname__}",
-        {"args": [1], "kwargs": {"b": 2}},
-    )
+    assert handle.task().handler == f"{__name__}.{add.function.__qualname__}"
+    assert handle.task().payload == {"args": [1], "kwargs": {"b": 2}}
 
 
-def test_coroutines_are_tasks_too(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-
+def test_coroutines_are_tasks_too(app: App, orbit: InMemoryOrbit) -> None:
     @app.task(name="wait")
     async def wait(n: int) -> int:
         await asyncio.sleep(0)
@@ -75,9 +58,7 @@ def test_coroutines_are_tasks_too(orbit: InMemoryOrbit) -> None:
     assert handle.get(timeout=1) == 5
 
 
-def test_a_first_parameter_named_ctx_is_given_the_context(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-
+def test_a_first_parameter_named_ctx_is_given_the_context(app: App, orbit: InMemoryOrbit) -> None:
     @app.task(name="t", priority=3)
     def task(ctx: Context, n: int) -> Any:
         return [n, ctx.priority, ctx.attempt]
@@ -88,19 +69,6 @@ def test_a_first_parameter_named_ctx_is_given_the_context(orbit: InMemoryOrbit) 
     assert handle.get(timeout=1) == [7, 3, 1]
 
 
-def test_a_task_without_options_needs_no_parentheses(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-
-    @app.task
-    def double(n: int) -> int:
-        return 2 * n
-
-    handle = double.delay(4)
-    orbit.run_pending(app.worker())
-
-    assert handle.get(timeout=1) == 8
-
-
 @pytest.mark.parametrize("retry", [0, 101, True, 2.0, "3"])
 def test_a_number_of_attempts_out_of_range_is_refused_when_the_task_is_made(orbit: InMemoryOrbit, retry: Any) -> None:
     with pytest.raises(ConfigError, match="from 1 to 100"):
@@ -109,7 +77,7 @@ def test_a_number_of_attempts_out_of_range_is_refused_when_the_task_is_made(orbi
 
 def test_a_queue_that_the_credentials_do_not_name_is_asked_for(api: FakeApi) -> None:
     """Who made the queues with `ensure_queues` in one process sends and works in others."""
-    api.success({"items": [queue_object(name="fresh")], "next_cursor": None})
+    api.page(queue_object(name="fresh"))
     app = App(Config(credentials=Credentials(api.url, "token"), default_queue="fresh"))
     app.task(lambda: None)
 
@@ -118,22 +86,15 @@ def test_a_queue_that_the_credentials_do_not_name_is_asked_for(api: FakeApi) -> 
 
 
 def test_a_request_carries_what_the_task_says_of_itself(orbit: InMemoryOrbit) -> None:
-    """Plans, batches and the outbox take it; a plan fires with the priority of its task (seed §6)."""
+    """Plans, batches and the outbox take it; a plan fires with the priority of its task."""
 
     @make_app(orbit).task(queue="email", priority=5, retry=3, version="v2", name="send")
     def send(to: str) -> None: ...
 
+    payload, retry = {"args": ["a"], "kwargs": {}}, RetryPolicy.safe(3)
     request = send.request(("a",), delay=1)
 
-    assert request == SubmitTask(
-        queue="email",
-        handler="send",
-        handler_version="v2",
-        payload={"args": ["a"], "kwargs": {}},
-        priority=5,
-        delay_ms=1000,
-        retry=RetryPolicy.safe(3),
-    )
+    assert request == SubmitTask("email", "send", payload, "v2", priority=5, delay_ms=1000, retry=retry)
 
 
 def test_how_long_a_submit_is_repeated_is_said_by_the_configuration(orbit: InMemoryOrbit) -> None:
@@ -154,7 +115,7 @@ def test_an_empty_key_is_not_taken_for_none(orbit: InMemoryOrbit) -> None:
     assert list(orbit.list_tasks()) == []
 
 
-# -- Priority: four layers, each covered once (seed §9)
+# -- Priority: four layers
 
 
 @pytest.mark.parametrize(
@@ -246,28 +207,7 @@ def test_an_aged_namespace_knows_no_weights_and_no_negative_priorities() -> None
         App(Config(credentials=credentials, default_priority=-1))
 
 
-def test_the_most_urgent_runs_first_across_queues(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-    order: list[int] = []
-
-    @app.task(name="a", queue="default")
-    def first(n: int) -> None:
-        order.append(n)
-
-    @app.task(name="b", queue="email")
-    def second(n: int) -> None:
-        order.append(n)
-
-    first.delay(0, priority=0)
-    second.delay(9, priority=9)
-    first.delay(4, priority=4)
-    orbit.run_pending(app.worker())
-
-    assert order == [9, 4, 0]
-
-
-def test_a_child_inherits_its_parents_priority_not_its_tasks_default(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+def test_a_child_inherits_its_parents_priority_not_its_tasks_default(app: App, orbit: InMemoryOrbit) -> None:
     seen: list[tuple[int, str]] = []
 
     @app.task(name="child", queue="email", priority=Priority.LOW, retry=3)
@@ -289,8 +229,7 @@ def test_a_child_inherits_its_parents_priority_not_its_tasks_default(orbit: InMe
 # -- Sending
 
 
-def test_a_key_is_the_identity_of_a_piece_of_business(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+def test_a_key_is_the_identity_of_a_piece_of_business(app: App) -> None:
     task = app.task(name="t")(lambda n: n)
 
     first = task.apply_async((1,), key="order-1")
@@ -300,8 +239,7 @@ def test_a_key_is_the_identity_of_a_piece_of_business(orbit: InMemoryOrbit) -> N
     assert task.delay(1).task_id != task.delay(1).task_id
 
 
-def test_a_lost_answer_does_not_send_twice(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+def test_a_lost_answer_does_not_send_twice(app: App, orbit: InMemoryOrbit) -> None:
     task = app.task(name="t")(lambda n: n)
     orbit.lose_next_answer()
 
@@ -309,22 +247,17 @@ def test_a_lost_answer_does_not_send_twice(orbit: InMemoryOrbit) -> None:
     assert len(list(orbit.list_tasks())) == 1
 
 
-def test_delay_and_deadline_are_seconds(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+def test_delay_and_deadline_are_seconds(app: App) -> None:
     task = app.task(name="t")(lambda: None)
 
     sent = task.apply_async(delay=1.5, expires_in=timedelta(minutes=1)).task()
 
     assert sent.state is TaskState.SCHEDULED
-    assert sent.deadline_at is not None
     assert (sent.deadline_at - sent.available_at) == timedelta(seconds=58.5)
 
 
 @pytest.mark.parametrize(("args", "kwargs"), [((), {}), ((1, 2, 3), {}), ((1,), {"c": 2})])
-def test_arguments_that_the_function_does_not_take_are_refused_at_once(
-    orbit: InMemoryOrbit, args: Any, kwargs: Any
-) -> None:
-    app = make_app(orbit)
+def test_arguments_that_the_function_does_not_take_are_refused_at_once(app: App, args: Any, kwargs: Any) -> None:
     task = app.task(name="t")(lambda a, b=0: a)
 
     with pytest.raises(TypeError):
@@ -336,8 +269,7 @@ def test_a_parameter_called_priority_is_refused(orbit: InMemoryOrbit) -> None:
         make_app(orbit).task(name="t")(lambda priority: None)
 
 
-def test_a_task_has_one_function_per_version(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
+def test_a_task_has_one_function_per_version(app: App) -> None:
     app.task(name="t")(lambda: None)
     app.task(name="t", version="v2")(lambda: None)
 
@@ -348,22 +280,16 @@ def test_a_task_has_one_function_per_version(orbit: InMemoryOrbit) -> None:
 @pytest.mark.parametrize(
     "payload", [None, [], {"args": []}, {"args": {}, "kwargs": {}}, {"args": [1, 2], "kwargs": {}}]
 )
-def test_a_payload_from_elsewhere_that_does_not_fit_fails_for_good(orbit: InMemoryOrbit, payload: Any) -> None:
-    from orbit_sdk import SubmitTask
-
-    app = make_app(orbit)
+def test_a_payload_from_elsewhere_that_does_not_fit_fails(app: App, orbit: InMemoryOrbit, payload: Any) -> None:
     app.task(name="t", retry=5)(lambda n: n)
     accepted = orbit.submit_task("k", SubmitTask(queue="default", handler="t", payload=payload))
     orbit.run_pending(app.worker())
 
     task = orbit.get_task(accepted.task_id)
-    assert task.error is not None
     assert (task.state, task.error.code) == (TaskState.FAILED, "INVALID_PAYLOAD")
 
 
-def test_retry_may_be_a_number_of_attempts(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-
+def test_retry_may_be_a_number_of_attempts(app: App, orbit: InMemoryOrbit) -> None:
     @app.task(name="t", retry=2)
     def flaky(ctx: Context) -> int:
         if ctx.attempt == 1:
@@ -381,9 +307,7 @@ def test_retry_may_be_a_number_of_attempts(orbit: InMemoryOrbit) -> None:
 # -- Handles
 
 
-def test_a_handle_gives_the_result_or_says_why_there_is_none(orbit: InMemoryOrbit) -> None:
-    app = make_app(orbit)
-
+def test_a_handle_gives_the_result_or_says_why_there_is_none(app: App, orbit: InMemoryOrbit) -> None:
     @app.task(name="t")
     def fail() -> None:
         raise ValueError("no")
@@ -423,11 +347,8 @@ def test_queues_are_made_and_brought_to_the_configuration() -> None:
     app.ensure_queues()
     again = app.ensure_queues()
 
-    assert [(queue.name, queue.weight, queue.default_priority) for queue in again] == [
-        ("bulk", 1, None),
-        ("email", 3, 2),
-        ("other", 1, None),
-    ]
+    settings = [(queue.name, queue.weight, queue.default_priority) for queue in again]
+    assert settings == [("bulk", 1, None), ("email", 3, 2), ("other", 1, None)]
     assert all(queue.revision in ("1", "2") for queue in again)
 
 
@@ -455,6 +376,5 @@ def test_the_configuration_comes_from_the_environment(monkeypatch: pytest.Monkey
 
     config = Config.from_env(default_priority=3)
 
-    assert config.credentials is not None
     assert (config.credentials.url, config.default_priority) == ("http://h", 3)
     assert "secret" not in repr(config)

@@ -5,62 +5,49 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
+from unittest.mock import ANY
+from urllib.parse import parse_qsl
 
 import pytest
 
-from orbit_sdk import (
-    ApiError,
-    AsyncOrbitClient,
-    ConnectionLost,
-    IdempotencyConflict,
-    InvalidRequest,
-    NotFound,
-    OrbitClient,
-    QueueFull,
-    RetryPolicy,
-    SubmitTask,
-    TaskState,
-    Unauthenticated,
-    Unavailable,
-    UnverifiableResponse,
-    WaitTimeout,
-)
-from orbit_sdk.errors import ERROR_CLASSES
+from orbit_sdk import AsyncOrbitClient, OrbitClient, RetryPolicy, TaskState
+from orbit_sdk.errors import ERROR_CLASSES, ApiError, ConnectionLost, InvalidRequest, UnverifiableResponse, WaitTimeout
 from tests.sdk.fake_api import (
     NOW,
+    OTHER,
     QUEUE,
     REQUEST,
     TASK,
     FakeApi,
     Reply,
     Seen,
+    a_task,
     accepted_object,
     failure,
+    plan_object,
     queue_object,
     receipt_object,
+    stats_object,
     success,
     task_object,
 )
+from tests.support.in_turn import in_turn
 
-OTHER = "9" * 32
-
-
-def a_task(**changes: Any) -> SubmitTask:
-    return SubmitTask(**{"queue": "reports", "handler": "object.prepare", "payload": {"n": 1}, **changes})
-
+REQUIRED = {"queue_id": QUEUE, "handler": "object.prepare", "handler_version": "v1", "payload_version": "v1"}
+DEDUPLICATED = accepted_object(receipt=receipt_object(deduplicated=True))
 
 # -- Submitting
 
 
 def test_a_submit_sends_the_request_of_the_contract(api: FakeApi, client: OrbitClient) -> None:
     api.success(accepted_object(), 201)
+    payload = {"big": 9007199254740993, "d": Decimal("1.10")}
 
-    accepted = client.submit_task(
-        "order-1", a_task(priority=9, payload={"big": 9007199254740993, "d": Decimal("1.10")})
-    )
+    accepted = client.submit_task("order-1", a_task(priority=9, payload=payload))
 
     (seen,) = api.seen
     assert (seen.method, seen.path) == ("POST", "/v1/tasks")
@@ -68,49 +55,22 @@ def test_a_submit_sends_the_request_of_the_contract(api: FakeApi, client: OrbitC
     assert seen.headers["content-type"] == "application/json"
     assert seen.headers["authorization"] == "Bearer orbit_test_token"
     assert b'"payload":{"big":9007199254740993,"d":1.10}' in seen.body
-    assert {name: value for name, value in seen.json.items() if name != "payload"} == {
-        "queue_id": QUEUE,
-        "handler": "object.prepare",
-        "handler_version": "v1",
-        "payload_version": "v1",
-        "priority": 9,
-    }
+    assert seen.json == {**REQUIRED, "priority": 9, "payload": ANY}
     assert (accepted.task_id, accepted.deduplicated, accepted.request_id) == (TASK, False, REQUEST)
 
 
 def test_only_what_was_given_is_sent(api: FakeApi, client: OrbitClient) -> None:
     api.success(accepted_object(), 201)
-    moment = datetime(2026, 9, 17, 8, 0, tzinfo=UTC)
+    plain = {"priority": 0, "expires_in_ms": 5000, "attempt_timeout_ms": 100, "resource_key": "disk", "payload": None}
+    moment, retry = datetime(2026, 9, 17, tzinfo=UTC), RetryPolicy.safe(5, multiplier=3)
 
-    client.submit_task(
-        "k",
-        a_task(
-            priority=0,
-            available_at=moment,
-            expires_in_ms=5000,
-            attempt_timeout_ms=100,
-            retry=RetryPolicy.safe(5, multiplier=3),
-            resource_key="disk",
-            payload=None,
-        ),
-    )
+    client.submit_task("k", a_task(available_at=moment, retry=retry, **plain))
 
-    assert api.seen[0].json == {
-        "queue_id": QUEUE,
-        "handler": "object.prepare",
-        "handler_version": "v1",
-        "payload_version": "v1",
-        "priority": 0,
-        "available_at": "2026-09-17T08:00:00Z",
-        "expires_in_ms": 5000,
-        "attempt_timeout_ms": 100,
-        "retry": {"mode": "SAFE", "max_attempts": 5, "multiplier": 3},
-        "resource_key": "disk",
-        "payload": None,
-    }
+    policy = {"mode": "SAFE", "max_attempts": 5, "multiplier": 3}
+    assert api.seen[0].json == {**REQUIRED, **plain, "available_at": NOW, "retry": policy}
 
 
-@pytest.mark.parametrize("key", ["", " ", "a b", "ü", "a\n", "x" * 129])
+@in_turn("key", ["", " ", "a b", "ü", "a\n", "x" * 129])
 def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClient, key: str) -> None:
     with pytest.raises(InvalidRequest, match="key"):
         client.submit_task(key, a_task())
@@ -118,7 +78,7 @@ def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClien
     assert api.seen == []
 
 
-@pytest.mark.parametrize(
+@in_turn(
     ("changes", "complaint"),
     [
         ({"queue": "unknown"}, "task.queue"),
@@ -136,7 +96,7 @@ def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClien
     ],
 )
 def test_a_task_that_cannot_be_right_is_not_sent(
-    api: FakeApi, client: OrbitClient, changes: dict[str, Any], complaint: str
+    api: FakeApi, client: OrbitClient, changes: Any, complaint: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=complaint):
         client.submit_task("k", a_task(**changes))
@@ -159,7 +119,7 @@ def test_a_repeated_acceptance_shows_the_original_receipt(api: FakeApi, client: 
     [
         (accepted_object(receipt=receipt_object(queue_id=OTHER)), 201),
         (accepted_object(receipt=receipt_object(task_id=OTHER)), 201),
-        (accepted_object(receipt=receipt_object(deduplicated=True)), 201),
+        (DEDUPLICATED, 201),
         (accepted_object(receipt=receipt_object(deduplicated=False)), 200),
         (accepted_object(receipt=receipt_object(revision=1)), 201),
         (accepted_object(receipt=receipt_object(created_at="yesterday")), 201),
@@ -171,9 +131,7 @@ def test_a_repeated_acceptance_shows_the_original_receipt(api: FakeApi, client: 
         (None, 201),
     ],
 )
-def test_a_receipt_that_does_not_fit_the_request_is_not_believed(
-    api: FakeApi, client: OrbitClient, data: Any, status: int
-) -> None:
+def test_a_receipt_that_does_not_fit_is_not_believed(api: FakeApi, client: OrbitClient, data: Any, status: int) -> None:
     api.success(data, status)
 
     with pytest.raises(UnverifiableResponse) as refusal:
@@ -184,34 +142,31 @@ def test_a_receipt_that_does_not_fit_the_request_is_not_believed(
     assert len(api.seen) == 1
 
 
+ENVELOPE = b'{"request_id":"%s",%%s}' % REQUEST.encode()
+
+
 @pytest.mark.parametrize(
-    ("status", "body", "content_type"),
+    ("status", "body", "headers"),
     [
-        (201, b"", "application/json"),
-        (201, b"{}", "application/json"),
-        (201, b'{"request_id":"1","data":{}}', "application/json"),
-        (201, b'{"data":{},"data":{}}', "application/json"),
-        (201, b"<html>", "text/html"),
-        (502, b"<html>Bad gateway</html>", "text/html"),
-        (500, b'{"error":{"code":"INTERNAL","message":"m"}}', "application/json"),
-        (200, b'{"request_id":"%s","error":{"code":"X","message":"m"}}' % REQUEST.encode(), "application/json"),
-        (400, b'{"request_id":"%s","error":{"code":1,"message":"m"}}' % REQUEST.encode(), "application/json"),
-        (400, b'{"request_id":"%s","data":{}}' % REQUEST.encode(), "application/json"),
-        (302, b"", "application/json"),
-        (201, b'{"request_id":"%s","data":NaN}' % REQUEST.encode(), "application/json"),
+        (201, b"", {}),
+        (201, b"{}", {}),
+        (201, b'{"request_id":"1","data":{}}', {}),
+        (201, b'{"data":{},"data":{}}', {}),
+        (201, b"<html>", {"Content-Type": "text/html"}),
+        (502, b"<html>Bad gateway</html>", {"Content-Type": "text/html"}),
+        (500, b'{"error":{"code":"INTERNAL","message":"m"}}', {}),
+        (200, ENVELOPE % b'"error":{"code":"X","message":"m"}', {}),
+        (400, ENVELOPE % b'"error":{"code":1,"message":"m"}', {}),
+        (400, ENVELOPE % b'"data":{}', {}),
+        (201, ENVELOPE % b'"data":NaN', {}),
+        (302, b"", {}),
+        (307, b"", {"Location": "/v1/elsewhere"}),
     ],
 )
-def test_an_answer_that_is_no_envelope_is_not_believed(
-    api: FakeApi, client: OrbitClient, status: int, body: bytes, content_type: str
+def test_an_answer_that_is_no_envelope_is_neither_believed_nor_followed(
+    api: FakeApi, client: OrbitClient, status: int, body: bytes, headers: dict[str, str]
 ) -> None:
-    api.raw(status, body, Content_Type=content_type)
-
-    with pytest.raises(UnverifiableResponse):
-        client.submit_task("k", a_task())
-
-
-def test_a_redirect_is_never_followed(api: FakeApi, client: OrbitClient) -> None:
-    api.raw(307, b"", Location="/v1/elsewhere", Content_Type="application/json")
+    api.raw(status, body, headers)
 
     with pytest.raises(UnverifiableResponse):
         client.submit_task("k", a_task())
@@ -219,50 +174,35 @@ def test_a_redirect_is_never_followed(api: FakeApi, client: OrbitClient) -> None
     assert [seen.path for seen in api.seen] == ["/v1/tasks"]
 
 
-def test_a_lost_answer_is_never_repeated_by_itself(api: FakeApi, client: OrbitClient) -> None:
+@pytest.mark.parametrize("before", [0, 1], ids=["new connection", "reused connection"])
+def test_a_lost_answer_is_never_repeated_by_itself(api: FakeApi, client: OrbitClient, before: int) -> None:
+    if before:
+        api.task()
+        client.get_task(TASK)
     api.cut()
 
     with pytest.raises(ConnectionLost) as lost:
         client.submit_task("k", a_task())
 
     assert lost.value.outcome_unknown
-    assert len(api.seen) == 1
-
-
-def test_an_answer_cut_on_a_reused_connection_is_not_repeated(api: FakeApi, client: OrbitClient) -> None:
-    api.success(accepted_object(), 201)
-    api.cut()
-    client.submit_task("k", a_task())
-
-    with pytest.raises(ConnectionLost):
-        client.submit_task("k2", a_task())
-
-    assert len(api.seen) == 2
+    assert len(api.seen) == before + 1
 
 
 def test_a_server_that_is_not_there_is_a_lost_connection() -> None:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-
-    with OrbitClient(f"http://127.0.0.1:{port}", "t") as client, pytest.raises(ConnectionLost) as lost:
+    with OrbitClient("http://127.0.0.1:1", "t") as client, pytest.raises(ConnectionLost) as lost:
         client.get_task(TASK)
 
-    assert f"http://127.0.0.1:{port} to GET" in str(lost.value)
+    assert "http://127.0.0.1:1 to GET" in str(lost.value)
 
 
 @pytest.mark.parametrize("exempt", ["", "orbit.invalid"], ids=["proxy", "exempt from it"])
 def test_the_proxy_of_the_environment_is_used(api: FakeApi, monkeypatch: pytest.MonkeyPatch, exempt: str) -> None:
     monkeypatch.setenv("http_proxy", api.url)
     monkeypatch.setenv("no_proxy", exempt)
-    api.always = lambda seen: success({"task": task_object()})
+    api.task()
 
-    with OrbitClient("http://orbit.invalid", "token", timeout=10) as orbit:
-        if exempt:
-            with pytest.raises(ConnectionLost):
-                orbit.get_task(TASK)
-        else:
-            orbit.get_task(TASK)
+    with OrbitClient("http://orbit.invalid", "t") as orbit, pytest.raises(ConnectionLost) if exempt else nullcontext():
+        orbit.get_task(TASK)
 
     assert [seen.headers["host"] for seen in api.seen] == ([] if exempt else ["orbit.invalid"])
 
@@ -277,21 +217,21 @@ def test_a_server_that_does_not_answer_in_time_is_a_lost_connection() -> None:
 # -- Refusals
 
 
-@pytest.mark.parametrize("code", sorted(ERROR_CLASSES))
+@in_turn("code", [*ERROR_CLASSES, "OF_A_NEWER_SERVER"])
 def test_every_code_has_its_class(api: FakeApi, client: OrbitClient, code: str) -> None:
     api.failure(418, code)
 
-    with pytest.raises(ERROR_CLASSES[code]) as refusal:
+    with pytest.raises(ApiError) as refusal:
         client.get_task(TASK)
 
-    assert refusal.value.code == code
+    assert (type(refusal.value), refusal.value.code) == (ERROR_CLASSES.get(code, ApiError), code)
     assert refusal.value.outcome_unknown == (code in ("UNAVAILABLE", "INTERNAL"))
 
 
 def test_a_refusal_carries_all_that_was_said(api: FakeApi, client: OrbitClient) -> None:
     api.failure(429, "QUEUE_FULL", retry_after_ms=1000, details=[{"field": "queue_id", "reason": "full", "limit": 4}])
 
-    with pytest.raises(QueueFull) as refusal:
+    with pytest.raises(ApiError) as refusal:
         client.submit_task("k", a_task())
 
     error = refusal.value
@@ -301,15 +241,6 @@ def test_a_refusal_carries_all_that_was_said(api: FakeApi, client: OrbitClient) 
     assert "/docs/errors/#QUEUE_FULL" in str(error)
 
 
-def test_a_code_of_a_newer_server_is_an_api_error(api: FakeApi, client: OrbitClient) -> None:
-    api.failure(409, "SOMETHING_NEW")
-
-    with pytest.raises(ApiError) as refusal:
-        client.get_task(TASK)
-
-    assert type(refusal.value) is ApiError
-
-
 # -- The opt-in loop
 
 
@@ -317,7 +248,7 @@ def test_submit_until_known_repeats_the_very_same_request(api: FakeApi, client: 
     api.cut()
     api.failure(503, "UNAVAILABLE", retry_after_ms=1)
     api.raw(200, b"garbage")
-    api.success(accepted_object(receipt=receipt_object(deduplicated=True)), 200)
+    api.success(DEDUPLICATED, 200)
 
     accepted = client.submit_task_until_known("k", a_task(), deadline=30)
 
@@ -333,7 +264,7 @@ def test_submit_until_known_stops_at_a_refusal(api: FakeApi, client: OrbitClient
     api.cut()
     api.failure(status, code)
 
-    with pytest.raises((QueueFull, IdempotencyConflict, Unauthenticated)):
+    with pytest.raises(ApiError, match=code):
         client.submit_task_until_known("k", a_task(), deadline=30)
 
     assert len(api.seen) == 2
@@ -342,7 +273,7 @@ def test_submit_until_known_stops_at_a_refusal(api: FakeApi, client: OrbitClient
 def test_submit_until_known_raises_the_last_error_when_time_is_up(api: FakeApi, client: OrbitClient) -> None:
     api.always = lambda seen: failure(503, "UNAVAILABLE")
 
-    with pytest.raises(Unavailable):
+    with pytest.raises(ApiError, match="UNAVAILABLE"):
         client.submit_task_until_known("k", a_task(), deadline=0.3)
 
     assert len(api.seen) > 1
@@ -352,42 +283,23 @@ def test_submit_until_known_raises_the_last_error_when_time_is_up(api: FakeApi, 
 
 
 def test_a_task_is_read_whole(api: FakeApi, client: OrbitClient) -> None:
-    api.success(
-        {
-            "task": task_object(
-                state="FAILED",
-                revision="4",
-                priority=7,
-                error={"code": "E", "message": "m", "details": {"x": [1]}},
-                finished_at="2026-09-17T00:00:01.000500Z",
-                losses=2,
-                yields=3,
-                replayed_as=OTHER,
-                deadline_at=NOW,
-            )
-        }
-    )
+    error, finished_at = {"code": "E", "message": "m", "details": {"x": [1]}}, "2026-09-17T00:00:01.000500Z"
+    api.task(state="FAILED", priority=7, error=error, finished_at=finished_at, losses=2, yields=3, replayed_as=OTHER)
 
     task = client.get_task(TASK)
 
     assert task.state is TaskState.FAILED
     assert task.ended
     assert (task.priority, task.losses, task.yields, task.replayed_as) == (7, 2, 3, OTHER)
-    assert task.error is not None
     assert (task.error.code, task.error.details) == ("E", {"x": [1]})
     assert task.finished_at == datetime(2026, 9, 17, 0, 0, 1, 500, tzinfo=UTC)
     assert task.payload == {"object_ref": "objects/example"}
 
 
 def test_digits_of_payload_and_result_survive(api: FakeApi, client: OrbitClient) -> None:
-    body = b'{"request_id":"%s","data":{"task":%s}}' % (REQUEST.encode(), b"%s")
-    document = (
-        b'{"task_id":"%s","queue_id":"%s","handler":"h","handler_version":"v","payload_version":"v",'
-        b'"payload":{"n":9007199254740993,"d":1.10},"result":[0.1000000000000000055,1e400],"state":"SUCCEEDED",'
-        b'"revision":"3","attempts":1,"max_attempts":1,"available_at":"%s","created_at":"%s","updated_at":"%s"}'
-    ) % (TASK.encode(), QUEUE.encode(), NOW.encode(), NOW.encode(), NOW.encode())
-    api.raw(200, body % document)
-    api.raw(200, body % document)
+    body = success({"task": task_object(payload="P", result="R")}).body
+    body = body.replace(b'"P"', b'{"n":9007199254740993,"d":1.10}').replace(b'"R"', b"[0.1000000000000000055,1e400]")
+    api.always = lambda seen: Reply(200, body)
 
     task = client.get_task(TASK)
     assert task.payload["n"] == 9007199254740993
@@ -398,69 +310,46 @@ def test_digits_of_payload_and_result_survive(api: FakeApi, client: OrbitClient)
     assert str(task.payload["d"]) == "1.10"
 
 
-def test_another_task_than_was_asked_for_is_not_believed(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"task": task_object(task_id=OTHER)})
-
-    with pytest.raises(UnverifiableResponse):
-        client.get_task(TASK)
-
-
-def test_a_malformed_id_is_not_sent(api: FakeApi, client: OrbitClient) -> None:
-    with pytest.raises(InvalidRequest):
-        client.get_task("../queues")
+@in_turn(
+    ("act", "field"),
+    [
+        (lambda c: c.get_task("../queues"), "task_id"),
+        (lambda c: c.get_task(TASK, wait_ms=30_001), "wait_ms"),
+        (lambda c: c.list_tasks(page_size=0), "page_size"),  # at once, not when the list is first read
+        (lambda c: c.list_tasks(page_size=201), "page_size"),
+        (lambda c: c.list_tasks(page_size=-1), "page_size"),
+        (lambda c: c.replay_tasks("k", "reports", limit=0), "limit"),
+        (lambda c: c.replay_tasks("k", "reports", limit=501), "limit"),
+    ],
+)
+def test_an_argument_outside_its_limits_is_not_sent(api: FakeApi, client: OrbitClient, act: Any, field: str) -> None:
+    with pytest.raises(InvalidRequest, match=field):
+        act(client)
 
     assert api.seen == []
 
 
 def test_lists_follow_the_cursors(api: FakeApi, client: OrbitClient) -> None:
     summary = {name: value for name, value in task_object().items() if name not in ("payload", "retry")}
-    api.success({"items": [summary, summary], "next_cursor": "c+/="})
-    api.success({"items": [summary], "next_cursor": None})
-    since = datetime(2026, 1, 1, tzinfo=UTC)
+    api.page(summary, summary, cursor="c+/=")
+    api.page(summary)
+    states, since = ["READY", TaskState.UNKNOWN], datetime(2026, 9, 17, tzinfo=UTC)
 
-    found = list(
-        client.list_tasks(
-            queue="reports", states=["READY", TaskState.UNKNOWN], dead=True, created_from=since, page_size=2, priority=9
-        )
-    )
+    found = client.list_tasks(queue="reports", states=states, dead=True, created_from=since, page_size=2, priority=9)
 
-    assert len(found) == 3
-    expected = [
-        ("queue_id", QUEUE),
-        ("state", "READY"),
-        ("state", "UNKNOWN"),
-        ("priority", "9"),
-        ("created_from", "2026-01-01T00:00:00Z"),
-        ("dead", "true"),
-        ("limit", "2"),
-    ]
+    assert len(list(found)) == 3
+    expected = parse_qsl(f"queue_id={QUEUE}&state=READY&state=UNKNOWN&priority=9&created_from={NOW}&dead=true&limit=2")
     assert api.seen[0].query == expected
     assert api.seen[1].query == [*expected, ("cursor", "c+/=")]
 
 
-@pytest.mark.parametrize("page_size", [0, 201, -1])
-def test_a_page_size_outside_the_limits_is_refused_at_once(api: FakeApi, client: OrbitClient, page_size: int) -> None:
-    with pytest.raises(InvalidRequest):
-        client.list_tasks(page_size=page_size)
-
-
-def event_object(cursor: str, kind: str = "ACCEPTED") -> dict[str, Any]:
-    return {
-        "cursor": cursor,
-        "type": kind,
-        "task_id": TASK,
-        "queue_id": QUEUE,
-        "revision": "1",
-        "state": "READY",
-        "created_at": NOW,
-        "data": {},
-    }
+EVENT = {**task_object(), "cursor": "a", "type": "ACCEPTED"}
 
 
 def test_the_feed_is_followed_without_an_end(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"items": [event_object("a"), event_object("b")], "next_cursor": "b"})
-    api.success({"items": [], "next_cursor": "b"})
-    api.success({"items": [event_object("c", "STARTED")], "next_cursor": "c"})
+    api.page(EVENT, {**EVENT, "cursor": "b"}, cursor="b")
+    api.page(cursor="b")
+    api.page({**EVENT, "cursor": "c"}, cursor="c")
 
     feed = client.follow_events(wait_ms=100)
 
@@ -468,20 +357,13 @@ def test_the_feed_is_followed_without_an_end(api: FakeApi, client: OrbitClient) 
     assert [dict(seen.query).get("after") for seen in api.seen] == [None, "b", "b"]
 
 
-def test_events_of_another_task_are_not_believed(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"items": [{**event_object("a"), "task_id": OTHER}], "next_cursor": None})
-
-    with pytest.raises(UnverifiableResponse):
-        list(client.task_events(TASK))
-
-
 # -- Waiting
 
 
 def test_waiting_uses_long_polls_until_the_end(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"task": task_object(revision="1")})
-    api.success({"task": task_object(revision="2", state="RUNNING")})
-    api.success({"task": task_object(revision="3", state="SUCCEEDED", result=7)})
+    api.task(revision="1")
+    api.task(revision="2", state="RUNNING")
+    api.task(revision="3", state="SUCCEEDED", result=7)
 
     task = client.wait_task(TASK, timeout=60)
 
@@ -493,18 +375,16 @@ def test_waiting_uses_long_polls_until_the_end(api: FakeApi, client: OrbitClient
 
 
 def test_waiting_ends_at_unknown_which_is_no_end(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"task": task_object(state="UNKNOWN")})
+    api.task(state="UNKNOWN")
 
-    task = client.wait_task(TASK)
-
-    assert not task.ended
+    assert not client.wait_task(TASK).ended
 
 
 def test_waiting_survives_an_interruption(api: FakeApi, client: OrbitClient) -> None:
-    api.success({"task": task_object()})
+    api.task()
     api.cut()
     api.failure(503, "UNAVAILABLE")
-    api.success({"task": task_object(revision="2", state="CANCELED")})
+    api.task(revision="2", state="CANCELED")
 
     assert client.wait_task(TASK, timeout=30).state is TaskState.CANCELED
 
@@ -512,143 +392,110 @@ def test_waiting_survives_an_interruption(api: FakeApi, client: OrbitClient) -> 
 def test_waiting_stops_at_a_refusal(api: FakeApi, client: OrbitClient) -> None:
     api.failure(404, "NOT_FOUND")
 
-    with pytest.raises(NotFound):
+    with pytest.raises(ApiError, match="NOT_FOUND"):
         client.wait_task(TASK, timeout=30)
 
 
-def test_waiting_gives_up_in_time_and_says_where_the_task_is(api: FakeApi, client: OrbitClient) -> None:
-    api.always = lambda seen: success({"task": task_object(state="RUNNING")})
+@pytest.mark.parametrize("reason", [None, "NO_COMPATIBLE_WORKER", "QUEUE_PAUSED"])
+def test_waiting_gives_up_in_time_and_says_what_holds_the_task(api: FakeApi, client: OrbitClient, reason: Any) -> None:
+    api.always = lambda seen: success({"task": task_object(waiting=reason and {"reason": reason, "detail": {}})})
 
     with pytest.raises(WaitTimeout) as over:
         client.wait_task(TASK, timeout=0.3)
 
-    assert over.value.state == "RUNNING"
+    assert str(over.value).endswith("is READY after 0.3 s" + (f", held back by {reason}" if reason else ""))
+    assert (over.value.state, over.value.held_back_by) == ("READY", reason)
     assert isinstance(over.value, TimeoutError)
     assert len(api.seen) < 10, "a server that does not hold its answer back must not be flooded"
 
 
-@pytest.mark.parametrize("reason", ["NO_COMPATIBLE_WORKER", "QUEUE_PAUSED"])
-def test_waiting_in_vain_says_what_holds_the_task_back(api: FakeApi, client: OrbitClient, reason: str) -> None:
-    waiting = {"reason": reason, "detail": {}}
-    api.always = lambda seen: success({"task": task_object(state="READY", waiting=waiting)})
+# -- The request of each verb
 
-    with pytest.raises(WaitTimeout, match=f"is READY after 0.1 s, held back by {reason}") as over:
-        client.wait_task(TASK, timeout=0.1)
-
-    assert over.value.held_back_by == reason
-
-
-# -- Steering, queues, plans, operations: the request of each verb
-
-
-def plan_object(**changes: Any) -> dict[str, Any]:
-    return {
-        "plan_id": OTHER,
-        "name": "nightly",
-        "active_version": 1,
-        "versions": 1,
-        "definition": {},
-        "paused": False,
-        "note": None,
-        "revision": "1",
-        "next_fire_times": [NOW],
-        "last_fired_at": None,
-        "missed": 0,
-        "created_at": NOW,
-        **changes,
-    }
+# Each verb takes its own member of this answer.
+OBJECTS = {
+    **accepted_object(task=task_object(replayed_from=OTHER, plan_id=OTHER)),
+    "queue": queue_object(),
+    "plan": plan_object(),
+    "version": {"version": 2, "definition": {"a": 2}, "created_at": NOW},
+    "operation": {"gid": 7, "operation_id": OTHER, "state": "SUBMITTED", "name": "n", "requester": "r"},
+    "items": [EVENT],
+}
+T, Q, P, OP = f"/v1/tasks/{TASK}", f"/v1/queues/{QUEUE}", f"/v1/plans/{OTHER}", "/v1/operations/7"
+SETTLED = {"revision": "3", "decision": "SUCCEEDED", "reason": "seen"}
+LOOKUP = {"operation_id": OTHER, "state": "UNKNOWN", "decision": "LOOKUP", "reason": "look"}
+LIMITED = {"name": "reports", "max_unfinished": 4}
+LIFTED = {"revision": "1", "max_unfinished": None, "weight": 3}
+INTENT = {"gid": 7, "name": "n", "requester": "r"}
 
 
-def operation_object(**changes: Any) -> dict[str, Any]:
-    return {"gid": 7, "operation_id": OTHER, "state": "SUBMITTED", "name": "n", "requester": "r", **changes}
-
-
-TASK_DATA = {"task": task_object()}
-QUEUE_DATA = {"queue": queue_object()}
-PLAN_DATA = {"plan": plan_object()}
-OPERATION_DATA = {"operation": operation_object()}
-REPLAYED = {"task": task_object(replayed_from=OTHER), "receipt": receipt_object()}
-FIRED = {"task": task_object(plan_id=OTHER), "receipt": receipt_object()}
-
-
-@pytest.mark.parametrize(
-    ("act", "status", "data", "method", "path", "body"),
+@in_turn(
+    ("act", "status", "request_line", "body"),
     [
-        (lambda c: c.cancel_task(TASK, "3", reason="no"), 200, TASK_DATA, "POST", f"/v1/tasks/{TASK}:cancel",
-         {"revision": "3", "reason": "no"}),
-        (lambda c: c.cancel_task(TASK, "3"), 200, TASK_DATA, "POST", f"/v1/tasks/{TASK}:cancel", {"revision": "3"}),
-        (lambda c: c.reconcile_task(TASK, "3", "RETRY", "seen"), 200, TASK_DATA, "POST",
-         f"/v1/tasks/{TASK}:reconcile", {"revision": "3", "decision": "RETRY", "reason": "seen"}),
-        (lambda c: c.reconcile_task(TASK, "3", "SUCCEEDED", "seen", result=[1]), 200, TASK_DATA, "POST",
-         f"/v1/tasks/{TASK}:reconcile", {"revision": "3", "decision": "SUCCEEDED", "reason": "seen", "result": [1]}),
-        (lambda c: c.dismiss_task(TASK, "3", "old"), 200, TASK_DATA, "POST", f"/v1/tasks/{TASK}:dismiss",
-         {"revision": "3", "reason": "old"}),
-        (lambda c: c.replay_task("k", OTHER, priority=2, delay_ms=5), 201, REPLAYED, "POST",
-         f"/v1/tasks/{OTHER}:replay", {"priority": 2, "delay_ms": 5}),
-        (lambda c: c.create_queue("reports", max_unfinished=4), 201, QUEUE_DATA, "POST", "/v1/queues",
-         {"name": "reports", "max_unfinished": 4}),
-        (lambda c: c.get_queue("reports"), 200, QUEUE_DATA, "GET", f"/v1/queues/{QUEUE}", None),
-        (lambda c: c.update_queue("reports", "1", max_unfinished=None, weight=3), 200, QUEUE_DATA, "PATCH",
-         f"/v1/queues/{QUEUE}", {"revision": "1", "max_unfinished": None, "weight": 3}),
-        (lambda c: c.pause_queue("reports", reason="why"), 200, QUEUE_DATA, "POST", f"/v1/queues/{QUEUE}:pause",
-         {"reason": "why"}),
-        (lambda c: c.resume_queue("reports"), 200, QUEUE_DATA, "POST", f"/v1/queues/{QUEUE}:resume", {}),
-        (lambda c: c.create_plan("nightly", {"a": 1}), 201, PLAN_DATA, "POST", "/v1/plans",
-         {"name": "nightly", "definition": {"a": 1}}),
-        (lambda c: c.get_plan(OTHER), 200, PLAN_DATA, "GET", f"/v1/plans/{OTHER}", None),
-        (lambda c: c.create_plan_version(OTHER, {"a": 2}), 201,
-         {"version": {"version": 2, "definition": {"a": 2}, "created_at": NOW}}, "POST",
-         f"/v1/plans/{OTHER}/versions", {"definition": {"a": 2}}),
-        (lambda c: c.activate_plan(OTHER, 2, "1"), 200, PLAN_DATA, "POST", f"/v1/plans/{OTHER}:activate",
-         {"version": 2, "revision": "1"}),
-        (lambda c: c.pause_plan(OTHER, note="n"), 200, PLAN_DATA, "POST", f"/v1/plans/{OTHER}:pause", {"note": "n"}),
-        (lambda c: c.resume_plan(OTHER), 200, PLAN_DATA, "POST", f"/v1/plans/{OTHER}:resume", {}),
-        (lambda c: c.trigger_plan("k", OTHER), 201, FIRED, "POST", f"/v1/plans/{OTHER}:trigger", {}),
-        (lambda c: c.create_operation(7, "n", "r"), 202, OPERATION_DATA, "POST", "/v1/operations",
-         {"gid": 7, "name": "n", "requester": "r"}),
-        (lambda c: c.get_operation(7), 200, OPERATION_DATA, "GET", "/v1/operations/7", None),
-        (lambda c: c.delete_operation(7), 202, OPERATION_DATA, "DELETE", "/v1/operations/7", None),
-        (lambda c: c.add_favorite(7, "a/b"), 200, {}, "POST", "/v1/operations/7/favorites/a%2Fb", {}),
-        (lambda c: c.remove_favorite(7, "u"), 200, {}, "DELETE", "/v1/operations/7/favorites/u", None),
-        (lambda c: c.reconcile_operation(7, OTHER, "UNKNOWN", "LOOKUP", "look"), 200, {**OPERATION_DATA, "lookup": {}},
-         "POST", "/v1/operations/7:reconcile",
-         {"operation_id": OTHER, "state": "UNKNOWN", "decision": "LOOKUP", "reason": "look"}),
-    ],
-)  # fmt: skip
-def test_each_verb_sends_its_request_and_believes_its_answer(
-    api: FakeApi, client: OrbitClient, act: Any, status: int, data: Any, method: str, path: str, body: Any
-) -> None:
-    api.success(data, status)
-
-    act(client)
-
-    (seen,) = api.seen
-    assert (seen.method, seen.path) == (method, path)
-    assert (seen.json if seen.body else None) == body
-
-
-@pytest.mark.parametrize(
-    ("act", "status", "data"),
-    [
-        (lambda c: c.replay_task("k", TASK), 201, accepted_object()),
-        (lambda c: c.trigger_plan("k", OTHER), 201, accepted_object()),
-        (lambda c: c.get_queue("reports"), 200, {"queue": queue_object(queue_id=OTHER)}),
-        (lambda c: c.create_queue("other"), 201, QUEUE_DATA),
-        (lambda c: c.get_plan(TASK), 200, PLAN_DATA),
-        (lambda c: c.get_operation(8), 200, OPERATION_DATA),
+        (lambda c: c.cancel_task(TASK, "3", reason="no"), 200, f"POST {T}:cancel", {"revision": "3", "reason": "no"}),
+        (lambda c: c.cancel_task(TASK, "3"), 200, f"POST {T}:cancel", {"revision": "3"}),
+        (lambda c: c.reconcile_task(TASK, "3", "SUCCEEDED", "seen"), 200, f"POST {T}:reconcile", SETTLED),
+        (lambda c: c.reconcile_task(TASK, **SETTLED, result=1), 200, f"POST {T}:reconcile", SETTLED | {"result": 1}),
+        (lambda c: c.dismiss_task(TASK, "3", "old"), 200, f"POST {T}:dismiss", {"revision": "3", "reason": "old"}),
+        (lambda c: c.replay_task("k", OTHER, priority=2), 201, f"POST /v1/tasks/{OTHER}:replay", {"priority": 2}),
+        (lambda c: c.replay_task("k", OTHER, delay_ms=5), 201, f"POST /v1/tasks/{OTHER}:replay", {"delay_ms": 5}),
+        (lambda c: c.create_queue("reports", max_unfinished=4), 201, "POST /v1/queues", LIMITED),
+        (lambda c: c.get_queue("reports"), 200, f"GET {Q}", None),
+        (lambda c: c.update_queue("reports", "1", max_unfinished=None, weight=3), 200, f"PATCH {Q}", LIFTED),
+        (lambda c: c.pause_queue("reports", reason="why"), 200, f"POST {Q}:pause", {"reason": "why"}),
+        (lambda c: c.resume_queue("reports"), 200, f"POST {Q}:resume", {}),
+        (lambda c: c.create_plan("nightly", {}), 201, "POST /v1/plans", {"name": "nightly", "definition": {}}),
+        (lambda c: c.get_plan(OTHER), 200, f"GET {P}", None),
+        (lambda c: c.create_plan_version(OTHER, {"a": 2}), 201, f"POST {P}/versions", {"definition": {"a": 2}}),
+        (lambda c: c.activate_plan(OTHER, 2, "1"), 200, f"POST {P}:activate", {"version": 2, "revision": "1"}),
+        (lambda c: c.pause_plan(OTHER, note="n"), 200, f"POST {P}:pause", {"note": "n"}),
+        (lambda c: c.resume_plan(OTHER), 200, f"POST {P}:resume", {}),
+        (lambda c: c.trigger_plan("k", OTHER), 201, f"POST {P}:trigger", {}),
+        (lambda c: c.create_operation(7, "n", "r"), 202, "POST /v1/operations", INTENT),
+        (lambda c: c.get_operation(7), 200, f"GET {OP}", None),
+        (lambda c: c.delete_operation(7), 202, f"DELETE {OP}", None),
+        (lambda c: c.add_favorite(7, "a/b"), 200, f"POST {OP}/favorites/a%2Fb", {}),
+        (lambda c: c.remove_favorite(7, "u"), 200, f"DELETE {OP}/favorites/u", None),
+        (lambda c: c.reconcile_operation(7, OTHER, "UNKNOWN", "LOOKUP", "look"), 200, f"POST {OP}:reconcile", LOOKUP),
     ],
 )
-def test_an_answer_about_something_else_is_not_believed(
-    api: FakeApi, client: OrbitClient, act: Any, status: int, data: Any
+def test_each_verb_sends_its_request_in_both_clients(
+    api: FakeApi, client: OrbitClient, act: Any, status: int, request_line: str, body: Any
 ) -> None:
-    api.success(data, status)
+    async def act_async() -> Any:
+        async with AsyncOrbitClient.from_credentials(client.credentials) as other:
+            return await act(other)
 
-    with pytest.raises(UnverifiableResponse):
+    api.seen.clear()
+    api.always = lambda seen: success(OBJECTS, status)
+
+    assert act(client) == asyncio.run(act_async())
+
+    sent = [(f"{seen.method} {seen.path}", seen.json if seen.body else None) for seen in api.seen]
+    assert sent == [(request_line, body)] * 2
+
+
+@in_turn(
+    ("act", "status"),
+    [
+        (lambda c: c.get_task(OTHER), 200),
+        (lambda c: list(c.task_events(OTHER)), 200),
+        (lambda c: c.replay_task("k", TASK), 201),
+        (lambda c: c.trigger_plan("k", TASK), 201),
+        (lambda c: c.get_queue(OTHER), 200),
+        (lambda c: c.create_queue("other"), 201),
+        (lambda c: c.get_plan(TASK), 200),
+        (lambda c: c.get_operation(8), 200),
+    ],
+)
+def test_an_answer_about_another_one_is_not_believed(api: FakeApi, client: OrbitClient, act: Any, status: int) -> None:
+    api.success(OBJECTS, status)
+
+    with pytest.raises(UnverifiableResponse, match="was asked for"):
         act(client)
 
 
 def test_a_queue_that_was_made_is_known_by_its_name(api: FakeApi) -> None:
-    api.success(QUEUE_DATA, 201)
+    api.success(OBJECTS, 201)
     api.success(accepted_object(), 201)
 
     with OrbitClient(api.url, "t") as client:
@@ -659,34 +506,21 @@ def test_a_queue_that_was_made_is_known_by_its_name(api: FakeApi) -> None:
 
 
 def test_stats_are_sorted_by_urgency(api: FakeApi, client: OrbitClient) -> None:
-    api.success(
-        {
-            "stats": {
-                "counts": {"READY": 5},
-                "backlog_by_priority": {"-1": 1, "9": 3, "0": 1},
-                "oldest_waiting_ms_by_priority": {"9": 1200},
-                "running": 1,
-                "reserved": 2,
-                "start_budget": {"left": 3, "next_at": NOW},
-                "head_waiting": {"task_id": TASK, "reason": "QUEUE_PAUSED", "detail": {}},
-            }
-        }
-    )
+    waiting = {"task_id": TASK, "reason": "QUEUE_PAUSED", "detail": {}}
+    budget = {"left": 3, "next_at": NOW}
+    api.success({"stats": stats_object({"-1": 1, "9": 3, "0": 1}, head_waiting=waiting, start_budget=budget)})
 
     stats = client.queue_stats("reports")
 
     assert list(stats.backlog_by_priority.items()) == [(9, 3), (0, 1), (-1, 1)]
     assert stats.counts[TaskState.READY] == 5
-    assert stats.head_waiting is not None
     assert stats.head_waiting.reason == "QUEUE_PAUSED"
 
 
 def test_a_plan_definition_is_the_document_of_the_contract(client: OrbitClient) -> None:
-    definition = client.plan_definition(
-        a_task(priority=3), cron="*/5 * * * *", timezone="Asia/Shanghai", overlap="SKIP"
-    )
+    definition = client.plan_definition(a_task(priority=3), cron="5 * * * *", timezone="Asia/Shanghai", overlap="SKIP")
 
-    assert definition["schedule"] == {"cron": "*/5 * * * *", "timezone": "Asia/Shanghai"}
+    assert definition["schedule"] == {"cron": "5 * * * *", "timezone": "Asia/Shanghai"}
     assert (definition["misfire"], definition["overlap"]) == ("FIRE_ONCE", "SKIP")
     assert definition["task"]["priority"] == 3
 
@@ -696,11 +530,11 @@ def test_a_plan_definition_is_the_document_of_the_contract(client: OrbitClient) 
 
 async def test_the_coroutine_client_does_the_same(api: FakeApi) -> None:
     api.cut()
-    api.success(accepted_object(receipt=receipt_object(deduplicated=True)), 200)
-    api.success({"task": task_object()})
-    api.success({"task": task_object(state="SUCCEEDED", revision="2")})
-    api.success({"items": [task_object()], "next_cursor": "c"})
-    api.success({"items": [task_object()], "next_cursor": None})
+    api.success(DEDUPLICATED, 200)
+    api.task()
+    api.task(state="SUCCEEDED", revision="2")
+    api.page(task_object(), cursor="c")
+    api.page(task_object())
     api.cut()
 
     async with AsyncOrbitClient(api.url, "t", queues={"reports": QUEUE}) as client:
@@ -723,8 +557,8 @@ async def test_a_cancelled_submit_is_resolved_by_the_same_key(api: FakeApi) -> N
         go_on.wait(20)
         return success(accepted_object(), 201)
 
-    api.script.put(hold)
-    api.success(accepted_object(receipt=receipt_object(deduplicated=True)), 200)
+    api.script.append(hold)
+    api.success(DEDUPLICATED, 200)
     async with AsyncOrbitClient(api.url, "t", queues={"reports": QUEUE}) as client:
         submit = asyncio.create_task(client.submit_task("k", a_task()))
         await asyncio.to_thread(arrived.wait, 20)

@@ -63,11 +63,7 @@ def test_a_client_reads_the_environment(tmp_path: Path, monkeypatch: pytest.Monk
 
 @pytest.mark.parametrize(
     ("environ", "missing"),
-    [
-        ({}, "ORBIT_CREDENTIALS_FILE"),
-        ({"ORBIT_URL": "http://h"}, "ORBIT_TOKEN"),
-        ({"ORBIT_TOKEN": TOKEN}, "ORBIT_URL"),
-    ],
+    [({}, "ORBIT_CREDENTIALS_FILE"), ({"ORBIT_URL": "http://h"}, "ORBIT_TOKEN"), ({"ORBIT_TOKEN": TOKEN}, "ORBIT_URL")],
 )
 def test_what_is_missing_in_the_environment_is_named(environ: dict[str, str], missing: str) -> None:
     with pytest.raises(ConfigError, match=missing):
@@ -114,13 +110,12 @@ def test_a_name_that_the_file_lacks_is_refused_with_the_known_ones(tmp_path: Pat
         credentials.queue_id("report")
 
 
-def test_a_name_without_a_file_is_refused() -> None:
+def test_without_a_file_a_queue_is_given_by_its_id() -> None:
+    credentials = Credentials("http://h", TOKEN)
+
+    assert credentials.queue_id(QUEUE) == QUEUE
     with pytest.raises(InvalidRequest, match="need a credentials file"):
-        Credentials("http://h", TOKEN).queue_id("reports")
-
-
-def test_an_id_needs_no_file() -> None:
-    assert Credentials("http://h", TOKEN).queue_id(QUEUE) == QUEUE
+        credentials.queue_id("reports")
 
 
 async def test_no_representation_shows_the_token(tmp_path: Path) -> None:

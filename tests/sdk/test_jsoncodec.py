@@ -21,18 +21,15 @@ def test_integers_of_any_size_survive(text: str) -> None:
     assert encode(value) == text.encode()
 
 
-@pytest.mark.parametrize("text", ["1.5", "-0.1", "1e3", "2.50"])
-def test_numbers_that_a_float_holds_are_floats(text: str) -> None:
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [(text, float) for text in ("1.5", "-0.1", "1e3", "2.50")]
+    + [(text, Decimal) for text in ("0.1000000000000000055", "1e400", "-1E-400", "123456789012345678901234567890.5")],
+)
+def test_a_fraction_is_a_float_unless_that_would_round_it(text: str, kind: type) -> None:
     value = decode(text)
 
-    assert type(value) is float
-    assert Decimal(repr(value)) == Decimal(text)
-
-
-@pytest.mark.parametrize("text", ["0.1000000000000000055", "1e400", "-1E-400", "123456789012345678901234567890.5"])
-def test_numbers_that_a_float_would_round_are_decimals(text: str) -> None:
-    assert decode(text) == Decimal(text)
-    assert type(decode(text)) is Decimal
+    assert (type(value), comparable(value)) == (kind, Decimal(text))
 
 
 @pytest.mark.parametrize("text", ["1.10", "0.1000000000000000055", "1E+400", "0E-10", "-0.0", "12.50"])
@@ -107,14 +104,11 @@ class Level(IntEnum):
         ({"c": Colour.RED, "l": Level.HIGH, Colour.RED: []}, '{"c":"red","l":5,"red":[]}'),
         ("ü😀\u2028", '"ü😀\u2028"'),
         (1e22, "1e+22"),
+        pytest.param([10**5000, -(10**5000)], f"[1{'0' * 5000},-1{'0' * 5000}]", id="thousands of digits"),
     ],
 )
 def test_values_are_written_exactly(value: Any, text: str) -> None:
     assert encode(value).decode() == text
-
-
-def test_integers_of_thousands_of_digits_are_written_whole() -> None:
-    assert encode([10**5000, -(10**5000)]).decode() == "[1" + "0" * 5000 + ",-1" + "0" * 5000 + "]"
 
 
 @pytest.mark.parametrize(
@@ -159,17 +153,11 @@ def test_a_circular_value_is_refused() -> None:
         encode(value)
 
 
+texts = st.text(alphabet=st.characters(exclude_categories=["Cs"]))
+fractions = st.floats(allow_nan=False, allow_infinity=False) | st.decimals(allow_nan=False, allow_infinity=False)
 json_values = st.recursive(
-    st.none()
-    | st.booleans()
-    | st.integers()
-    | st.floats(allow_nan=False, allow_infinity=False)
-    | st.decimals(allow_nan=False, allow_infinity=False)
-    | st.text(alphabet=st.characters(exclude_categories=["Cs"])),
-    lambda inner: (
-        st.lists(inner, max_size=4)
-        | st.dictionaries(st.text(alphabet=st.characters(exclude_categories=["Cs"])), inner, max_size=4)
-    ),
+    st.none() | st.booleans() | st.integers() | fractions | texts,
+    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(texts, inner, max_size=4),
     max_leaves=12,
 )
 
@@ -195,6 +183,4 @@ def test_what_is_written_is_read_back_as_the_same_value(value: Any) -> None:
 
 @given(st.from_regex(r"\A-?(0|[1-9][0-9]{0,30})(\.[0-9]{1,30})?([eE][+-]?[0-9]{1,3})?\Z"))
 def test_no_number_is_ever_rounded(text: str) -> None:
-    value = decode(text)
-
-    assert Decimal(repr(value) if isinstance(value, float) else value) == Decimal(text)
+    assert comparable(decode(text)) == Decimal(text)

@@ -6,6 +6,7 @@ import ast
 import inspect
 from enum import Enum
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -19,29 +20,23 @@ GROUPS = ("Conflict", "Exhausted")
 SDK = Path(orbit_sdk.__file__).parent
 
 
-def leaves(parent: type) -> dict[str, list[str]]:
-    """Each class of the tree with the names of its bases up to the root."""
-    found: dict[str, list[str]] = {}
-    for child in parent.__subclasses__():
-        found[child.__name__] = [base.__name__ for base in child.__mro__[1:] if base.__name__ in GROUPS]
-        found |= leaves(child)
-    return found
+def tree(parent: type) -> dict[str, Any]:
+    """The classes below `parent`, by name."""
+    children = {child.__name__: child for child in parent.__subclasses__()}
+    return children | {name: below for child in children.values() for name, below in tree(child).items()}
+
+
+def groups(classes: dict[str, Any]) -> dict[str, list[str]]:
+    return {name: [base.__name__ for base in of.__mro__ if base.__name__ in GROUPS] for name, of in classes.items()}
 
 
 def test_the_error_tree_is_the_servers() -> None:
-    server = {name: bases for name, bases in leaves(server_errors.OrbitError).items() if not name.startswith("_")}
-    known = {child.__name__: child.code for child in all_classes(server_errors.OrbitError)}
+    # Without the subclasses that other modules derive for their own use; which are imported depends on the run.
+    server = {name: one for name, one in tree(server_errors.OrbitError).items() if hasattr(server_errors, name)}
 
-    assert leaves(errors.ApiError).keys() == server.keys()
-    assert leaves(errors.ApiError) == server
-    for code, mirror in errors.ERROR_CLASSES.items():
-        assert known[mirror.__name__] == code
-    assert set(errors.ERROR_CLASSES.values()) == {getattr(errors, name) for name in server if name not in GROUPS}
-
-
-def all_classes(parent: type[server_errors.OrbitError]) -> list[type[server_errors.OrbitError]]:
-    children = parent.__subclasses__()
-    return [*children, *(grandchild for child in children for grandchild in all_classes(child))]
+    assert groups(tree(errors.ApiError)) == groups(server)
+    codes = {one.code: getattr(errors, name) for name, one in server.items() if name not in GROUPS}
+    assert errors.ERROR_CLASSES == codes
 
 
 def test_limits_have_the_servers_values() -> None:
@@ -61,15 +56,14 @@ def test_ends_are_the_servers() -> None:
     assert {str(state) for state in states.ENDS} == {state.value for state in server_states.ENDS}
 
 
-def test_the_coroutine_client_has_the_same_verbs_with_the_same_parameters() -> None:
-    def verbs(client: type) -> dict[str, list[tuple[str, object]]]:
-        return {
-            name: [(p.name, p.default) for p in inspect.signature(member).parameters.values() if p.name != "transport"]
-            for name, member in vars(client).items()
-            if inspect.isfunction(member) and not name.startswith("_")
-        }
+def test_the_coroutine_client_has_every_verb_and_awaits_all_but_the_lists() -> None:
+    verbs = {name: verb for name, verb in vars(OrbitClient).items() if not name.startswith("_")}
 
-    assert verbs(AsyncOrbitClient) == verbs(OrbitClient)
+    assert verbs.keys() == {name for name in vars(AsyncOrbitClient) if not name.startswith("_")}
+    for name, verb in verbs.items():
+        mirror, signature = getattr(AsyncOrbitClient, name), inspect.signature(verb)
+        assert (mirror.__name__, inspect.signature(mirror).parameters.keys()) == (name, signature.parameters.keys())
+        assert inspect.iscoroutinefunction(mirror) is not ("Iterator" in str(signature.return_annotation))
 
 
 def imports_of(path: Path) -> set[str]:

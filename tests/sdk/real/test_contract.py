@@ -22,10 +22,11 @@ from orbit_sdk import (
     QueueFull,
     RetryPolicy,
     RevisionConflict,
-    SubmitTask,
     TaskState,
 )
 from orbit_sdk.testing import InMemoryOrbit
+from tests.sdk.fake_api import a_task
+from tests.support.in_turn import in_turn
 
 NOWHERE = "f" * 32
 
@@ -50,10 +51,6 @@ def a_key() -> str:
     return f"contract-{secrets.token_hex(8)}"
 
 
-def a_task(queue: str, **changes: Any) -> SubmitTask:
-    return SubmitTask(**{"queue": queue, "handler": "contract.handler", "payload": {"n": 1}, **changes})
-
-
 def test_an_accepted_task_can_be_read(orbit: OrbitClient, queue: str) -> None:
     payload = {"n": 9007199254740993, "d": Decimal("0.1000000000000000055"), "list": [None, True, "ü😀"]}
     accepted = orbit.submit_task(a_key(), a_task(queue, payload=payload, priority=3, resource_key="disk"))
@@ -67,34 +64,29 @@ def test_an_accepted_task_can_be_read(orbit: OrbitClient, queue: str) -> None:
     assert abs(task.created_at - datetime.now(UTC)) < timedelta(minutes=1)
 
 
-@pytest.mark.parametrize(
-    "changes",
+SAFE_DEFAULTS = RetryPolicy.safe(3, initial_backoff_ms=1000, max_backoff_ms=60_000, multiplier=2)
+
+
+@in_turn(
+    ("one", "other"),
     [
-        {"priority": 0},
-        {"delay_ms": 0},
-        {"retry": RetryPolicy.never()},
-        {"retry": RetryPolicy(max_attempts=1)},
+        ({}, {"priority": 0}),
+        ({}, {"delay_ms": 0}),
+        ({}, {"retry": RetryPolicy.never()}),
+        ({}, {"retry": RetryPolicy(max_attempts=1)}),
+        ({"retry": RetryPolicy.safe()}, {"retry": SAFE_DEFAULTS}),
+        ({"payload": {"a": 1, "b": [{"c": 1, "d": 2}]}}, {"payload": {"b": [{"d": 2, "c": 1}], "a": 1}}),
     ],
 )
-def test_an_omitted_default_equals_the_default_written_out(
-    orbit: OrbitClient, queue: str, changes: dict[str, Any]
-) -> None:
+def test_the_same_content_written_another_way_is_the_same(orbit: OrbitClient, queue: str, one: Any, other: Any) -> None:
     key = a_key()
-    first = orbit.submit_task(key, a_task(queue))
-    second = orbit.submit_task(key, a_task(queue, **changes))
+    first = orbit.submit_task(key, a_task(queue, **one))
+    second = orbit.submit_task(key, a_task(queue, **other))
 
     assert (second.task_id, second.deduplicated) == (first.task_id, True)
 
 
-def test_defaults_of_a_safe_retry_may_be_written_out(orbit: OrbitClient, queue: str) -> None:
-    key = a_key()
-    orbit.submit_task(key, a_task(queue, retry=RetryPolicy.safe()))
-    policy = RetryPolicy.safe(3, initial_backoff_ms=1000, max_backoff_ms=60_000, multiplier=2)
-
-    assert orbit.submit_task(key, a_task(queue, retry=policy)).deduplicated
-
-
-@pytest.mark.parametrize(
+@in_turn(
     "changes",
     [
         {"payload": {"n": 2}},
@@ -107,9 +99,7 @@ def test_defaults_of_a_safe_retry_may_be_written_out(orbit: OrbitClient, queue: 
         {"retry": RetryPolicy.safe()},
     ],
 )
-def test_other_content_under_the_same_key_is_a_conflict(
-    orbit: OrbitClient, queue: str, changes: dict[str, Any]
-) -> None:
+def test_other_content_under_the_same_key_is_a_conflict(orbit: OrbitClient, queue: str, changes: Any) -> None:
     key = a_key()
     first = orbit.submit_task(key, a_task(queue))
 
@@ -119,14 +109,7 @@ def test_other_content_under_the_same_key_is_a_conflict(
     assert conflict.value.detail("task_id") == first.task_id
 
 
-def test_the_order_of_members_does_not_matter(orbit: OrbitClient, queue: str) -> None:
-    key = a_key()
-    orbit.submit_task(key, a_task(queue, payload={"a": 1, "b": [{"c": 1, "d": 2}]}))
-
-    assert orbit.submit_task(key, a_task(queue, payload={"b": [{"d": 2, "c": 1}], "a": 1})).deduplicated
-
-
-@pytest.mark.parametrize(
+@in_turn(
     "changes",
     [
         {"priority": 10},
@@ -146,7 +129,7 @@ def test_the_order_of_members_does_not_matter(orbit: OrbitClient, queue: str) ->
         {"retry": RetryPolicy(max_attempts=2)},
     ],
 )
-def test_what_breaks_a_rule_is_refused(orbit: OrbitClient, queue: str, changes: dict[str, Any]) -> None:
+def test_what_breaks_a_rule_is_refused(orbit: OrbitClient, queue: str, changes: Any) -> None:
     with pytest.raises(InvalidArgument):
         orbit.submit_task(a_key(), a_task(queue, **changes))
 
@@ -196,19 +179,12 @@ def test_each_item_of_a_batch_has_its_own_answer(orbit: OrbitClient, queue: str)
         assert receipts == [not first, True]
 
 
-def test_a_task_that_is_not_due_is_scheduled(orbit: OrbitClient, queue: str) -> None:
-    accepted = orbit.submit_task(a_key(), a_task(queue, delay_ms=60_000))
+def test_a_task_is_scheduled_until_it_is_due_and_a_time_in_the_past_means_now(orbit: OrbitClient, queue: str) -> None:
+    later = orbit.submit_task(a_key(), a_task(queue, delay_ms=60_000)).task
+    past = orbit.submit_task(a_key(), a_task(queue, available_at=datetime(2020, 1, 1, tzinfo=UTC))).task
 
-    assert accepted.task is not None
-    assert accepted.task.state is TaskState.SCHEDULED
-
-
-def test_a_time_in_the_past_means_now(orbit: OrbitClient, queue: str) -> None:
-    accepted = orbit.submit_task(a_key(), a_task(queue, available_at=datetime(2020, 1, 1, tzinfo=UTC)))
-
-    assert accepted.task is not None
-    assert accepted.task.state is TaskState.READY
-    assert accepted.task.available_at.year > 2020
+    assert (later.state, past.state) == (TaskState.SCHEDULED, TaskState.READY)
+    assert past.available_at.year > 2020
 
 
 def test_cancelling_is_guarded_and_repeatable(orbit: OrbitClient, queue: str) -> None:
@@ -242,7 +218,6 @@ def test_a_task_is_replayed_once(orbit: OrbitClient, queue: str) -> None:
     new = orbit.replay_task(key, accepted.task_id)
     again = orbit.replay_task(key, accepted.task_id)
 
-    assert new.task is not None
     assert (new.task.replayed_from, new.task.priority, new.task.state) == (accepted.task_id, 4, TaskState.READY)
     assert (again.task_id, again.deduplicated) == (new.task_id, True)
     assert orbit.get_task(accepted.task_id).replayed_as == new.task_id
@@ -266,12 +241,9 @@ def test_events_tell_what_happened(orbit: OrbitClient, queue: str) -> None:
     accepted = orbit.submit_task(a_key(), a_task(queue))
     orbit.cancel_task(accepted.task_id, "1")
 
-    events = list(orbit.task_events(accepted.task_id))
+    events = [(event.type, event.state, event.revision) for event in orbit.task_events(accepted.task_id)]
 
-    assert [(event.type, event.state, event.revision) for event in events] == [
-        ("ACCEPTED", "READY", "1"),
-        ("CANCELED", "CANCELED", "2"),
-    ]
+    assert events == [("ACCEPTED", "READY", "1"), ("CANCELED", "CANCELED", "2")]
 
 
 def test_queues_are_made_changed_paused_and_counted(orbit: OrbitClient, queue: str) -> None:

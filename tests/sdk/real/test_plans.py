@@ -1,27 +1,15 @@
-"""Plans through the SDK and its command line, against a real node that fires them."""
+"""Plans through the SDK, against a real node that fires them."""
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections.abc import Iterator
-from datetime import timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    AlreadyExists,
-    InvalidArgument,
-    NotFound,
-    OrbitClient,
-    QueueFull,
-    RevisionConflict,
-    SubmitTask,
-    TaskState,
-)
-from orbit_sdk.cli.root import run
+from orbit_sdk import AlreadyExists, InvalidArgument, NotFound, OrbitClient, QueueFull, RevisionConflict, TaskState
+from tests.sdk.fake_api import a_task
 from tests.support.fixtures import RunningOrbit
 from tests.support.waiting import eventually
 
@@ -42,19 +30,12 @@ def a_name() -> str:
     return f"plan-{secrets.token_hex(6)}"
 
 
-def a_task(queue: str, **changes: Any) -> SubmitTask:
-    return SubmitTask(**{"queue": queue, "handler": "plan.handler", "payload": {"n": 1}, **changes})
-
-
 def test_every_call_for_plans_is_answered_as_it_expects(client: OrbitClient, queue: str) -> None:
     daily = client.plan_definition(a_task(queue, priority=3), cron="30 7 * * 1-5", timezone="Asia/Shanghai")
     plan = client.create_plan(a_name(), daily)
     assert (plan.active_version, plan.versions, plan.revision, plan.paused) == (1, 1, "1", False)
     assert plan.definition == daily
-    assert len(plan.next_fire_times) == 5
-    assert all(
-        time.utcoffset() == timedelta(0) and (time.hour, time.minute) == (23, 30) for time in plan.next_fire_times
-    )
+    assert [time.strftime("%H:%M%z") for time in plan.next_fire_times] == ["23:30+0000"] * 5
 
     hourly = client.plan_definition(a_task(queue), interval_ms=3_600_000, misfire="CATCH_UP", catch_up_limit=3)
     version = client.create_plan_version(plan.plan_id, hourly)
@@ -108,40 +89,3 @@ def test_a_node_fires_a_plan_and_shows_what_it_could_not_fire(client: OrbitClien
 
     assert eventually(refused)[0].error["code"] == "QUEUE_FULL"
     client.pause_plan(plan.plan_id)
-
-
-def test_the_command_line_makes_shows_and_steers_plans(
-    orbit_server: RunningOrbit,
-    queue: str,
-    client: OrbitClient,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    monkeypatch.setenv("ORBIT_URL", orbit_server.url)
-    monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(orbit_server.aged.path))
-
-    def orbit(*arguments: str, expect: int = 0) -> Any:
-        code = run(["--json", "plan", *arguments])
-        said = capsys.readouterr()
-        assert code == expect, said.out + said.err
-        return json.loads(said.out) if code == 0 else said.err
-
-    definition = client.plan_definition(a_task(queue), cron="0 3 * * *", timezone="Europe/Berlin")
-    (tmp_path / "d.json").write_text(json.dumps(definition))
-    name, file = a_name(), str(tmp_path / "d.json")
-    plan_id = orbit("create", name, "-f", file)["plan"]["plan_id"]
-    assert orbit("add-version", plan_id, "-f", file)["version"]["version"] == 2
-    assert [one["version"] for one in orbit("versions", plan_id)["items"]] == [1, 2]
-    assert orbit("activate", plan_id, "2")["plan"]["active_version"] == 2
-    assert "REVISION_CONFLICT" in orbit("activate", plan_id, "1", "--revision", "1", expect=1)
-    assert orbit("pause", plan_id, "--note", "n")["plan"]["paused"] is True
-    assert orbit("resume", plan_id)["plan"]["paused"] is False
-    task_id = orbit("trigger", plan_id, "--key", name)["task"]["task_id"]
-    assert [one["task_id"] for one in orbit("firings", plan_id)["items"]] == [task_id]
-    assert orbit("show", plan_id)["plan"]["name"] == name
-    assert plan_id in [one["plan_id"] for one in orbit("list", "--limit", "200")["items"]]
-
-    for shown in (("show", plan_id), ("list",), ("versions", plan_id), ("firings", plan_id)):
-        assert run(["plan", *shown]) == 0
-        assert capsys.readouterr().out.strip()

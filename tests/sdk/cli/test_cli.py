@@ -23,6 +23,7 @@ from tests.sdk.fake_api import (
     accepted_object,
     batch_item,
     failure,
+    plan_object,
     queue_object,
     receipt_object,
     stats_object,
@@ -242,7 +243,7 @@ def test_wrong_usage_is_2_and_sends_nothing(api: FakeApi, orbit: Orbit, line: st
     assert complaint in done.err
 
 
-# -- task
+# -- task, plan
 
 
 @pytest.mark.parametrize(
@@ -272,6 +273,12 @@ def test_cancel_looks_for_the_revision_unless_it_is_given(api: FakeApi, orbit: O
     assert api.seen[2].json == {"revision": "7"}
     assert "asked to stop" in first.out
     assert "CANCELED" in second.out
+
+
+def test_a_paused_plan_has_a_cell_for_its_next_firing_too(api: FakeApi, orbit: Orbit) -> None:
+    api.page(plan_object(paused=True, next_fire_times=[]))
+
+    assert orbit("plan list").out.splitlines()[1].split("\t") == [OTHER, "nightly", "1", "yes", "-"]
 
 
 # -- dlq

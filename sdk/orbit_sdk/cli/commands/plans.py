@@ -39,10 +39,10 @@ def _show(plan: Plan) -> None:
 @app.command("list")
 def list_(limit: Limit = 50, cursor: str | None = None) -> None:
     """One page of plans."""
-    rows = [
-        (plan.plan_id, plan.name, plan.active_version, "yes" if plan.paused else "no", *plan.next_fire_times[:1])
-        for plan in session.one_page.list_plans(page_size=limit, cursor=cursor)
-    ]
+    rows = []
+    for plan in session.one_page.list_plans(page_size=limit, cursor=cursor):
+        next_time = plan.next_fire_times[0] if plan.next_fire_times else None
+        rows.append((plan.plan_id, plan.name, plan.active_version, "yes" if plan.paused else "no", next_time))
     session.show_page(("plan", "name", "version", "paused", "next"), rows)
 
 

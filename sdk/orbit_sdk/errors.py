@@ -1,4 +1,4 @@
-"""The errors of the SDK. The branch below `ApiError` mirrors the server's tree; a test compares them.
+"""The errors of the SDK. The classes below `ApiError` mirror the server's; a test compares them.
 
     OrbitError
     ├── ConfigError                    this program is set up wrongly; nothing was sent

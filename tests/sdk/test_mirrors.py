@@ -16,7 +16,6 @@ from tasks_app import errors as server_errors
 from tasks_app import limits as server_limits
 from tasks_app import states as server_states
 
-GROUPS = ("Conflict", "Exhausted")
 SDK = Path(orbit_sdk.__file__).parent
 
 
@@ -26,17 +25,16 @@ def tree(parent: type) -> dict[str, Any]:
     return children | {name: below for child in children.values() for name, below in tree(child).items()}
 
 
-def groups(classes: dict[str, Any]) -> dict[str, list[str]]:
-    return {name: [base.__name__ for base in of.__mro__ if base.__name__ in GROUPS] for name, of in classes.items()}
-
-
 def test_the_error_tree_is_the_servers() -> None:
     # Without the subclasses that other modules derive for their own use; which are imported depends on the run.
     server = {name: one for name, one in tree(server_errors.OrbitError).items() if hasattr(server_errors, name)}
+    codes = {one.code: getattr(errors, name) for name, one in server.items() if name != "Exhausted"}
 
-    assert groups(tree(errors.ApiError)) == groups(server)
-    codes = {one.code: getattr(errors, name) for name, one in server.items() if name not in GROUPS}
     assert errors.ERROR_CLASSES == codes
+    assert tree(errors.ApiError).keys() == {*server, "Conflict"}
+    assert tree(errors.Exhausted).keys() == tree(server_errors.Exhausted).keys()
+    conflicts = {"IdempotencyConflict", "RevisionConflict", "FailedPrecondition", "AlreadyExists"}
+    assert tree(errors.Conflict).keys() == conflicts  # a group of the SDK alone
 
 
 def test_limits_have_the_servers_values() -> None:

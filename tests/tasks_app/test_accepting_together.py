@@ -60,7 +60,7 @@ class Twin:
         self.tenant = tenant = make_tenant(policy=policy, default_priority=0 if policy == "AGED" else -2)
         self.queues = [tenant.queue_id, tenant.queue(max_unfinished=3), tenant.queue(max_unfinished=0), "0" * 32]
         self.parent = f.running(tenant, priority=4)
-        f.set_quotas(tenant, max_unfinished=9)
+        f.set_quotas(tenant, max_unfinished=5)
 
     def submission(self, wanted: dict[str, Any]) -> Submission:
         fields = dict(wanted)

@@ -13,7 +13,6 @@ import re
 import signal
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 import httpx2
@@ -204,16 +203,14 @@ def test_killed_at_every_commit_boundary_nothing_is_doubled_revived_or_acknowled
 ):
     play = Play(world)
     with Receiver() as webhook:
-        server = start_crashing(world, [fault for fault, _ in STORIES[story]], ORBIT_NOTIFY_URL=webhook.url)
-        for play.gid, (_fault, lead) in enumerate(STORIES[story], start=1):
+        for play.gid, (fault, lead) in enumerate(STORIES[story], start=1):
+            server = start(world, fault, wait=lead is not None, ORBIT_NOTIFY_URL=webhook.url)
             if lead is not None:
-                eventually(lambda: server.readiness() == 200 or len(deaths(server)) == play.gid, 120)
                 with contextlib.suppress(httpx2.HTTPError, AssertionError, OSError):
                     lead(play)
-            assert_killed(server, times=play.gid)
+            assert_killed(server, fault)
             world.assert_sound()
-            server.signal(signal.SIGUSR1)
-        eventually(server.is_ready_or_dead, 120)
+        start(world, ORBIT_NOTIFY_URL=webhook.url)
         bring_to_rest(play)
         world.assert_sound()
         assert_notified_after_all(world, webhook)
@@ -227,20 +224,17 @@ def weekly_limit(world: World) -> Iterator[None]:
     world.outside.rows("UPDATE orbit_namespace SET weekly_limit = NULL WHERE name = 'lifecycle'")
 
 
-def start_crashing(world: World, faults: list[str], **settings: str) -> ServerProcess:
-    points = " ".join(f"{name}:kill:{passing or 1}" for name, _, passing in (one.partition(":") for one in faults))
-    program = (str(Path(__file__).with_name("crashing_node.py")),)
-    return world.start(program=program, wait=False, CRASH_POINTS=points, ORBIT_NODE_ID="the-node", **settings)
+def start(world: World, fault: str = "", **options: Any) -> ServerProcess:
+    if fault:
+        name, _, passing = fault.partition(":")
+        options["ORBIT_TEST_FAULT_POINT"] = f"{name}:kill:{passing or 1}"
+    return world.start(ORBIT_NODE_ID="the-node", **options)
 
 
-def deaths(server: ServerProcess) -> list[int]:
-    return [line["life_ended"] for line in server.log_events() if "life_ended" in line] if server.log.exists() else []
-
-
-def assert_killed(server: ServerProcess, *, times: int) -> None:
+def assert_killed(server: ServerProcess, fault: str) -> None:
     """The armed point was passed: the process killed itself."""
-    eventually(lambda: len(deaths(server)) == times, describe=lambda: (times, server.log_tail(5)))
-    assert deaths(server)[-1] == -signal.SIGKILL, server.log_tail()
+    status = eventually(lambda: server.process.poll(), describe=lambda: (fault, server.log_tail(5)))
+    assert status == -signal.SIGKILL, f"{fault}: {status}\n{server.log_tail()}"
 
 
 def bring_to_rest(play: Play) -> None:
@@ -296,14 +290,13 @@ def assert_notified_after_all(world: World, webhook: Receiver) -> None:
 
 @pytest.mark.slow
 def test_a_delete_whose_confirmation_dies_with_the_node_is_confirmed_again(world: World):
-    play, server = Play(world, gid=1), start_crashing(world, ["lifecycle.report.before_commit:2"])
-    eventually(server.is_ready_or_dead, 120)
+    play, fault = Play(world, gid=1), "lifecycle.report.before_commit:2"
+    server = start(world, fault)
     play.confirm()
-    assert_killed(server, times=1)
+    assert_killed(server, fault)
     assert world.outside.states() == {1: "DELETE_PENDING"}
     assert "gone-1" not in play.nodes["node-1"].acknowledged()
-    server.signal(signal.SIGUSR1)
-    eventually(server.is_ready_or_dead, 120)
+    start(world)
     play.node().ack("gone-1")  # it keeps what was not acknowledged, and sends it again
     assert world.outside.states() == {1: "DELETED"}
     world.assert_sound()

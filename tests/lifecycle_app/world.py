@@ -70,10 +70,14 @@ class World(Operations):
 
     def start(self, *, roles: str = "", node_port: int = 0, wait: bool = True, **options: Any) -> ServerProcess:
         """Starts an Orbit node, with all roles unless some are named; `options` are those of `ServerProcess`."""
+        node_port = node_port or self.node_port
+        while (port := free_port()) == node_port:  # which is free too until the node listens there
+            continue
         server = ServerProcess(
             self.database_url,
+            port=port,
             arguments=("--roles", roles) if roles else (),
-            ORBIT_NODE_ADDR=f"127.0.0.1:{node_port or self.node_port}",
+            ORBIT_NODE_ADDR=f"127.0.0.1:{node_port}",
             ORBIT_UPSTREAM_URL=self.upstream.adapter.url,
             **options,
         )

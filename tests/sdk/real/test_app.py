@@ -66,6 +66,35 @@ def test_the_most_urgent_runs_first_across_queues_and_children_inherit(app: App)
     assert order == [("mail", 9), ("bulk", 9), ("mail", 5), ("bulk", 0), ("bulk", -4)]
 
 
+def test_each_layer_of_priority_decides_on_a_real_node(app: App) -> None:
+    """Call > task > `QueueConfig.default_priority` > `Config.default_priority` > Orbit's own default."""
+    bulk = app.config.default_queue
+    email = bulk.replace("bulk", "email")
+    app.ensure_queues()
+    configured = App(Config(credentials=app.credentials, default_queue=email, default_priority=2), client=app.client)
+
+    @app.task(name="plain", queue=email)
+    def plain() -> None: ...
+
+    @app.task(name="of-the-task", priority=1)
+    def of_the_task() -> None: ...
+
+    @app.task(name="of-the-queue")
+    def of_the_queue() -> None: ...
+
+    @configured.task(name="of-the-configuration")
+    def of_the_configuration() -> None: ...
+
+    sent = [
+        of_the_task.delay(priority=7),
+        of_the_task.delay(),
+        of_the_queue.delay(),
+        of_the_configuration.delay(),
+        plain.delay(),
+    ]
+    assert [handle.task().priority for handle in sent] == [7, 1, -4, 2, 0]
+
+
 def test_a_handle_cancels_what_runs(app: App) -> None:
     running = threading.Event()
 

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import re
 import signal
+from subprocess import TimeoutExpired
+
+import pytest
 
 from tests.orbit_project.serving.conftest import StartNode, head
 from tests.orbit_project.serving.test_websockets import opened, read_close
@@ -57,6 +60,8 @@ def test_part_that_is_not_drained_holds_the_exit_up_until_a_second_signal(start_
     node = start_node(drain=600, is_drained=False)
     node.terminate()
     eventually(lambda: node.get("/readyz").status == 503)
+    with pytest.raises(TimeoutExpired):
+        node.process.wait(1)
     assert "drain ended" not in node.log
     node.process.send_signal(signal.SIGINT)
     assert node.process.wait(20) == 0

@@ -25,7 +25,6 @@ PURE = (
     "tasks_app/endings.py",
     "workers_app/claiming/scheduler.py",
     "workers_app/claiming/tier_shares.py",
-    "tasks_app/yielding.py",
     "workers_app/protocol",
     "lifecycle_app/node_protocol/frames.py",
     "lifecycle_app/node_protocol/messages.py",

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.yielding import Reservation, free_urgent_slots, reservations_that_give_way
+from tasks_app.domain.tasks.yields import choose
 
 
-def reserved(*priorities: int, yieldable: bool = True, yields: int = 0, first: int = 1) -> list[Reservation]:
+class Reservation(NamedTuple):
+    attempt_id: str
+    priority: int
+    yieldable: bool = True
+
+
+def reserved(*priorities: int) -> list[Reservation]:
     """Reservations `r1`, `r2`, … in the order of their claims."""
-    return [
-        Reservation(f"r{number}", priority, claimed_order=number, yieldable=yieldable, yields=yields)
-        for number, priority in enumerate(priorities, start=first)
-    ]
+    return [Reservation(f"r{number}", priority) for number, priority in enumerate(priorities, start=1)]
 
 
 def give_way(held: list[Reservation], urgent: list[int], *, delta: int = 1, urgent_slots: int | None = None):
-    yields = reservations_that_give_way(
-        held, urgent_priorities=urgent, yield_min_delta=delta, max_yields=100, free_urgent_slots=urgent_slots
-    )
-    return [one.attempt_id for one in yields]
+    return [one.attempt_id for one in choose(held, urgent, min_delta=delta, free_urgent_slots=urgent_slots)]
 
 
 @pytest.mark.parametrize(
@@ -59,21 +61,7 @@ def test_yield_min_delta_is_the_least_difference(delta: int, urgent: int, going:
 
 
 def test_an_unyieldable_reservation_is_protected() -> None:
-    held = reserved(-9, yieldable=False) + reserved(0, first=2)
-    assert give_way(held, [9, 9]) == ["r2"]
-    assert give_way(reserved(-9, yieldable=False), [9]) == []
-
-
-@pytest.mark.parametrize(
-    ("yields", "max_yields", "yieldable_afterwards"),
-    [(0, 100, True), (98, 100, True), (99, 100, False), (0, 1, False), (0, 2, True)],
-)
-def test_at_the_last_yield_allowed_the_task_becomes_unyieldable(
-    yields: int, max_yields: int, yieldable_afterwards: bool
-):
-    held = reserved(0, yields=yields)
-    (gone,) = reservations_that_give_way(held, urgent_priorities=[1], yield_min_delta=1, max_yields=max_yields)
-    assert (gone.yields, gone.yieldable) == (yields + 1, yieldable_afterwards)
+    assert give_way([Reservation("kept", -9, yieldable=False), *reserved(0)], [9, 9]) == ["r1"]
 
 
 @pytest.mark.parametrize(
@@ -96,11 +84,8 @@ def test_urgent_slots_bound_what_can_be_seated(
 
 
 priorities = st.integers(-9, 9)
-held_ones = st.lists(st.tuples(priorities, st.booleans(), st.integers(0, 4)), max_size=8).map(
-    lambda rows: [
-        Reservation(f"r{number}", priority, number, yieldable, yields)
-        for number, (priority, yieldable, yields) in enumerate(rows)
-    ]
+held_ones = st.lists(st.tuples(priorities, st.booleans()), max_size=8).map(
+    lambda rows: [Reservation(f"r{number}", *row) for number, row in enumerate(rows)]
 )
 
 
@@ -133,7 +118,7 @@ def test_every_yield_seats_one_task_that_is_more_urgent_by_the_delta(
     for gone in going:
         for kept in staying:
             if slots is None or (gone.priority > 0) == (kept.priority > 0):
-                assert (gone.priority, -gone.claimed_order) < (kept.priority, -kept.claimed_order)
+                assert (gone.priority, -held.index(gone)) < (kept.priority, -held.index(kept))
 
 
 @given(held=held_ones, urgent=st.lists(priorities, max_size=8), delta=st.integers(1, 5))
@@ -155,15 +140,5 @@ def test_a_session_that_has_yielded_and_been_seated_yields_no_further(
     seated = sorted(urgent, reverse=True)[: len(going)]
     remaining = sorted(urgent, reverse=True)[len(going) :] + [one.priority for one in held if one.attempt_id in going]
     now_held = [one for one in held if one.attempt_id not in going]
-    now_held += [Reservation(f"s{n}", priority, 100 + n, True, 0) for n, priority in enumerate(seated)]
+    now_held += [Reservation(f"s{n}", priority) for n, priority in enumerate(seated)]
     assert give_way(now_held, remaining, delta=delta) == []
-
-
-@pytest.mark.parametrize(
-    ("capacity", "reserved_slots", "urgent_held", "free"),
-    [(8, 0, 0, 8), (8, 2, 0, 6), (8, 2, 5, 1), (8, 2, 6, 0), (8, 2, 7, 0), (4, 7, 0, 0), (0, 0, 0, 0), (8, 7, 0, 1)],
-)
-def test_urgent_tasks_hold_at_most_capacity_less_the_normal_reserved_slots(
-    capacity: int, reserved_slots: int, urgent_held: int, free: int
-) -> None:
-    assert free_urgent_slots(capacity=capacity, normal_reserved_slots=reserved_slots, urgent_held=urgent_held) == free

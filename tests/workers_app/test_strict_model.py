@@ -25,7 +25,6 @@ from tasks_app.endings import Report
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
 from tasks_app.transactions import reading
-from tasks_app.yielding import Reservation, reservations_that_give_way
 from tests.support.fixtures import empty_tables
 from tests.tasks_app import books
 from tests.tasks_app import factories as f
@@ -60,7 +59,7 @@ def profile(*, examples: int, steps: int, long_examples: int) -> settings:
 
 
 class PureDriver:
-    """A namespace in memory that decides with `tier_shares` and `yielding`, as a node does with rows."""
+    """A namespace in memory that decides with `tier_shares` and `yields.choose`, as a node does with rows."""
 
     def __init__(self, weights: Sequence[int]) -> None:
         self.rows: dict[str, ModelTask] = {}
@@ -127,20 +126,12 @@ class PureDriver:
 
     def give_way(self, session: ModelSession, believed: Sequence[ModelTask], free_urgent: int | None) -> list[str]:
         present = [self.rows[task.task_id] for task in believed if self.rows[task.task_id].state == "reserved"]
-        gone = reservations_that_give_way(
-            [
-                Reservation(row.task_id, row.priority, order, yieldable=row.yieldable, yields=row.yields)
-                for order, row in enumerate(present)
-            ],
-            urgent_priorities=[row.priority for row in self._claimable(session)],
-            yield_min_delta=MIN_DELTA,
-            max_yields=MAX_YIELDS,
-            free_urgent_slots=free_urgent,
-        )
-        for one in gone:
-            row = self.rows[one.attempt_id]
-            row.state, row.delayed, row.yields, row.yieldable = "waiting", True, one.yields, one.yieldable
-        return [one.attempt_id for one in gone]
+        waiting = [row.priority for row in self._claimable(session)]
+        gone = yields.choose(present, waiting, min_delta=MIN_DELTA, free_urgent_slots=free_urgent)
+        for row in gone:
+            row.state, row.delayed, row.yields = "waiting", True, row.yields + 1
+            row.yieldable = row.yields < MAX_YIELDS
+        return [row.task_id for row in gone]
 
     def end_delay(self, task_id: str) -> None:
         self.rows[task_id].delayed = False

@@ -23,7 +23,6 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
 from tasks_app.states import Policy
-from tasks_app.yielding import free_urgent_slots
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Dispatcher
@@ -322,9 +321,7 @@ class WorkerConnection:
         """What `normal_reserved_slots` leaves for priorities above 0; None where it reserves nothing."""
         if not self._normal_reserved_slots:
             return None
-        return free_urgent_slots(
-            capacity=self.capacity, normal_reserved_slots=self._normal_reserved_slots, urgent_held=self.held.urgent
-        )
+        return max(0, self.capacity - self._normal_reserved_slots - self.held.urgent)
 
     @property
     def starts_at_once(self) -> Starter | None:

@@ -1,7 +1,7 @@
 """Takes unstarted reservations back from a worker so that more urgent tasks can run.
 
-`tasks_app/yielding.py` decides which. What has started is never touched: a concurrent `start` wins or loses the lock on
-the row. A yielded task keeps its place in the queue, is claimable again after a short delay, and counts no attempt.
+What has started is never touched: a concurrent `start` wins or loses the lock on the row. A yielded task keeps its
+place in the queue, is claimable again after a short delay, and counts no attempt.
 """
 
 from __future__ import annotations
@@ -15,13 +15,12 @@ from tasks_app import faults, telemetry
 from tasks_app.attempt_items import Held
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.claims import Candidate, ClaimOrder, claimable
-from tasks_app.domain.tasks.rows import lock
+from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.states import EventType, Lane, TaskState
 from tasks_app.transactions import Tx, unit
-from tasks_app.yielding import Reservation, reservations_that_give_way
 
 
 def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slots: int | None) -> list[Held]:
@@ -43,39 +42,58 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
     # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.
     rows = lock(tx, [held.task_id for held in reservations])
     unstarted = {
-        held.attempt_id: held
+        held.task_id: held
         for held in reservations
         if held.task_id in rows and rows[held.task_id].is_held_by(held, TaskState.RESERVED)
     }
-    present = []
-    for number, held in enumerate(unstarted.values()):
-        row = rows[held.task_id]
-        present.append(Reservation(held.attempt_id, row.priority, number, row.yieldable, row.yields))
+    present = [rows[task_id] for task_id in unstarted]
+    for row in present:
         # A reservation that goes back leaves its place in its own queue, which another task of that queue may take.
         if row.queue_id in room:
             room[row.queue_id] += 1
+    urgent = _seatable(tx, candidates, room)
+    chosen = choose(present, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
     ledger = Ledger(tx)
-    chosen = reservations_that_give_way(
-        present,
-        urgent_priorities=_seatable(tx, candidates, room),
-        yield_min_delta=settings.ORBIT.yield_min_delta,
-        max_yields=settings.ORBIT.max_yields,
-        free_urgent_slots=free_urgent_slots,
-    )
-    for one in chosen:
+    for row in chosen:
         delay_ms = settings.ORBIT.yield_delay_ms * random.uniform(1 - YIELD_JITTER_RATIO, 1 + YIELD_JITTER_RATIO)  # noqa: S311
         changes = {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + round(delay_ms * US_PER_MS)}
-        changes |= {"yields": one.yields, "yieldable": one.yieldable}
-        row = rows[unstarted[one.attempt_id].task_id]
-        ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": one.yields}, changes=changes)
+        changes |= {"yields": row.yields + 1, "yieldable": row.yields + 1 < settings.ORBIT.max_yields}
+        ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": changes["yields"]}, changes=changes)
     ledger.flush()
     tx.after_commit(lambda: telemetry.YIELDS.inc(len(chosen)))
     faults.point("yield.before_commit")
-    return [unstarted[one.attempt_id] for one in chosen]
+    return [unstarted[row.task_id] for row in chosen]
+
+
+def choose(
+    reserved: Sequence[TaskRow], priorities: Sequence[int], *, min_delta: int, free_urgent_slots: int | None
+) -> list[TaskRow]:
+    """Which of `reserved`, given in the order of their claims, make room for waiting tasks of these `priorities`.
+
+    One reservation goes for each task that is more urgent than it by `min_delta`: the most urgent task takes the place
+    of the lowest priority, and among equals that of the newest claim. A task that has yielded too often stays.
+
+    `free_urgent_slots` is what `normal_reserved_slots` leaves for priorities above 0 (None: no such bound). Where none
+    is left, a task above 0 can only take the place of another above 0.
+    """
+    # Sorted so that the next one to go is at the end.
+    candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
+    normal = [row for row in candidates if row.priority <= 0]
+    urgent = [row for row in candidates if row.priority > 0]
+    chosen: list[TaskRow] = []
+    for priority in sorted(priorities, reverse=True):
+        may_take_normal = priority <= 0 or free_urgent_slots is None or free_urgent_slots > 0
+        pool = normal if may_take_normal and normal else urgent
+        if not pool or priority - pool[-1].priority < min_delta:
+            continue
+        if pool is normal and priority > 0 and free_urgent_slots is not None:
+            free_urgent_slots -= 1
+        chosen.append(pool.pop())
+    return chosen
 
 
 def _seatable(tx: Tx, candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
-    """The priorities of those that could be reserved together, most urgent first.
+    """The priorities of those that could be reserved together.
 
     Five tasks of a queue that may run one more, or of one resource key, make one reservation give way and not five.
     """
@@ -90,4 +108,4 @@ def _seatable(tx: Tx, candidates: Sequence[Candidate], room: dict[str, int]) -> 
         if resource_ref is not None:
             free[resource_ref] -= 1
         seated.append(-candidate.tier)
-    return sorted(seated, reverse=True)
+    return seated

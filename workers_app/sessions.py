@@ -15,7 +15,7 @@ from django.db.models import F
 
 from tasks_app import dialect, ids
 from tasks_app.attempt_items import Claimant, Held
-from tasks_app.domain.tasks.releases import release_in
+from tasks_app.domain.tasks.attempts import release_in
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.submission import handler_refs
 from tasks_app.domain.tenants.credentials import Principal, principal_again

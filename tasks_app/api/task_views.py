@@ -25,8 +25,8 @@ from tasks_app.domain.tasks import (
     children,
     reads,
     reconciliation,
-    recorded_steps,
     signals,
+    steps,
     waiting,
 )
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
@@ -201,7 +201,7 @@ class TaskSteps(Endpoint):
         answers={200: Returns(shown(items=listed(ref("Step"))), "The steps, perhaps none.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
-        return self.answer({"items": [step_document(step) for step in recorded_steps.of_task(self.principal, task_id)]})
+        return self.answer({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
 
 
 class TaskCancel(TaskEndpoint):

@@ -251,7 +251,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "the next attempt is not told what was done",
                 "its work was done [2-9]+ times|failed with",
-                f"{TASKS}/recorded_steps.py",
+                f"{TASKS}/steps.py",
                 "    found: dict[str, tuple",
                 "    return {}\n    found: dict[str, tuple",
             ),

@@ -37,7 +37,6 @@ from tasks_app.domain.tasks import (
     cancellation,
     claims,
     reconciliation,
-    releases,
     signals,
     steps,
     submission,
@@ -416,7 +415,7 @@ def signal(tenant: Tenant, task: Task, name: str, payload: str = "null", *, key:
 
 
 def release(*offers: Offer) -> list[Result]:
-    return releases.release([held(offer) for offer in offers])
+    return attempts.release([held(offer) for offer in offers])
 
 
 def lose(offer: Offer) -> None:

@@ -12,7 +12,7 @@ from django.conf import settings
 from django.db import connection
 
 from tasks_app.attempt_items import Answer, FinishItem, RenewItem, StartItem
-from tasks_app.domain.tasks import attempts, releases
+from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.endings import Report
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
@@ -293,7 +293,7 @@ def test_whoever_does_not_hold_this_very_attempt_is_refused_and_changes_nothing(
         for stale in STALE:
             results = attempts.renew([RenewItem(f.held(running, **stale))])
             results += attempts.finish([FinishItem(f.held(running, **stale), Report.SUCCEEDED)])
-            results += releases.release([f.held(reserved, **stale)])
+            results += attempts.release([f.held(reserved, **stale)])
             assert [result.answer for result in results] == [Answer.LOST] * 3, stale
 
 

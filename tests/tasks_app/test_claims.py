@@ -12,7 +12,7 @@ from django.conf import settings
 
 from tasks_app.attempt_items import Answer
 from tasks_app.domain.operations import checks
-from tasks_app.domain.tasks import claims, releases
+from tasks_app.domain.tasks import attempts, claims
 from tasks_app.domain.tasks.claims import EmptyReason, Offer
 from tasks_app.endings import Report
 from tasks_app.states import TaskState
@@ -405,12 +405,12 @@ def test_a_claim_starts_nothing_for_a_credential_that_was_revoked(tenant: Tenant
 def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant):
     f.submit(tenant, retry=f.SAFE)
     offer = f.claim_one(tenant, starter=f.starter(tenant))
-    assert releases.release([f.held(offer, unsent=True)])[0].answer is Answer.RELEASED
+    assert attempts.release([f.held(offer, unsent=True)])[0].answer is Answer.RELEASED
     assert (f.row(offer).attempts, f.finish(offer).answer) == (0, Answer.LOST)
     assert f.claim_one(tenant).task.fencing_token == offer.task.fencing_token + 1
 
 
 def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant, running: Offer):
     f.cancel(tenant, running)
-    releases.release([f.held(running, unsent=True)])
+    attempts.release([f.held(running, unsent=True)])
     assert f.state(running) is TaskState.CANCELED

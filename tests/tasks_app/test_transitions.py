@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import releases
+from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
@@ -48,7 +48,7 @@ VERBS: dict[str, Callable[[Tenant, Any], object]] = {
     "is claimed": lambda tenant, task: f.claim_one(tenant),
     "is claimed too late": lambda tenant, task: (f.pass_deadline(task), f.claim(tenant)),
     "is started by its claim": lambda tenant, task: f.claim_one(tenant, starter=f.starter(tenant)),
-    "was never sent": lambda tenant, task: releases.release([f.held(task, unsent=True)]),
+    "was never sent": lambda tenant, task: attempts.release([f.held(task, unsent=True)]),
     "is released": lambda tenant, task: f.release(task),
     "loses its lease": lambda tenant, task: f.lose(task),
     "is started": f.start,

@@ -19,7 +19,7 @@ from typing import Generic, TypeVar
 from django.db import Error, OperationalError
 
 from tasks_app.attempt_items import UNKNOWN_TASK, Answer, FinishItem, Held, Item, RenewItem, Result, StartItem, StepItem
-from tasks_app.domain.tasks import attempts, releases, steps
+from tasks_app.domain.tasks import attempts, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.group_commit import Gatherer, Unit, in_thread
@@ -124,4 +124,4 @@ def _with_tasks(items: Sequence[T]) -> Sequence[T]:
 
 
 def _release(items: Sequence[Item]) -> Sequence[Result]:
-    return releases.release([item.held for item in items], wait=False)
+    return attempts.release([item.held for item in items], wait=False)

@@ -1,4 +1,4 @@
-"""Starts, renews and finishes attempts on behalf of workers.
+"""Starts, renews, finishes and releases attempts on behalf of workers.
 
 Each item is checked against the attempt id and fencing token in the locked row of its task, so an older token is
 refused however late it arrives. The items of one call share a transaction, and a bad item never affects the others.
@@ -18,9 +18,9 @@ from typing import Any
 from django.conf import settings
 
 from tasks_app import dialect, faults, ids, tallies, telemetry
-from tasks_app.attempt_items import Answer, FinishItem, RenewItem, Result, Starter, StartItem, error_json
+from tasks_app.attempt_items import Answer, FinishItem, Held, RenewItem, Result, Starter, StartItem, error_json
 from tasks_app.domain.limits.quotas import StartBudget, spend_statement
-from tasks_app.domain.tasks import recorded_steps, waits
+from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
@@ -104,12 +104,12 @@ class _Starts:
             for item in items
             if item.starter.knows_steps and (row := self._tasks.rows.get(item.held.task_id)) is not None and row.steps
         }
-        too_long = recorded_steps.beyond_a_frame(tx, with_steps) if with_steps else set()
+        too_long = steps.beyond_a_frame(tx, with_steps) if with_steps else set()
         results = [self._start(item, steps_fit=item.held.task_id not in too_long) for item in items]
         if fitting := with_steps.keys() - too_long:
-            steps = recorded_steps.for_workers(tx, fitting)
+            found = steps.for_workers(tx, fitting)
             results = [
-                replace(result, steps=steps.get(item.held.task_id, ())) if result.answer is Answer.STARTED else result
+                replace(result, steps=found.get(item.held.task_id, ())) if result.answer is Answer.STARTED else result
                 for item, result in zip(items, results, strict=True)
             ]
         self._ledger.flush()
@@ -374,7 +374,7 @@ def _apply(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None
     # Orbit's own error may replace the worker's, which stays on the attempt.
     if ending.error_code and (error is None or ending.state is TaskState.FAILED or ending.error_code == STEP_UNKNOWN):
         error_code = ending.error_code
-        details = recorded_steps.open_step_as_details(row.task_id) if error_code == STEP_UNKNOWN else None
+        details = steps.open_step_as_details(row.task_id) if error_code == STEP_UNKNOWN else None
         error = error_json(error_code, _ERROR_MESSAGES[error_code], details)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
     if ending.state is TaskState.SUCCEEDED:
@@ -396,3 +396,39 @@ def _queues_that_lower(tx: Tx, queue_ids: Collection[str]) -> set[str]:
     marks = dialect.placeholders(queue_ids)
     sql = f"SELECT queue_id FROM orbit_queue WHERE queue_id IN ({marks}) AND retry_priority = %s"
     return {queue_id for (queue_id,) in tx.rows(sql, [*sorted(queue_ids), RetryPriority.LOWER.value])}
+
+
+# -- release
+
+
+def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
+    """Puts back reservations, and starts whose offer was never sent, in their old place. No attempt is counted."""
+    return idempotent_unit(lambda tx: release_in(tx, items, wait=wait)) if items else []
+
+
+def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:
+    """Like `release`, inside the caller's transaction."""
+    tasks = LockedTasks(tx, {item.task_id for item in items}, wait=wait)
+    ledger = Ledger(tx)
+    results: list[Result] = []
+    for item in items:
+        row = tasks.rows.get(item.task_id)
+        if row is None or not row.is_held_by(item, TaskState.RUNNING if item.unsent else TaskState.RESERVED):
+            results.append(tasks.refusal(item))
+            continue
+        if item.unsent:
+            ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [item.attempt_id])
+            canceled = row.cancel_requested_at is not None
+            ledger.move(
+                row,
+                TaskState.CANCELED if canceled else TaskState.READY,
+                event=EventType.CANCELED if canceled else EventType.RETRY_SCHEDULED,
+                data={"attempt": row.attempts, "reason": "NOT_DELIVERED"},
+                changes={"attempts": row.attempts - 1},
+            )
+        else:
+            ledger.move(row, TaskState.READY)
+        results.append(Result(item.attempt_id, Answer.RELEASED))
+    ledger.flush()
+    faults.point("release.before_commit")
+    return results

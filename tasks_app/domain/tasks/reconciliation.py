@@ -10,7 +10,7 @@ from typing import Any
 from tasks_app import faults
 from tasks_app.attempt_items import error_json
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import recorded_steps, steps
+from tasks_app.domain.tasks import steps
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -99,7 +99,7 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
 
 def _settle_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> dict[str, Any]:
     """Records the open step as done (CONTINUE) or forgets it (RETRY). Returns the task's columns that change."""
-    step = recorded_steps.open_step(row.task_id)
+    step = steps.open_step(row.task_id)
     name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
     if happened and (name is None or name != verdict.step):
         message = "the task has no open step of that name"

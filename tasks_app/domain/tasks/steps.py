@@ -1,4 +1,4 @@
-"""Records the steps of running tasks. A step is a named part of a task that no later attempt has to repeat.
+"""Records and reads the steps of tasks. A step is a named part of a task that no later attempt has to repeat.
 
     BEGUN   a step that must not run twice; its work starts once this is committed, and it is open until reported
     DONE    it happened, with this result; a step that may be repeated is reported by this alone
@@ -9,23 +9,27 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any
 
 from tasks_app import dialect, faults, ids, telemetry
-from tasks_app.attempt_items import Answer, Result, StepEvent, StepItem
-from tasks_app.domain.tasks.recorded_steps import ENTRY_BYTES_SQL, STEPS_BYTES_MAX
-from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
+from tasks_app.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.limits import STEP_RESULTS_BYTES_MAX, STEPS_MAX
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import format_rfc3339
+from tasks_app.limits import FRAME_BYTES_MAX, KIB, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from tasks_app.models import Step, Task
 from tasks_app.states import EventType, Steps, StepState
 from tasks_app.transactions import Tx, idempotent_unit, insert_statement
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
+STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # in one answer to `start`; the steps of a single task always fit
+ENTRY_BYTES_SQL = "size + LENGTH(HEX(name)) / 2 + 64"  # of a step in a message, not counting escapes in its name
 _FINISHED = (StepState.DONE, StepState.SIGNAL)
 
 
@@ -234,3 +238,54 @@ def take_over(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
         step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
     Step.objects.bulk_create(copies)
     Task.objects.filter(task_id=task_id).update(steps=mark)
+
+
+# -- reading
+
+
+def of_task(principal: Principal, task_id: str) -> list[Step]:
+    """All steps of a task in the order in which they were first recorded. Raises NotFound, PermissionDenied."""
+    require_own(principal, task_id)
+    return list(Step.objects.filter(task_id=task_id).exclude(state=StepState.UNDONE).order_by("number"))
+
+
+def beyond_a_frame(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
+    """The tasks in `sessions` (task -> session) whose steps do not fit into one answer to their session."""
+    sizes = tx.rows(
+        f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) FROM orbit_step"
+        f" WHERE task_id IN ({dialect.placeholders(sessions)}) AND state <> 'UNDONE' GROUP BY task_id",
+        list(sessions),
+    )
+    taken: Counter[str] = Counter()
+    beyond = set()
+    for task_id, size in sorted(sizes):
+        session_id = sessions[task_id]
+        if taken[session_id] and taken[session_id] + size > STEPS_BYTES_MAX:
+            beyond.add(task_id)
+        else:
+            taken[session_id] += int(size)
+    return beyond
+
+
+def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedStep, ...]]:
+    """The steps that a starting attempt receives, in order, by task."""
+    found: dict[str, tuple[RecordedStep, ...]] = {}
+    for task_id, name, state, result in tx.rows(
+        "SELECT task_id, name, state, result FROM orbit_step"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state <> 'UNDONE' ORDER BY task_id, number",
+        sorted(task_ids),
+    ):
+        found[task_id] = (*found.get(task_id, ()), RecordedStep(name, state == StepState.OPEN, result))
+    return found
+
+
+def open_step(task_id: str) -> Step | None:
+    return Step.objects.filter(task_id=task_id, state=StepState.OPEN).order_by("number").first()
+
+
+def open_step_as_details(task_id: str) -> str | None:
+    """Which step is open and since when, as JSON text for `error.details`."""
+    step = open_step(task_id)
+    if step is None or step.begun_at is None:
+        return None
+    return json.dumps({"step": step.name, "begun_at": format_rfc3339(step.begun_at)}, ensure_ascii=False)

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-# NOW(6) is fixed for the statement; UNIX_TIMESTAMP of it is exact because the session's zone is +00:00.
+# UNIX_TIMESTAMP is exact because the session's zone is +00:00.
 MYSQL_NOW_US = "CAST(UNIX_TIMESTAMP(SYSDATE(6)) * 1000000 AS SIGNED)"
 _SQLITE_ARMS_MAX = 500  # of one UNION: SQLITE_MAX_COMPOUND_SELECT
 
@@ -48,10 +48,6 @@ def insert_or_add(
 
 def force_index(connection: BaseDatabaseWrapper, name: str) -> str:
     return f" FORCE INDEX ({name})" if is_mysql(connection) else f" INDEXED BY {name}"
-
-
-def least(connection: BaseDatabaseWrapper) -> str:
-    return "LEAST" if is_mysql(connection) else "MIN"
 
 
 def placeholders(values: Sized) -> str:

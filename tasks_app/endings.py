@@ -1,8 +1,7 @@
 """Decides what becomes of a RUNNING task when its attempt reports or its lease ends: the table of
 docs/task-lifecycle.md as one function.
 
-Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempts.py` and
-`sweeps.py` act on the answer.
+Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempts.py` acts on the answer.
 """
 
 from __future__ import annotations

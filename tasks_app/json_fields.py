@@ -16,7 +16,7 @@ from tasks_app.strict_json import Node, child_path
 
 # An integer with more digits is far outside every range of Orbit: 64-bit columns end at 19 digits.
 _INTEGER_DIGITS_MAX: Final = 30
-_UNKNOWN_MEMBERS_NAMED_MAX: Final = 20
+_UNKNOWN_NAMED_MAX: Final = 20
 
 
 class Fields:
@@ -40,33 +40,27 @@ class Fields:
 
     def is_null(self, name: str) -> bool:
         """True if the member was sent as `null`: for the few fields where that means something."""
-        member = self._members.get(name)
-        return member is not None and member.kind == "null"
+        return name in self._members and self._members[name].kind == "null"
 
     def node_of(self, name: str) -> Node | None:
         """Any JSON value, `null` included."""
         return self._members.get(name)
 
     def string(self, name: str) -> str | None:
-        member = self._members.get(name)
-        return None if member is None else read_string(member)
+        return read_string(self._members[name]) if name in self._members else None
 
     def integer(self, name: str) -> int | None:
-        member = self._members.get(name)
-        return None if member is None else read_integer(member)
+        return read_integer(self._members[name]) if name in self._members else None
 
     def boolean(self, name: str) -> bool | None:
-        member = self._members.get(name)
-        return None if member is None else read_boolean(member)
+        return read_boolean(self._members[name]) if name in self._members else None
 
     def identity(self, name: str) -> str | None:
-        member = self._members.get(name)
-        return None if member is None else read_identity(member)
+        return read_identity(self._members[name]) if name in self._members else None
 
     def instant(self, name: str) -> int | None:
         """Microseconds since the epoch."""
-        member = self._members.get(name)
-        return None if member is None else read_instant(member)
+        return read_instant(self._members[name]) if name in self._members else None
 
     def object(self, name: str, *, required: Collection[str] = (), optional: Collection[str] = ()) -> Fields | None:
         member = self._members.get(name)
@@ -95,28 +89,20 @@ class Fields:
 def read_object(node: Node, *, required: Collection[str] = (), optional: Collection[str] = ()) -> Fields:
     """The members of an object that may have just these. Names every unknown and missing member in one refusal."""
     _require(node, "object", "must be an object")
-    keys = node.keys()
-    known = {*required, *optional}
-    faults: list[Detail] = []
-    for key in keys:
-        if key not in known:
-            faults.append({"field": child_path(node.path, key), "reason": _unknown(key, known)})
-            if len(faults) == _UNKNOWN_MEMBERS_NAMED_MAX:
-                break
-    faults += [
-        {"field": child_path(node.path, name), "reason": "is required"} for name in required if name not in set(keys)
-    ]
+    keys, known = node.keys(), {*required, *optional}
+    unknown = [key for key in keys if key not in known]
+    faults = [(key, _unknown(key, known)) for key in unknown[:_UNKNOWN_NAMED_MAX]]
+    faults += [(name, "is required") for name in required if name not in keys]
     if faults:
-        raise refusal(faults)
+        raise refusal([{"field": child_path(node.path, name), "reason": reason} for name, reason in faults])
     return Fields(node, node.members())
 
 
 def read_array(node: Node, *, at_least: int = 0, at_most: int) -> list[Node]:
     _require(node, "array", "must be an array")
     if not at_least <= node.size <= at_most:
-        raise InvalidArgument.field(
-            node.path, f"must have {at_least} to {at_most} elements", minimum=at_least, maximum=at_most
-        )
+        reason = f"must have {at_least} to {at_most} elements"
+        raise InvalidArgument.field(node.path, reason, minimum=at_least, maximum=at_most)
     return node.elements()
 
 
@@ -153,7 +139,6 @@ def read_identity(node: Node) -> str:
 
 
 def read_instant(node: Node) -> int:
-    """Microseconds since the epoch."""
     try:
         return parse_rfc3339(read_string(node))
     except ValueError as fault:

@@ -251,8 +251,7 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
     for firing in firings:
         error = None if firing.error is None else json.dumps(firing.error.as_json(), ensure_ascii=False)
         rows.append((plan.plan_id, plan.version, firing.at, firing.status.value, error, tx.now_us))
-    sql, params = insert_statement("orbit_plan_firing", columns, rows)
-    return tx.execute(sql.replace("INSERT INTO", dialect.insert_ignore(tx.connection), 1), params)
+    return tx.execute(*insert_statement("orbit_plan_firing", columns, rows, verb=dialect.insert_ignore(tx.connection)))
 
 
 def trigger(
@@ -260,8 +259,8 @@ def trigger(
 ) -> Accepted:
     """One firing of the active version now, also of a paused plan and beside an unfinished task of it.
 
-    Returns and raises like a submit, plus NotFound for the plan. The key identifies the plan, not for the
-    version that was active: a repeat gives the same receipt.
+    Returns and raises like a submit, plus NotFound for the plan. The key stands for the plan, whichever version is
+    active: a repeat gives the same receipt.
     """
     for _ in range(_TRIES_MAX):
         plan, definition = find_active(principal, plan_id)

@@ -81,8 +81,7 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         check_definition(definition, caller.policy)
         _require_queue(caller, definition)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
-            detail = {"field": "name", "reason": "is taken", "plan_id": taken.plan_id}
-            raise AlreadyExists("a plan of this name exists already", details=[detail])
+            raise AlreadyExists.about("name", "is taken", "a plan of this name exists already", plan_id=taken.plan_id)
         _require_room(caller.namespace_id)
         plan = Plan.objects.create(
             plan_id=ids.new_id(tx.now_us),
@@ -126,10 +125,9 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         plan, definition = _find(caller, plan_id, lock=True)
         if not 1 <= version <= plan.versions:
-            raise NotFound("no such version", details=[{"field": "version", "reason": "no such version"}])
+            raise NotFound.about("version", "no such version", "no such version")
         if plan.revision != revision:
-            detail = {"field": "revision", "reason": "the plan changed since then", "current": str(plan.revision)}
-            raise RevisionConflict(details=[detail])
+            raise RevisionConflict.about("revision", "the plan changed since then", current=str(plan.revision))
         if version != plan.active_version:
             definition = _sound(_definition(plan_id, version))
             caller.require_queue(definition.task.queue_id)
@@ -177,9 +175,8 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
 
 def _require_queue(principal: Principal, definition: PlanDefinition) -> None:
     queue_id = definition.task.queue_id
-    if not Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id).exists():
-        field = f"{definition.task.path}.queue_id"
-        raise NotFound("no such queue", details=[{"field": field, "reason": "no such queue"}])
+    own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
+    first_or_not_found(own, "no such queue", field=f"{definition.task.path}.queue_id")
     principal.require_queue(queue_id)
 
 
@@ -200,8 +197,8 @@ def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datet
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
-        detail = {"field": "definition.schedule", "reason": str(error)}
-        raise FailedPrecondition("the schedule of this version means nothing on this node", details=[detail]) from None
+        message = "the schedule of this version means nothing on this node"
+        raise FailedPrecondition.about("definition.schedule", str(error), message) from None
     return None if at is None else to_datetime(at)
 
 
@@ -310,8 +307,7 @@ def _page(
             if len(found) == limit or size >= limits.PLAN_PAGE_BYTES_MAX or looked_at == limits.PLAN_PAGE_ROWS_MAX:
                 return found, last
             last, looked_at, size = getattr(row, column), looked_at + 1, size + len(row.definition)
-            view = read(row)
-            if view is not None:
+            if (view := read(row)) is not None:
                 found.append(view)
         if len(rows) < _ROWS_PER_QUERY:
             return found, None
@@ -353,10 +349,9 @@ def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinitio
 def unfinished_task(tx: Tx, plan_id: str) -> tuple[str, str] | None:
     """(task_id, state) of one of the plan's latest tasks that has not ended; one with an unknown outcome first."""
     states = sorted(state.value for state in UNFINISHED)
-    row = tx.row(
+    return tx.row(
         "SELECT t.task_id, t.state FROM (SELECT task_id FROM orbit_plan_firing WHERE plan_id = %s AND task_id IS NOT"
         f" NULL ORDER BY fire_time DESC LIMIT {_OVERLAP_FIRINGS}) f JOIN orbit_task t ON t.task_id = f.task_id"
         f" WHERE t.state IN ({dialect.placeholders(states)}) ORDER BY t.state = 'UNKNOWN' DESC LIMIT 1",
         [plan_id, *states],
     )
-    return None if row is None else (row[0], row[1])

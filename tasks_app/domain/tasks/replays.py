@@ -25,7 +25,7 @@ from tasks_app.domain.tasks.steps import mark_of_done, take_over
 from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_receipt, handler_refs
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.credentials import Principal, current
+from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -265,8 +265,7 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
     digest = _digest(_MANY_FORM, {**asdict(order), "states": states})
 
     def run(tx: Tx) -> list[str]:
-        caller = current(tx, principal)
-        caller.require(Action.TASKS_REPLAY)
+        caller = authorize(tx, principal, Action.TASKS_REPLAY)
         record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
         if record is not None and bytes(record.digest) == digest:
             caller.require_queue(order.queue_id)

@@ -10,7 +10,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.domain.tenants.credentials import Principal, current
+from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.models import IdempotencyRecord, Operation
@@ -31,8 +31,7 @@ def signal(
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
 
     def run(tx: Tx) -> None:
-        caller = current(tx, principal)
-        caller.require(Action.TASKS_SIGNAL)
+        caller = authorize(tx, principal, Action.TASKS_SIGNAL)
         identity = {"namespace_id": caller.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
         record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
         if record is not None:

@@ -24,7 +24,7 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
-from tasks_app.domain.tenants.credentials import Principal, current, current_query, principal_of
+from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
 from tasks_app.errors import (
     ApplicationFull,
     FailedPrecondition,
@@ -284,8 +284,7 @@ def find_receipt(
     """The receipt of a key with this content, if any: for a repeat whose request cannot be rebuilt."""
 
     def run(tx: Tx) -> Receipt | None:
-        caller = current(tx, principal)
-        caller.require(action)
+        caller = authorize(tx, principal, action)
         row = tx.row(*_records_query(tx, caller.namespace_id, operation, [key]))
         return None if row is None else _receipt_of(caller, row[1:], digest)
 

@@ -40,8 +40,7 @@ def queues_by_name(namespace_id: str, names: Iterable[str] | None = None) -> dic
         return found
     for name in names:
         if name not in found:
-            detail = {"field": "queue_scope", "reason": "no such queue", "name": name}
-            raise NotFound(f"no such queue in the namespace: {name}", details=[detail])
+            raise NotFound.about("queue_scope", "no such queue", f"no such queue in the namespace: {name}", name=name)
     return {name: found[name] for name in names}
 
 

@@ -235,7 +235,7 @@ def issue_credential(
     )
     scope = set(queue_ids or ())
     if Queue.objects.filter(namespace_id=namespace_id, queue_id__in=scope).count() != len(scope):
-        raise NotFound("no such queue in the namespace", details=[{"field": "queue_scope", "reason": "no such queue"}])
+        raise NotFound.about("queue_scope", "no such queue", "no such queue in the namespace")
     CredentialQueue.objects.bulk_create(
         CredentialQueue(credential_id=credential_id, queue_id=queue_id) for queue_id in sorted(scope)
     )

@@ -64,8 +64,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
     if refusal := faults.refusal():
         raise refusal
     if taken := Queue.objects.filter(namespace=namespace, name=settings.name).first():
-        detail = {"field": "name", "reason": "is taken", "queue_id": taken.queue_id}
-        raise AlreadyExists("a queue of this name exists already", details=[detail])
+        raise AlreadyExists.about("name", "is taken", "a queue of this name exists already", queue_id=taken.queue_id)
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
         namespace=namespace,
@@ -91,8 +90,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
         if queue.revision != revision:
-            detail = {"field": "revision", "reason": "the queue changed since then", "current": str(queue.revision)}
-            raise RevisionConflict(details=[detail])
+            raise RevisionConflict.about("revision", "the queue changed since then", current=str(queue.revision))
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
         return _write(tx, queue, different, "queue.change", actor=actor)
 

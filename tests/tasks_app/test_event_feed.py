@@ -125,13 +125,13 @@ def test_events_of_a_task_follow_its_revisions_whatever_the_clocks_said(tenant: 
     assert events[-1].task_id == other, "places stay where time put them"
 
 
-def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant) -> None:
+def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     """The event of revision 2 got a smaller id than that of revision 1 (another node); the batch ends between them."""
     first, second = ids.new_id(now()), ids.new_id(now())
     for event_id, revision, at in ((first, 2, 1), (second, 1, 2)):
         row = (event_id, tenant.namespace_id, "1" * 32, tenant.queue_id, "PROGRESS", revision, "RUNNING", at, None)
         unit(lambda tx, row=row: tx.insert("orbit_event", EVENT_COLUMNS, [row]))
-    sequence(tenant.namespace_id, limit=1)
+    monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 1)
     events, _ = read_all(tenant.principal)
     assert [event.revision for event in events] == [1, 2]
 

@@ -83,13 +83,13 @@ def has_news(namespace_id: str, *, after: int) -> bool:
         return head_position(namespace_id) > after or bool(_unplaced_ids(tx, namespace_id, 1))
 
 
-def sequence(namespace_id: str, *, limit: int = SEQUENCE_BATCH) -> int:
-    """Assigns positions to the first `limit` (or a few more) committed events that have none. Returns how many."""
+def sequence(namespace_id: str) -> int:
+    """Assigns positions to a batch of committed events that have none. Returns how many."""
     with reading() as tx:
         if not _unplaced_ids(tx, namespace_id, 1):
             return 0
     # After a lost COMMIT the caller reads and calls again, which continues behind whatever was placed.
-    return unit(lambda tx: _sequence_in(tx, namespace_id, limit), on_unknown=lambda: 1)
+    return unit(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
 
 
 class _Unplaced(NamedTuple):
@@ -99,10 +99,10 @@ class _Unplaced(NamedTuple):
     revision: int
 
 
-def _sequence_in(tx: Tx, namespace_id: str, limit: int) -> int:
+def _sequence_in(tx: Tx, namespace_id: str) -> int:
     # Locked until COMMIT: the next positions are assigned behind ours, and only once ours are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
-    placed = in_order(_unplaced(tx, namespace_id, limit))
+    placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]

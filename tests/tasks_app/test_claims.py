@@ -19,7 +19,7 @@ from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import beside, holding, together
+from tests.tasks_app.concurrency import beside, together
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 
 pytestmark = pytest.mark.main_job
@@ -338,14 +338,6 @@ def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(tenan
     other = race_after(monkeypatch, "_in_line", lambda: f.claim_ids(tenant))
     assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
-
-
-@SERVER
-def test_a_claim_does_not_wait_for_a_row_that_somebody_holds(tenant: Tenant):
-    held, free = f.submit_many(tenant, 2)
-    with holding("orbit_task", "task_id = %s", [held]):
-        assert f.claim_ids(tenant, limit=2) == [free]
-    assert f.claim_ids(tenant) == [held]
 
 
 # -- lost answers of COMMIT

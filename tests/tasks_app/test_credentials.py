@@ -8,17 +8,16 @@ from typing import Any
 import pytest
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.limits.quotas import StartBudget
 from tasks_app.domain.tenants import applications, credentials
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
 from tasks_app.hints import Hint, HintKind
 from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
-from tasks_app.models import Credential
+from tasks_app.models import Application, Credential
 from tasks_app.states import Action, Policy
 from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import connect_outside, together
+from tests.tasks_app.concurrency import holding, together
 from tests.tasks_app.factories import SECOND, Tenant, make_tenant
 
 
@@ -64,14 +63,8 @@ def test_a_token_names_its_principal(tenant: Tenant):
 
 
 def test_any_other_token_is_nobody(tenant: Tenant):
-    for token in (
-        tenant.token.swapcase(),
-        tenant.token + " ",
-        tenant.token[:12],
-        "",
-        "orbit_" + "x" * 43,
-        "orbit_\ud800",
-    ):
+    real = tenant.token
+    for token in (real.swapcase(), real + " ", real[:12], "", "orbit_" + "x" * 43, "orbit_\ud800"):
         with pytest.raises(Unauthenticated):
             credentials.authenticate(token)
 
@@ -119,10 +112,7 @@ def test_the_use_of_a_credential_is_noted_once_a_minute(tenant: Tenant):
 def test_a_credential_is_valid_while_somebody_holds_its_row(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(credentials, "_record_again_at", 0.0)  # and back to what it was afterwards
     set_credential(tenant, last_used_at=None)
-    with connect_outside() as other:
-        cursor = other.cursor()
-        cursor.execute("START TRANSACTION")
-        cursor.execute(f"SELECT 1 FROM orbit_credential WHERE credential_id = '{tenant.credential_id}' FOR UPDATE")
+    with holding("orbit_credential", "credential_id = %s", [tenant.credential_id]):
         for _ in range(2):
             assert credentials.authenticate(tenant.token).credential_id == tenant.credential_id
     assert credential(tenant.credential_id).last_used_at is None
@@ -244,10 +234,7 @@ def test_a_quota_out_of_range_is_refused_with_its_name(tenant: Tenant, quotas: d
 
 
 def budget_left(tenant: Tenant) -> int:
-    row = f.application_row(tenant)
-    budget = StartBudget.of(row.start_rate_starts, row.start_rate_per_ms, row.start_level, row.start_level_at)
-    assert budget is not None
-    return budget.left(f.now())
+    return applications.budget_of(Application.objects.get(pk=tenant.application_id)).left(f.now())
 
 
 def test_another_start_rate_keeps_the_starts_that_were_left(tenant: Tenant):

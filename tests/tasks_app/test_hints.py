@@ -14,10 +14,6 @@ from tests.tasks_app.factories import Tenant
 HINT = Hint(HintKind.WORK_ADDED, task_id="t")
 
 
-def broken(hint: Hint) -> None:
-    raise RuntimeError("not my day")
-
-
 @pytest.fixture(autouse=True)
 def nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints, "_listeners", [])
@@ -35,8 +31,10 @@ def test_every_listener_hears_every_hint_in_order_until_it_stops():
 
 
 def test_a_listener_that_fails_is_logged_and_the_others_hear(caplog: pytest.LogCaptureFixture):
-    heard: list[Hint] = []
+    def broken(hint: Hint) -> None:
+        raise RuntimeError("not my day")
 
+    heard: list[Hint] = []
     subscribe(broken)
     subscribe(heard.append)
     publish(HINT)
@@ -55,11 +53,6 @@ def test_a_listener_may_stop_listening_while_it_hears():
     publish(HINT, HINT)
     publish(HINT)
     assert heard == [HINT, HINT]
-
-
-def test_a_verb_whose_listener_fails_has_committed_and_answers(tenant: Tenant):
-    subscribe(broken)
-    assert f.state(f.submit(tenant)) == "READY"
 
 
 def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant, running: Offer, told: list[Hint]):

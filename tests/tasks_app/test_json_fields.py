@@ -28,13 +28,6 @@ def test_an_integer_is_read_exactly(text: str, value: int):
     assert fields_of(f'{{"n":{text}}}').integer("n") == value
 
 
-@pytest.mark.parametrize("text", ["1.0", "1e0", "1E2", '"1"', "true", "[1]", "{}", "-1.5"])
-def test_an_integer_field_takes_nothing_but_integers(text: str):
-    details = details_of(fields_of(f'{{"n":{text}}}').integer, "n")
-    assert details[0]["field"] == "n"
-    assert str(details[0]["reason"]).startswith("must be an integer")
-
-
 @pytest.mark.parametrize("sign", ["", "-"])
 @pytest.mark.parametrize("digits", [20, 30, 31, 32, 4_301, 5_000])
 def test_an_integer_of_any_length_is_read_as_one_outside_every_range(sign: str, digits: int):
@@ -43,9 +36,29 @@ def test_an_integer_of_any_length_is_read_as_one_outside_every_range(sign: str, 
     assert (value < 0) == bool(sign)
 
 
-@pytest.mark.parametrize("reader", ["string", "integer", "boolean", "identity", "instant"])
-def test_null_is_refused_where_a_field_is_not_nullable(reader: str):
-    assert details_of(getattr(fields_of('{"n":null}'), reader), "n") == [{"field": "n", "reason": "must not be null"}]
+NO_IDS = ["", ID.upper(), ID[:-1], ID + "0", f" {ID}", f"{ID}\\n", "g" * 32, "１" * 32]
+
+
+@pytest.mark.parametrize(
+    ("reader", "texts", "reason"),
+    [
+        ("integer", ['"1"', "true", "[1]", "{}"], "must be an integer"),
+        ("integer", ["1.0", "1e0", "1E2", "-1.5"], "must be an integer, written without point and exponent"),
+        ("string", ["1", "true", "[]", "{}"], "must be a string"),
+        ("string", ['"a\\u0000"'], "must not contain U+0000"),
+        ("boolean", ["1", "0", '"true"', "{}"], "must be true or false"),
+        ("identity", [f'"{text}"' for text in NO_IDS], "must be an id: 32 lower-case hex digits"),
+        *((reader, ["null"], "must not be null") for reader in ("string", "integer", "boolean", "identity", "instant")),
+    ],
+)
+def test_a_member_of_another_type_or_encoding_is_refused(reader: str, texts: list[str], reason: str):
+    for text in texts:
+        assert details_of(getattr(fields_of(f'{{"n":{text}}}'), reader), "n") == [{"field": "n", "reason": reason}]
+
+
+def test_booleans_and_ids_are_read():
+    fields = fields_of(f'{{"yes":true,"no":false,"id":"{ID}"}}')
+    assert (fields.boolean("yes"), fields.boolean("no"), fields.identity("id")) == (True, False, ID)
 
 
 def test_null_can_be_asked_for_where_it_means_something():
@@ -58,28 +71,6 @@ def test_null_can_be_asked_for_where_it_means_something():
 @pytest.mark.parametrize("reader", ["string", "integer", "boolean", "identity", "instant", "object"])
 def test_an_absent_member_is_none(reader: str):
     assert getattr(fields_of("{}"), reader)("n") is None
-
-
-@pytest.mark.parametrize("text", ["1", "true", "[]", "{}"])
-def test_a_string_field_takes_nothing_but_strings(text: str):
-    assert details_of(fields_of(f'{{"s":{text}}}').string, "s")[0]["reason"] == "must be a string"
-
-
-def test_u_0000_is_refused_in_a_string_that_orbit_interprets():
-    assert details_of(fields_of('{"s":"a\\u0000"}').string, "s")[0]["reason"] == "must not contain U+0000"
-
-
-@pytest.mark.parametrize("text", ["1", "0", '"true"', "{}"])
-def test_a_boolean_field_takes_nothing_but_booleans(text: str):
-    assert details_of(fields_of(f'{{"b":{text}}}').boolean, "b")[0]["reason"] == "must be true or false"
-    assert fields_of('{"b":false}').boolean("b") is False
-    assert fields_of('{"b":true}').boolean("b") is True
-
-
-@pytest.mark.parametrize("text", ["", ID.upper(), ID[:-1], ID + "0", f" {ID}", f"{ID}\\n", "g" * 32, "１" * 32])
-def test_a_malformed_id_is_refused(text: str):
-    assert "32 lower-case hex digits" in str(details_of(fields_of(f'{{"id":"{text}"}}').identity, "id")[0]["reason"])
-    assert fields_of(f'{{"id":"{ID}"}}').identity("id") == ID
 
 
 def test_a_time_is_read_as_an_instant_and_a_wrong_one_says_why():

@@ -26,7 +26,7 @@ from tasks_app.transactions import Tx
 from tests.support.waiting import eventually
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import plan_definition
-from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, connect_outside, together
+from tests.tasks_app.concurrency import Actor, await_lock_wait, beside, holding, together
 from tests.tasks_app.factories import SECOND, Tenant, make_credential, make_tenant, now, rows_of
 
 MINUTE = 60 * SECOND
@@ -430,10 +430,7 @@ def test_plans_whose_application_is_locked_do_not_hold_the_others_up(tenant: Ten
     mine = make(other)
     for plan in (*stuck, mine):
         come_due(plan)
-    with connect_outside() as holder:
-        cursor = holder.cursor()
-        cursor.execute("START TRANSACTION")
-        cursor.execute(f"SELECT 1 FROM orbit_application WHERE application_id = '{tenant.application_id}' FOR UPDATE")
+    with holding("orbit_application", "application_id = %s", [tenant.application_id]):
         assert fire_due() == 1, "one of them is waited for, and not one after the other"
     assert len(tasks_of(mine)) == 1
     eventually(lambda: fire_due() is not None and all(len(tasks_of(plan)) == 1 for plan in stuck))

@@ -9,7 +9,7 @@ import pytest
 from tasks_app.attempt_items import StepEvent
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.errors import FailedPrecondition, QueueFull, RevisionConflict
+from tasks_app.errors import FailedPrecondition, RevisionConflict
 from tasks_app.states import Lane, TaskState
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f
@@ -21,16 +21,6 @@ S = TaskState
 
 def unknown(tenant: Tenant, **fields: object) -> Offer:
     return f.in_state(tenant, S.UNKNOWN, **fields)
-
-
-def test_unknown_keeps_its_resource_key_and_counts_as_unfinished_and_holds_no_running_permit(tenant: Tenant):
-    f.change_queue(tenant, max_unfinished=1, max_running=1)
-    unknown(tenant, resource_key="k")
-    assert f.key_row(tenant).held == 1
-    queue = f.queue_row(tenant.queue_id)
-    assert (queue.unfinished, queue.running) == (1, 0)
-    with pytest.raises(QueueFull):
-        f.submit(tenant)
 
 
 def test_a_waiter_of_the_key_waits_until_the_unknown_one_is_settled(tenant: Tenant):

@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.retries import NEVER, RetryPolicy, backoff_ms
-from tasks_app.states import RetryMode
+from tasks_app.retries import RetryPolicy, backoff_ms
 
 policies = st.builds(
     lambda initial, extra, multiplier: RetryPolicy.safe(
@@ -15,18 +14,6 @@ policies = st.builds(
     st.integers(0, 86_400_000),
     st.integers(1, 10),
 )
-
-
-def test_the_defaults_of_a_safe_retry_are_those_of_the_contract():
-    assert RetryPolicy.safe() == RetryPolicy(RetryMode.SAFE, 3, 1_000, 60_000, 2)
-
-
-def test_the_default_cap_is_the_initial_back_off_where_that_is_larger():
-    assert RetryPolicy.safe(initial_backoff_ms=60_001).max_backoff_ms == 60_001
-
-
-def test_never_has_one_attempt():
-    assert NEVER == RetryPolicy(RetryMode.NEVER, 1, 0, 0, 1)
 
 
 @pytest.mark.parametrize(

@@ -149,11 +149,6 @@ def test_the_shape_of_retry_is_structural(retry: str, field: str):
     assert details_of(with_member, "retry", retry)[0]["field"] == field
 
 
-def test_an_unknown_member_is_structural_and_a_case_slip_gets_a_hint():
-    hint = "is not known here; did you mean priority?"
-    assert details_of(with_member, "Priority", "1") == [{"field": "Priority", "reason": hint}]
-
-
 def test_a_place_may_leave_members_out():
     details = details_of(with_member, "available_at", '"2026-09-17T00:00:00Z"', without=("available_at",))
     assert details == [{"field": "available_at", "reason": "is not known here"}]

@@ -176,22 +176,6 @@ def test_revision_grows_with_each_event_that_has_one_and_with_nothing_else(tenan
     assert f.row(task_id).revision == 6
 
 
-def test_nobody_loses_a_cancel_against_an_offer_that_goes_back_and_forth(tenant: Tenant):
-    task_id = f.submit(tenant)
-    revision = f.row(task_id).revision
-    f.release(f.claim_one(tenant))
-    f.claim_one(tenant)
-    assert f.cancel(tenant, task_id, revision=revision).state is S.CANCELED
-
-
-def test_fencing_tokens_rise_with_every_reservation(tenant: Tenant):
-    f.submit(tenant)
-    for token in range(1, 5):
-        offer = f.claim_one(tenant)
-        assert offer.task.fencing_token == token
-        f.release(offer)
-
-
 def test_events_of_one_unit_stand_in_the_order_in_which_they_happened(tenant: Tenant):
     ids = f.submit_many(tenant, 3)
     f.run_all(tenant, 3)

@@ -139,14 +139,9 @@ def current_query(tx: Tx, principal: Principal) -> Query:
     return principal_query(tx, principal.credential_id)
 
 
-def current(tx: Tx, principal: Principal) -> Principal:
-    """The same principal as it is now, inside a unit. Raises Unauthenticated when its credential is no longer valid."""
-    return principal_of(tx, tx.rows(*current_query(tx, principal)))
-
-
 def authorize(tx: Tx, principal: Principal, action: Action) -> Principal:
-    """`current`, which must still have `action`."""
-    principal = current(tx, principal)
+    """The same principal as it is now, inside a unit. Raises Unauthenticated, PermissionDenied."""
+    principal = principal_of(tx, tx.rows(*current_query(tx, principal)))
     principal.require(action)
     return principal
 

@@ -102,6 +102,13 @@ class OrbitModelAdmin(ModelAdmin):
     def get_list_select_related(self, request: HttpRequest) -> Any:
         return self.list_select_related or [_RELATED[name] for name in self.list_display if name in _RELATED]
 
+    def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
+        """No filter on a column that the user may not see: what it finds would give the values away."""
+        column = lookup.partition("__")[0]
+        if column in self.payload_fields:
+            return operator_of_request(request).may(Right.READ_PAYLOAD)
+        return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
+
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
         """Those of all `rows` that a page scans, in the order of an index, when no index answers its filters."""
         return rows

@@ -64,7 +64,8 @@ class TaskAdmin(DeadLetterPages):
     list_filter_submit = True
     search_fields = ("=task_id",)
     search_help_text = _("An id, a key or its beginning, a handler, an error code, or words of an error message")
-    hidden_fields = ("payload", "result", "error", "traceparent", "lane", "tier", "wake_at")  # see the panel
+    payload_fields = ("payload", "result", "error")
+    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at")  # see the panel
     field_groups = (
         (_("What is to be done"), ("task_id", "namespace", "queue", "handler", "priority", "resource")),
         (_("How far it is"), ("state", "steps", "attempts", "error_code")),

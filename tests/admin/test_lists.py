@@ -169,6 +169,15 @@ class TestQuestions:
             assert not found(viewer, "?q=ORDER-4711", name)
 
 
+def test_no_address_filters_by_a_column_that_the_reader_may_not_see(world: World, viewer, operator, administrator):
+    """Whether a list is empty would give the value away, one character after the other."""
+    failed = world.failed(payload='"canary"')
+    for model, column in (("task", "payload"), ("task", "result"), ("task", "error"), ("attempt", "error")):
+        assert viewer.get(url(f"{model}_changelist"), {f"{column}__contains": "c"}).status_code == 400, column
+    assert found(operator, "?payload__contains=canary") == [failed.task_id]
+    assert administrator.get(url("webhook_changelist"), {"secret__startswith": "whsec_"}).status_code == 400
+
+
 @pytest.mark.parametrize("model", [Task, IdempotencyRecord])
 def test_a_list_reads_its_rows_without_a_join(world: World, viewer, model: Any):
     """Joined, MariaDB may begin at the small table and sort all rows of the large one: seconds at a million tasks."""

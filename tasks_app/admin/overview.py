@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import urlencode
 
+from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin.tenants import application_ids
+from tasks_app.admin.tenants import application_ids, only_own
 from tasks_app.domain.operations import throughput
 from tasks_app.domain.operations.throughput import Figures, Line, Overview
 from tasks_app.instants import US_PER_MS, duration_text, to_datetime
@@ -53,7 +54,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
         "periods": [(title, address(period=name), name == period.name) for name, title in PERIODS.items()],
         "groups": [(title, address(by=name), name == by) for name, title in GROUPS.items()],
         "group_title": GROUPS[by],
-        "only": _names(chosen),
+        "only": _name_of(request, chosen),
         "all_address": "?" + urlencode({"period": period.name}),
         "charts": charts(found),
         "titles": RATES.values(),
@@ -177,9 +178,10 @@ def _deeper(by: str, line: Line, address: Any) -> str:
     return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode({'handler_name': line.identity})}"
 
 
-def _names(chosen: dict[str, str]) -> str:
+def _name_of(request: HttpRequest, chosen: dict[str, str]) -> str:
+    """The name of the chosen queue or application; empty for one of another tenant."""
     if "queue" in chosen:
-        queue = Queue.objects.select_related("namespace__application").filter(queue_id=chosen["queue"]).first()
-        return "" if queue is None else str(queue)
-    application = Application.objects.filter(application_id=chosen.get("application")).first()
-    return "" if application is None else application.name
+        rows: QuerySet[Any] = Queue.objects.filter(pk=chosen["queue"])
+    else:
+        rows = Application.objects.filter(pk=chosen.get("application"))
+    return str(only_own(request, rows, "application_id").first() or "")

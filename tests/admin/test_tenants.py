@@ -92,6 +92,13 @@ def test_tiles_groups_and_matrix_count_only_ones_own(world: World, other: World,
     assert [share.application.pk for share, *_waits in shares] == [world.tenant.application_id]
 
 
+def test_the_overview_names_no_queue_or_application_of_others(world: World, other: World, viewer):
+    client = tied(viewer, world)
+    for name, row_of in (("queue", World.queue), ("application", World.application)):
+        named = [client.get(START, {name: row_of(one).pk}).context["overview"]["only"] for one in (world, other)]
+        assert named == [str(row_of(world)), ""]
+
+
 def test_untied_they_see_all_again_and_each_change_is_in_the_trail(world: World, other: World, viewer):
     client = tied(viewer, world)
     theirs = other.ready()

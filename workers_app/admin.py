@@ -8,9 +8,10 @@ from typing import Any
 from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import credentials, filters, start_page
+from tasks_app.admin import credentials, filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.start_page import add_tile
 from tasks_app.admin.verbs import Outcome, Verb
 from tasks_app.domain.operations.operators import Operator
 from tasks_app.models import Queue, Task
@@ -22,27 +23,9 @@ from workers_app.operators import Right, drain_session
 
 HELD_SHOWN_MAX = 200
 
-
-start_page.register(
-    start_page.Tile(
-        "workers",
-        _("Silent workers"),
-        silent_workers,
-        "admin:workers_app_workersession_changelist",
-        "workers_app.view_workersession",
-        "?silent=1",
-    )
-)
-
-
-start_page.register(
-    start_page.Tile(
-        "stranded",
-        _("Work that no connected worker can run"),
-        stranded,
-        "admin:tasks_app_queue_backlog",
-        "tasks_app.view_queue",
-    )
+add_tile("workers", _("Silent workers"), silent_workers, "workers_app.workersession", "?silent=1")
+add_tile(
+    "stranded", _("Work that no connected worker can run"), stranded, "tasks_app.queue", url="tasks_app_queue_backlog"
 )
 
 
@@ -120,12 +103,10 @@ DRAIN = Verb(
 
 @admin.register(WorkerSession)
 class WorkerSessionAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = (
         *("worker_name", "namespace", "node_id", "is_connected", "capacity", "draining", "leases_lost"),
         *("sdk", "last_sign"),
     )
-    list_select_related = ("namespace__application",)
     list_filter = (SilentSessionFilter, ConnectedFilter, "draining")
     search_fields = ("=session_id", "=worker_name", "=node_id")
     panel_template = "orbit/session.html"

@@ -23,14 +23,8 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operations.operators import Operator
 
-start_page.register(
-    start_page.Tile(
-        "intents",
-        _("Operations with an unknown outcome"),
-        unknown_intents,
-        "admin:lifecycle_app_operationintent_changelist",
-        "lifecycle_app.view_operationintent",
-    )
+start_page.add_tile(
+    "intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent"
 )
 unknown_badge = start_page.badge_of("intents")
 # The domain's error texts, marked here for translation: the admin looks them up in the catalogue as they stand.
@@ -87,7 +81,6 @@ class NodeFilter(admin.SimpleListFilter):
 
 @admin.register(OperationIntent)
 class OperationIntentAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     _FIRST = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
     list_display = (*_FIRST, "namespace", "created_at")
     list_select_related = ("namespace__application", "task", "task__storage_node")

@@ -29,7 +29,6 @@ def status_shown(status: str) -> str:
 
 @admin.register(models.LifecycleTask)
 class LifecycleTaskAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("gid", "name", "shown_status", "progress", "requester", "storage_node", "delivery", "updated_at")
     list_select_related = ("storage_node",)
     list_filter = ("delivery",)
@@ -40,16 +39,8 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
         return status_shown(row.status)
 
 
-start_page.register(
-    start_page.Tile(
-        "storage_nodes",
-        _("Storage nodes that are away with unfinished rows"),
-        away_storage_nodes,
-        "admin:lifecycle_app_storagenode_changelist",
-        "lifecycle_app.view_storagenode",
-        "?away=1",
-    )
-)
+_AWAY = _("Storage nodes that are away with unfinished rows")
+start_page.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
 
 
 class AwayFilter(filters.OnlyFilter):
@@ -70,12 +61,10 @@ credentials.know_users_by(_nodes_with)
 
 @admin.register(models.StorageNode)
 class StorageNodeAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = (
         *("name", "namespace", "protocol", "is_connected", "orbit_node_id"),
         *("connected_at", "last_seen_at", "disconnected_at"),
     )
-    list_select_related = ("namespace__application",)
     list_filter = (AwayFilter, "protocol")
     search_fields = ("=name",)
     panel_template = "admin/lifecycle_app/storagenode/panel.html"
@@ -105,29 +94,24 @@ class RecoveryRunAdmin(OrbitModelAdmin):
 
 @admin.register(models.Notification)
 class NotificationAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("created_at", "gid", "status", "attempts", "next_attempt_at", "delivered_at")
     search_fields = ("=gid", "=operation_id")
 
 
 @admin.register(models.UsageEntry)
 class UsageEntryAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("created_at", "requester", "week", "gid", "quantity", "operation_id")
     search_fields = ("=requester", "=operation_id")
 
 
 @admin.register(models.WeeklyUsage)
 class WeeklyUsageAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("requester", "week", "quantity", "namespace")
-    list_select_related = ("namespace__application",)
     search_fields = ("=requester",)
 
 
 @admin.register(models.Favorite)
 class FavoriteAdmin(OrbitModelAdmin):
-    tenant_path = "namespace_id"
     list_display = ("gid", "requester", "created_at")
     search_fields = ("=gid", "=requester")
 

@@ -1,4 +1,4 @@
-"""The first page of the admin site: what needs a person now. Other apps register their own entries."""
+"""The first page of the admin site: what needs a person now. Other apps add their own tiles."""
 
 from __future__ import annotations
 
@@ -35,44 +35,36 @@ class Tile:
     title: Words
     look: Callable[[Tenants], Need]
     url_name: str
+    query: str
     right: str
-    query: str = ""
 
 
-def _tile(name: str, title: Words, look: Callable[[Tenants], Need], model: str, query: str) -> Tile:
-    """One that leads to the list of a model of this app."""
-    return Tile(name, title, look, f"admin:tasks_app_{model}_changelist", f"tasks_app.view_{model}", query)
+_tiles: dict[str, Tile] = {}
 
 
-_tiles = [
-    _tile(
-        "unknown", _("Tasks with an unknown outcome"), attention.unknown_tasks, "task", "?attention=UNKNOWN&_oldest=1"
-    ),
-    Tile("dead", _("Dead letters"), attention.dead_letters, "admin:tasks_app_dead_letters", "tasks_app.view_task"),
-    Tile(
-        "starving",
-        _("Starving priorities"),
-        attention.starving,
-        "admin:tasks_app_queue_backlog",
-        "tasks_app.view_queue",
-    ),
-    _tile("full", _("Queues at their limit"), attention.full_queues, "queue", "?full=1"),
-    _tile("paused", _("Paused queues"), attention.paused_queues, "queue", "?paused__exact=1"),
-    _tile("late", _("Late tasks and plans"), attention.late, "task", "?question=overdue&_oldest=1"),
-    _tile("webhooks", _("Webhooks that nobody answers"), attention.failing_webhooks, "webhook", "?failing=1"),
-    _tile("nodes", _("Silent nodes"), attention.silent_nodes, "node", "?silent=1"),
-]
+def add_tile(
+    name: str, title: Words, look: Callable[[Tenants], Need], model: str, query: str = "", url: str = ""
+) -> None:
+    """Adds a tile for users who may view `model` ("app.model"). It leads to that list, or to the URL named `url`."""
+    app, model_name = model.split(".")
+    url_name = f"admin:{url}" if url else f"admin:{app}_{model_name}_changelist"
+    _tiles[name] = Tile(name, title, look, url_name, query, f"{app}.view_{model_name}")
 
 
-def register(tile: Tile) -> None:
-    """Adds a tile of an app above this one. Repeatable."""
-    if all(one.name != tile.name for one in _tiles):
-        _tiles.append(tile)
+_TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
+add_tile("unknown", _("Tasks with an unknown outcome"), attention.unknown_tasks, _TASK, "?attention=UNKNOWN&_oldest=1")
+add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_app_dead_letters")
+add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
+add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
+add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
+add_tile("late", _("Late tasks and plans"), attention.late, _TASK, "?question=overdue&_oldest=1")
+add_tile("webhooks", _("Webhooks that nobody answers"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
+add_tile("nodes", _("Silent nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
 
 
 def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     """Named by UNFOLD["DASHBOARD_CALLBACK"]."""
-    tiles = [_shown(tile, _need_of(tile, request)) for tile in _tiles if request.user.has_perm(tile.right)]
+    tiles = [_shown(tile, _need_of(tile, request)) for tile in _tiles.values() if request.user.has_perm(tile.right)]
     context["needs"] = tiles
     if request.user.has_perm("tasks_app.view_task"):
         context["overview"] = overview(request)
@@ -122,7 +114,7 @@ def badge_of(name: str) -> Callable[[HttpRequest], str]:
     """The count of a tile, for the menu; empty where nothing needs a person."""
 
     def count(request: HttpRequest) -> str:
-        need = _need_of(next(tile for tile in _tiles if tile.name == name), request)
+        need = _need_of(_tiles[name], request)
         return need.count_text if need.count else ""
 
     return count

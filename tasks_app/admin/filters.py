@@ -30,9 +30,9 @@ LONG_SECONDS: Final = 600
 
 
 class ConditionFilter(DropdownFilter):
-    """A drop-down in which each value has a title and gives a condition. Other values filter nothing."""
+    """A drop-down in which each value has a title and a condition. Other values filter nothing."""
 
-    options: dict[str, tuple[Any, Callable[[HttpRequest], Q]]]
+    options: dict[str, tuple[Any, Q | Callable[[HttpRequest], Q]]]
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
         return [(value, title) for value, (title, _condition) in self.options.items()]
@@ -41,7 +41,7 @@ class ConditionFilter(DropdownFilter):
         if self.value() not in self.options:
             return queryset
         _title, condition = self.options[self.value()]
-        return queryset.filter(condition(request))
+        return queryset.filter(condition(request) if callable(condition) else condition)
 
 
 class NameFilter(TextFilter):
@@ -103,9 +103,9 @@ class QuestionFilter(ConditionFilter):
         "slow": (_("Running for more than 10 minutes"), _slow),
         "late": (_("Due for more than 10 minutes, not started"), _late),
         "overdue": (_("Past its time, and nothing happened"), _overdue),
-        "retried": (_("Started more than once"), lambda request: Q(attempts__gt=1)),
-        "lost": (_("Lost a lease"), lambda request: Q(losses__gt=0)),
-        "yielded": (_("Gave way"), lambda request: Q(yields__gt=0)),
+        "retried": (_("Started more than once"), Q(attempts__gt=1)),
+        "lost": (_("Lost a lease"), Q(losses__gt=0)),
+        "yielded": (_("Gave way"), Q(yields__gt=0)),
         "stopping": (_("Asked to stop, still running"), _stopping),
     }
 
@@ -126,15 +126,11 @@ class MadeFilter(ConditionFilter):
     }
 
 
-def _with_priority(priority: int) -> Callable[[HttpRequest], Q]:
-    return lambda request: Q(priority=priority)
-
-
 class PriorityFilter(ConditionFilter):
     title = _("priority")
     parameter_name = "urgency"
     options = {
-        str(priority): (str(priority), _with_priority(priority))
+        str(priority): (str(priority), Q(priority=priority))
         for priority in range(limits.STRICT_PRIORITY_MAX, limits.STRICT_PRIORITY_MIN - 1, -1)
     }
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from tasks_app import dialect
-from tasks_app.domain.limits.quotas import StartBudget
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.states import Lane, TaskState
@@ -28,10 +28,8 @@ Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting task
 
 @dataclass(frozen=True, slots=True)
 class BudgetView:
-    """Starts left now, and when the next one is possible (microseconds; now, if one is)."""
-
-    left: int
-    next_at: int
+    left: int  # starts
+    next_at: int  # when the next start is possible; now, if one is left
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,19 +58,11 @@ class QueueStatistics:
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
     """Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied."""
+    budget = budget_of(queues.get(principal, queue_id))
     with reading() as tx:
-        row = tx.row(
-            f"SELECT start_rate_starts, start_rate_per_ms, start_level, start_level_at, {tx.now_sql}"
-            " FROM orbit_queue WHERE queue_id = %s AND namespace_id = %s",
-            [queue_id, principal.namespace_id],
-        )
-        if row is None:
-            raise NotFound("no such queue", details=[{"field": "queue_id", "reason": "no such queue"}])
-        principal.require_queue(queue_id)
-        now_us = int(row[4])
+        now_us = tx.now_us
         count = _count(tx, queue_id, frozenset(states), now_us)
         head = _head(tx, queue_id)
-    budget = StartBudget.of(*row[:4])
     return QueueStatistics(
         counts=count.by_state,
         backlog={priority: waiting for priority, (waiting, _) in count.backlog.items()},

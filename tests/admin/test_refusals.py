@@ -12,7 +12,7 @@ from tasks_app import errors
 from tasks_app.admin import refusals
 from tasks_app.errors import FailedPrecondition, InvalidArgument, OrbitError, QueueFull
 from tests.admin.world import World, address, send, text
-from tests.tasks_app.factories import change_queue, submit
+from tests.tasks_app.factories import change_queue
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -23,27 +23,20 @@ def in_chinese(error: OrbitError) -> str:
 
 
 @pytest.mark.parametrize(
-    ("language", "words"), [("en", "queue unfinished task limit reached"), ("zh-hans", "队列的未完成任务已达上限")]
+    ("language", "full", "twice", "denied"),
+    [
+        ("en", "queue unfinished task limit reached", "was replayed before", "You may not do this"),
+        ("zh-hans", "队列的未完成任务已达上限", "此任务已经重放过", "您无权执行此操作"),
+    ],
 )
-def test_a_full_queue_is_told_in_the_readers_language(world: World, client_of, language: str, words: str):
-    target = world.failed()
-    submit(world.tenant)
+def test_refusals_are_shown_in_the_readers_language(world: World, client_of, language, full, twice, denied):
+    client, replayed, failed = client_of("operator", language=language), world.failed(), world.failed()
+    send(client, "task.replay", replayed)
+    assert twice in text(send(client, "task.replay", replayed))
     change_queue(world.tenant, max_unfinished=1)
-    assert words in text(send(client_of("operator", language=language), "task.replay", target))
-
-
-@pytest.mark.parametrize(("language", "words"), [("en", "was replayed before"), ("zh-hans", "此任务已经重放过")])
-def test_a_second_replay_is_told_in_the_readers_language(world: World, client_of, language: str, words: str):
-    client = client_of("operator", language=language)
-    target = world.failed()
-    send(client, "task.replay", target)
-    assert words in text(send(client, "task.replay", target))
-
-
-@pytest.mark.parametrize(("language", "words"), [("en", "You may not do this"), ("zh-hans", "您无权执行此操作")])
-def test_a_missing_right_is_told_in_the_readers_language(world: World, client_of, language: str, words: str):
-    response = client_of("viewer", language=language).post(address("task.cancel", world.ready()), {})
-    assert response.status_code == 403 and words in response.content.decode()
+    assert full in text(send(client, "task.replay", failed))
+    response = client_of("viewer", language=language).post(address("task.replay", failed), {})
+    assert response.status_code == 403 and denied in response.content.decode()
 
 
 def test_states_in_a_sentence_are_those_of_the_site():

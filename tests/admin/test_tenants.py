@@ -15,19 +15,7 @@ from tasks_app.errors import NotFound
 from tasks_app.ids import new_id
 from tasks_app.models import OperatorTenant
 from tests.admin.test_verbs import ORDERS, everything
-from tests.admin.world import (
-    BOSS,
-    CASES,
-    START,
-    TASKS,
-    World,
-    address,
-    detail,
-    pages,
-    send,
-    url,
-    verbs,
-)
+from tests.admin.world import BOSS, CASES, START, TASKS, World, address, detail, pages, send, url, verbs
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, now, rows_of
 

@@ -18,19 +18,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.ids import new_id
 from tasks_app.models import BulkVerb, Credential, Task
-from tests.admin.world import (
-    BOSS,
-    CASES,
-    GROUPS,
-    World,
-    address,
-    detail,
-    form_of,
-    send,
-    task,
-    text,
-    verbs,
-)
+from tests.admin.world import BOSS, CASES, GROUPS, World, address, detail, form_of, send, task, text, verbs
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, reconcile, rows_of, snapshot
 from workers_app.operators import drain_session
@@ -125,10 +113,7 @@ def test_a_verb_needs_a_post_its_csrf_token_its_right_and_a_real_reason(world: W
 
 
 class TestReconcile:
-    def test_a_decision_on_an_older_view_is_refused_by_the_locked_row(
-        self,
-        world: World,
-    ):
+    def test_a_decision_on_an_older_view_is_refused_by_the_locked_row(self, world: World):
         seen = world.unknown()
         reconcile(world.tenant, seen.task_id, Decision.SUCCEEDED)
         _, verb = verbs()["task.reconcile"]

@@ -31,6 +31,7 @@ from tasks_app.retries import RetryPolicy
 from tasks_app.states import RetryMode
 from tasks_app.strict_json import parse_document
 from tests.tasks_app import factories
+from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.factories import Tenant, claim_one, finish, lose, now, pause, reconcile, step, submit, wait
 from workers_app.models import WorkerSession
 from workers_app.operators import Right as WorkersRight
@@ -138,18 +139,8 @@ class World:
         return Webhook.objects.get(webhook_id=key)
 
     def plan(self, *, paused: bool = False) -> Plan:
-        document = {
-            "schedule": {"cron": "0 3 * * *", "timezone": "Europe/Berlin"},
-            "misfire": "FIRE_ONCE",
-            "overlap": "ALLOW",
-            "task": {
-                "queue_id": self.tenant.queue_id,
-                "handler": "h",
-                "handler_version": "1",
-                "payload_version": "1",
-                "payload": {"n": 1},
-            },
-        }
+        schedule = {"cron": "0 3 * * *", "timezone": "Europe/Berlin"}
+        document = plan_definition(self.tenant.queue_id, schedule=schedule, misfire="FIRE_ONCE")
         definition = read_definition(parse_document(json.dumps(document)))
         made = plans.create(self.tenant.principal, f"plan {uuid.uuid4()}", definition, actor=SYSTEM).plan
         if paused:

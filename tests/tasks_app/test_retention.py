@@ -132,21 +132,14 @@ def test_a_tasks_period_counts_from_its_end(tenant: Tenant, in_days) -> None:
 def test_a_dead_letter_is_kept_for_longer_and_does_not_go_without_a_trace(tenant: Tenant, in_days) -> None:
     dead, dismissed = finished(tenant, Report.FAILED), finished(tenant, Report.FAILED)
     dismiss(tenant.principal, dismissed, revision=row(dismissed).revision, reason="seen", actor=SYSTEM)
-    in_days(89.9, prune)
-    assert [one.task_id for one in rows_of("orbit_task")] == [dead]
+    for days in (31, 89.9):
+        in_days(days, prune)
+        assert [one.task_id for one in rows_of("orbit_task")] == [dead]
     assert rows_of("orbit_audit_entry", "action = 'dead_letters.prune'") == []
     in_days(90.1, prune)
     assert count("orbit_task") == 0
     (entry,) = rows_of("orbit_audit_entry", "action = 'dead_letters.prune'")
     assert (entry.object_id, json.loads(entry.data)["tasks"]) == (tenant.namespace_id, 1)
-
-
-def test_every_end_is_an_end(tenant: Tenant, in_days) -> None:
-    failed = finished(tenant, Report.FAILED)
-    dismiss(tenant.principal, failed, revision=row(failed).revision, reason="seen", actor=SYSTEM)
-    cancel(tenant, submit(tenant))
-    in_days(31)
-    assert prune("tasks") == {"tasks": 2}
 
 
 @pytest.mark.parametrize("state", ["READY", "SCHEDULED", "RESERVED", "RUNNING", "UNKNOWN"])

@@ -12,16 +12,7 @@ from tasks_app.endings import Report
 from tasks_app.states import EventType
 from tasks_app.tallies import MINUTE_US
 from tasks_app.transactions import unit
-from tests.tasks_app.factories import (
-    SECOND,
-    Tenant,
-    finish,
-    make_tenant,
-    now,
-    rows_of,
-    run_one,
-    submit,
-)
+from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
 
 HOUR, DAY, WEEK = PERIODS
 

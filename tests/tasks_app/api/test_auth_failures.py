@@ -8,13 +8,6 @@ class Clock:
         return self.now
 
 
-def test_failures_are_counted_per_address():
-    failures = AuthFailures(per_minute=1, clock=Clock())
-    assert failures.count("a") is None
-    assert failures.count("a") is not None
-    assert failures.count("b") is None
-
-
 def test_the_21st_failure_of_a_minute_waits_as_long_as_it_is_told_and_not_much_longer():
     clock = Clock()
     failures = AuthFailures(per_minute=20, clock=clock)

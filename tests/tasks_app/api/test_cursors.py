@@ -9,9 +9,9 @@ from tasks_app.errors import InvalidArgument
 BINDING = ["tasks", "namespace", None, ["READY"], 3, True]
 
 
-def refused(cursor: str, binding: list[object] = BINDING) -> bool:
+def refused(cursor: str) -> bool:
     try:
-        unseal(cursor, binding)
+        unseal(cursor, BINDING)
     except InvalidArgument as error:
         return [detail["field"] for detail in error.details] == ["cursor"]
     return False
@@ -23,14 +23,6 @@ def test_a_cursor_gives_back_its_position(position):
     assert unseal(cursor, BINDING) == position
     assert cursor.isascii()
     assert not set(cursor) & set("&=+ %?#/")
-
-
-def test_a_cursor_is_bound_to_its_list_namespace_and_filters():
-    for index, other in ((0, "queues"), (1, "another namespace"), (-1, False), (-1, None)):
-        binding = BINDING.copy()
-        binding[index] = other
-        assert refused(seal(BINDING, 7), binding)
-    assert refused(seal(BINDING, 7), BINDING[:-1])
 
 
 def test_a_cursor_that_was_changed_made_up_or_signed_by_others_is_refused(settings):

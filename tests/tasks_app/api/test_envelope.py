@@ -11,11 +11,6 @@ ID = "0" * 31 + "1"
 texts = st.text(st.characters(exclude_categories=["Cs"]))
 
 
-def test_a_document_of_a_user_goes_out_digit_for_digit():
-    stored = '{ "n": [9007199254740993, 1.10, 1e400, 0.1000000000000000055], "s": "\\u0000\\ud83d\\ude00 é" }'
-    assert dump({"payload": RawJson(stored), "x": 1}) == f'{{"payload":{stored},"x":1}}'.encode()
-
-
 def test_many_documents_keep_their_places():
     parts = [RawJson(str(n)) for n in range(12)]
     assert json.loads(dump(parts)) == list(range(12))

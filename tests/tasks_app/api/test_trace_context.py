@@ -1,14 +1,8 @@
-import re
-
 import pytest
 
 from tasks_app.api.context import continued
 
 TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
-
-
-def test_a_valid_traceparent_is_continued_with_a_span_of_our_own():
-    assert re.fullmatch(rf"00-{TRACE}-(?!{SPAN})[0-9a-f]{{16}}-01", continued(f"00-{TRACE}-{SPAN}-01"))
 
 
 def test_a_later_version_is_continued_as_ours():

@@ -76,16 +76,10 @@ def test_second_run_changes_nothing_but_issues_another_credential(tmp_path: Path
     assert authenticate(first["token"]) and authenticate(second["token"])
 
 
-def test_what_is_not_said_may_have_any_value(tmp_path: Path) -> None:
-    first = made(tmp_path / "1", *STRICT, *LIMITED)
-    second = made(tmp_path / "2", *BASE)
-    assert second["policy"] == "STRICT"
-    assert second["namespace_id"] == first["namespace_id"]
-
-
-def test_a_later_run_adds_what_is_new(tmp_path: Path) -> None:
-    first = made(tmp_path / "1", *BASE, "--queue", "mail")
+def test_a_later_run_adds_what_is_new_and_accepts_any_value_of_what_it_does_not_name(tmp_path: Path) -> None:
+    first = made(tmp_path / "1", *STRICT, *LIMITED, "--queue", "mail")
     second = made(tmp_path / "2", *BASE, "--queue", "print")
+    assert (second["policy"], second["namespace_id"]) == ("STRICT", first["namespace_id"])
     assert second["queues"]["mail"] == first["queues"]["mail"]
     assert sorted(second["queues"]) == ["mail", "print"]
 

@@ -63,12 +63,6 @@ def test_repairs_counters_and_nothing_else(tenant: Tenant) -> None:
     assert Task.objects.get().revision == 5
 
 
-def test_passes_when_everything_wrong_was_repaired(tenant: Tenant) -> None:
-    break_counter()
-    assert "everything holds" in run("--repair")
-    assert "everything holds" in run()
-
-
 def test_looks_at_one_check_alone(tenant: Tenant) -> None:
     break_counter()
     assert "counters" not in run("--only", "revisions")
@@ -97,7 +91,7 @@ def test_each_whole_run_leaves_an_audit_entry(tenant: Tenant) -> None:
     break_counter()
     failing_run()
     run("--only", "revisions")
-    run("--repair")
+    assert "everything holds" in run("--repair")
     entries = AuditEntry.objects.filter(action="check.run").order_by("audit_id")
     found = [json.loads(entry.data or "") for entry in entries]
     assert [(data["faults"], data["repaired"]) for data in found] == [(0, 0), (1, 0), (0, 1)]

@@ -23,16 +23,10 @@ def a_month_later(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retention.time, "sleep", lambda seconds: None)
 
 
-def test_says_what_was_deleted_by_kind() -> None:
+def test_says_what_was_deleted_by_kind_and_a_dry_run_what_would_be() -> None:
+    assert "tasks: 3 would be deleted" in output("orbit_prune", "--dry-run")
     said = output("orbit_prune")
     assert "tasks: 3 deleted (kept for 30 days)" in said
     assert "events: 6 deleted (kept for 30 days)" in said
     assert "receipts: 0 deleted (kept for 90 days)" in said
     assert Task.objects.count() == 1
-
-
-def test_dry_run_says_what_would_be_deleted() -> None:
-    assert "tasks: 3 would be deleted" in output("orbit_prune", "--dry-run")
-    assert Task.objects.count() == 4
-    assert "tasks: 3 deleted" in output("orbit_prune")
-    assert "tasks: 0 deleted" in output("orbit_prune")

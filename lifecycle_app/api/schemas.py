@@ -10,21 +10,21 @@ from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.api.openapi import Parameter, add_components
-from tasks_app.api.schema_components import Schema, closed, integer, listed, ref, shown, text
+from tasks_app.json_schema import BOOLEAN, INTEGER, STRING, Schema, closed, integer, listed, one_of, ref, shown, text
 from tasks_app.limits import REASON_LENGTH_MAX
 
 _GID: Final[Schema] = integer(limits.GID_MIN, limits.GID_MAX, description="Positive, 63 bits; unique in the namespace.")
-_STATE: Final[Schema] = {"type": "string", "enum": IntentState.values}
+_STATE: Final[Schema] = one_of(IntentState.values)
 _REQUESTER: Final[Schema] = text(1, limits.REQUESTER_LENGTH_MAX, description="Printable; compared byte for byte.")
 
 _EVIDENCE: Final[Schema] = shown(
     ["request", "status", "answer", "fault"],
-    kind={"type": "string", "enum": [kind.value for kind in Kind]},
+    kind=one_of([kind.value for kind in Kind]),
     at=ref("Instant"),
-    request={"type": "string"},
-    status={"type": "integer"},
-    answer={"type": "string"},
-    fault={"type": "string"},
+    request=STRING,
+    status=INTEGER,
+    answer=STRING,
+    fault=STRING,
 )
 
 COMPONENTS: Final[Mapping[str, Schema]] = {
@@ -37,37 +37,37 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
             *("storage_node", "submitted_at", "evidence"),
         ],
         gid=_GID,
-        name={"type": "string"},
-        requester={"type": "string"},
+        name=STRING,
+        requester=STRING,
         operation_id=ref("Id"),
         delete_operation_id=ref("Id"),
         state=_STATE,
-        status={"type": "string", "enum": [status.value for status in DisplayStatus]},
-        status_text=shown(zh={"type": "string"}, en={"type": "string"}),
+        status=one_of([status.value for status in DisplayStatus]),
+        status_text=shown(zh=STRING, en=STRING),
         progress=integer(0, 100),
-        storage_node={"type": "string"},
-        last_revision={"type": "integer", "minimum": 0},
-        legacy={"type": "boolean"},
+        storage_node=STRING,
+        last_revision=integer(0),
+        legacy=BOOLEAN,
         created_at=ref("Instant"),
         updated_at=ref("Instant"),
         submitted_at=ref("Instant"),
         evidence=listed(_EVIDENCE),
     ),
-    "Favorite": shown(gid=_GID, requester={"type": "string"}, created_at=ref("Instant")),
+    "Favorite": shown(gid=_GID, requester=STRING, created_at=ref("Instant")),
     "OperationReconcileRequest": closed(
         ["operation_id", "state", "decision", "reason"],
         operation_id=ref("Id"),
         state=_STATE,
-        decision={"type": "string", "enum": Decision.values},
+        decision=one_of(Decision.values),
         reason=text(1, REASON_LENGTH_MAX),
     ),
     "Lookup": shown(
         ["operation_id", "request", "status", "answer"],
-        found={"type": "boolean"},
+        found=BOOLEAN,
         operation_id={**ref("Id"), "description": "Which generation it knows, if it said so."},
-        request={"type": "string"},
-        status={"type": "integer"},
-        answer={"type": "string"},
+        request=STRING,
+        status=INTEGER,
+        answer=STRING,
     ),
 }
 add_components(COMPONENTS)

@@ -22,10 +22,10 @@ from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.envelope import RawJson
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.api.schema_components import nullable, page, ref, shown
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
 from tasks_app.json_fields import Fields
+from tasks_app.json_schema import nullable, page, ref, shown
 from tasks_app.printable import printable_fault
 from tasks_app.states import Action
 from tasks_app.transactions import AWAY

@@ -9,8 +9,8 @@ makes put more of their own state in an entry; their members are ignored.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages as codec
@@ -18,8 +18,8 @@ from lifecycle_app.node_protocol.frames import FrameType
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import AckResult, CommandAction
 from lifecycle_app.statuses import SHOWN, TEXTS, NodeStatus
-
-Schema = dict[str, Any]
+from tasks_app import asyncapi
+from tasks_app.json_schema import STRING, Schema, exact_object, integer, open_object, ref, text
 
 CHANNEL_ADDRESS: Final = "/v1/nodes/connect"
 _STATUSES: Final = ", ".join(f"{status.value} {TEXTS[SHOWN[status]]['en']}" for status in NodeStatus)
@@ -76,39 +76,24 @@ FROM_SITE: Final[Sequence[_Message]] = (
 
 def node_asyncapi() -> Schema:
     """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
-    return {
-        "asyncapi": "3.1.0",
-        "info": {"title": "Orbit storage node protocol", "version": "2.0.0", "description": _description()},
-        "defaultContentType": "application/json",
-        "channels": {
+    unasked = [message.name for message in FROM_SITE if message.name != "report_ack"]
+    report_id = asyncapi.correlation_id("reportId", "The node's own id of a report, the same each time it is sent.")
+    return asyncapi.document(
+        {"title": "Orbit storage node protocol", "version": "2.0.0", "description": _description()},
+        channels={
             "node": _channel("What a storage node sends.", FROM_NODE),
             "site": _channel("What the site sends.", FROM_SITE),
         },
-        "operations": {
+        operations={
             **{f"receive_{message.name}": _receive(message.name) for message in FROM_NODE},
-            **{
-                f"send_{m.name}": {"action": "send", **_on("site", m.name)} for m in FROM_SITE if m.name != "report_ack"
-            },
+            **{f"send_{name}": {"action": "send", **asyncapi.on("site", name)} for name in unasked},
         },
-        "components": {
-            "messages": {message.name: _message(message) for message in (*FROM_NODE, *FROM_SITE)},
-            "schemas": {**_values(), **_from_node(), **_from_site()},
-            "correlationIds": {
-                "report_id": {
-                    "description": "The node's own id of a report, the same each time it is sent.",
-                    "location": "$message.payload#/reportId",
-                }
-            },
-            "securitySchemes": {
-                "bearer": {
-                    "type": "http",
-                    "scheme": "bearer",
-                    "description": "A credential with `nodes:connect`: over WebSocket in the handshake, over TCP "
-                    "as the token of the identity.",
-                }
-            },
-        },
-    }
+        credential="A credential with `nodes:connect`: over WebSocket in the handshake, over TCP as the token of the "
+        "identity.",
+        messages={message.name: _message(message) for message in (*FROM_NODE, *FROM_SITE)},
+        schemas={**_values(), **_from_node(), **_from_site()},
+        correlationIds={"report_id": report_id},
+    )
 
 
 def _description() -> str:
@@ -126,19 +111,16 @@ def _description() -> str:
 
 
 def _values() -> dict[str, Schema]:
+    printable = "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
+    node_name = "Printable, no blank at either end. A newer connection of a name replaces the older one."
     return {
-        "gid": _integer(limits.GID_MIN, limits.GID_MAX),
+        "gid": integer(limits.GID_MIN, limits.GID_MAX),
         "operation_id": {"type": "string", "pattern": "^[0-9a-f]{32}$"},
-        "report_id": _text(
-            limits.REPORT_ID_LENGTH_MAX,
-            pattern="^[^\\u0000-\\u001f\\u007f-\\u009f]*$",
-            description="Printable; unique among the node's reports.",
+        "report_id": text(
+            1, limits.REPORT_ID_LENGTH_MAX, pattern=printable, description="Printable; unique among the node's reports."
         ),
-        "status": _integer(min(NodeStatus).value, max(NodeStatus).value, description=_STATUSES),
-        "node_name": _text(
-            limits.STORAGE_NODE_NAME_LENGTH_MAX,
-            description="Printable, no blank at either end. A newer connection of a name replaces the older one.",
-        ),
+        "status": integer(min(NodeStatus).value, max(NodeStatus).value, description=_STATUSES),
+        "node_name": text(1, limits.STORAGE_NODE_NAME_LENGTH_MAX, description=node_name),
     }
 
 
@@ -150,11 +132,11 @@ def _from_node() -> dict[str, Schema]:
     }
     features = {
         "type": "array",
-        "items": {"type": "string"},
+        "items": STRING,
         "maxItems": codec.FEATURES_MAX,
         "description": f"`{codec.RELIABLE_TASK_FEATURE}` among them, for version 2.",
     }
-    revision = _integer(1, limits.REVISION_MAX, description="Higher in each newer report about a gid.")
+    revision = integer(1, limits.REVISION_MAX, description="Higher in each newer report about a gid.")
     operation_ids = {
         "type": ["object", "null"],
         "maxProperties": limits.REPORT_TASKS_MAX,
@@ -162,87 +144,57 @@ def _from_node() -> dict[str, Schema]:
         "additionalProperties": {"type": "string", "maxLength": codec.OPERATION_ID_LENGTH_MAX},
         "description": "By gid in decimal: the operationId of the command that the entry is about.",
     }
+    entry = {
+        "status": {"oneOf": [ref("status"), {"type": "null"}]},
+        "progress": {"type": ["integer", "null"], "minimum": 0, "maximum": 100, "description": "Percent."},
+        "deleted": {"type": ["boolean", "null"], "description": "True: the files do not exist any more."},
+        "error": {"type": ["string", "null"], "description": "Why a delete failed; the beginning is kept."},
+    }
     return {
-        "node_identity": _open({"name": _ref("node_name")}, token=token),
-        "node_hello": _open({"protocolVersion": _integer(0, limits.REVISION_MAX), "features": features}),
-        "report": _open(
-            {"reportId": _ref("report_id"), "revision": revision, "galleryTasks": _entries("report_entry")},
-            operationIds=operation_ids,
+        "node_identity": open_object({"name": ref("node_name")}, {"token": token}),
+        "node_hello": open_object({"protocolVersion": integer(0, limits.REVISION_MAX), "features": features}),
+        "report": open_object(
+            {"reportId": ref("report_id"), "revision": revision, "galleryTasks": _entries("report_entry")},
+            {"operationIds": operation_ids},
         ),
-        "report_entry": _open(
-            {"gid": _ref("gid")},
-            status={"oneOf": [_ref("status"), {"type": "null"}]},
-            progress={"type": ["integer", "null"], "minimum": 0, "maximum": 100, "description": "Percent."},
-            deleted={"type": ["boolean", "null"], "description": "True: the files do not exist any more."},
-            error={"type": ["string", "null"], "description": "Why a delete failed; the beginning is kept."},
-        ),
-        "legacy_status": _open({"galleryTasks": _entries("legacy_entry")}),
-        "legacy_entry": _open({"gid": _ref("gid"), "status": _ref("status")}),
+        "report_entry": open_object({"gid": ref("gid")}, entry),
+        "legacy_status": open_object({"galleryTasks": _entries("legacy_entry")}),
+        "legacy_entry": open_object({"gid": ref("gid"), "status": ref("status")}),
     }
 
 
 def _from_site() -> dict[str, Schema]:
-    name = _text(limits.NAME_LENGTH_MAX)
+    name = text(1, limits.NAME_LENGTH_MAX)
     version, features = {"const": codec.PROTOCOL_VERSION}, {"const": [codec.RELIABLE_TASK_FEATURE]}
     action = {"enum": CommandAction.values}
     result = {"enum": AckResult.values, "description": "APPLIED: something changed."}
     return {
-        "site_identity": _closed(name={"type": "string"}, token={"const": ""}),
+        "site_identity": _closed(name=STRING, token={"const": ""}),
         "site_hello": _closed(protocolVersion=version, features=features),
-        "command": _closed(operationId=_ref("operation_id"), action=action, gid=_ref("gid"), name=name),
-        "report_ack": _closed(reportId=_ref("report_id"), result=result),
-        "legacy_download": _closed(gid=_ref("gid"), name=name),
-        "legacy_delete": _closed(gid=_ref("gid")),
+        "command": _closed(operationId=ref("operation_id"), action=action, gid=ref("gid"), name=name),
+        "report_ack": _closed(reportId=ref("report_id"), result=result),
+        "legacy_download": _closed(gid=ref("gid"), name=name),
+        "legacy_delete": _closed(gid=ref("gid")),
     }
-
-
-def _integer(minimum: int, maximum: int, **more: str) -> Schema:
-    return {"type": "integer", "minimum": minimum, "maximum": maximum, **more}
-
-
-def _text(length_max: int, **more: str) -> Schema:
-    return {"type": "string", "minLength": 1, "maxLength": length_max, **more}
-
-
-def _entries(name: str) -> Schema:
-    return {"type": "array", "items": _ref(name), "maxItems": limits.REPORT_TASKS_MAX}
-
-
-def _open(required: Mapping[str, Schema], **optional: Schema) -> Schema:
-    return {"type": "object", "properties": {**required, **optional}, "required": list(required)}
 
 
 def _closed(**required: Schema) -> Schema:
-    return {**_open(required), "additionalProperties": False}
+    return exact_object(required)
 
 
-def _ref(name: str) -> Schema:
-    return {"$ref": f"#/components/schemas/{name}"}
+def _entries(name: str) -> Schema:
+    return {"type": "array", "items": ref(name), "maxItems": limits.REPORT_TASKS_MAX}
 
 
 def _channel(description: str, messages: Sequence[_Message]) -> Schema:
-    return {
-        "address": CHANNEL_ADDRESS,
-        "description": f"{description} Over TCP (`ORBIT_NODE_ADDR`) the same frames without an address.",
-        "messages": {message.name: {"$ref": f"#/components/messages/{message.name}"} for message in messages},
-        "bindings": {"ws": {"method": "GET", "headers": _open({"Authorization": {"type": "string"}})}},
-    }
+    description += " Over TCP (`ORBIT_NODE_ADDR`) the same frames without an address."
+    names = [message.name for message in messages]
+    return asyncapi.channel(CHANNEL_ADDRESS, description, names, open_object({"Authorization": STRING}))
 
 
 def _receive(name: str) -> Schema:
-    operation = {
-        "action": "receive",
-        **_on("node", name),
-        "security": [{"$ref": "#/components/securitySchemes/bearer"}],
-    }
-    return {**operation, "reply": _on("site", "report_ack")} if name == "report" else operation
-
-
-def _on(channel: str, name: str) -> Schema:
-    return {
-        "channel": {"$ref": f"#/channels/{channel}"},
-        "messages": [{"$ref": f"#/channels/{channel}/messages/{name}"}],
-    }
+    operation = {"action": "receive", **asyncapi.on("node", name), "security": asyncapi.SECURITY}
+    return {**operation, "reply": asyncapi.on("site", "report_ack")} if name == "report" else operation
 
 
 def _message(message: _Message) -> Schema:
@@ -250,8 +202,8 @@ def _message(message: _Message) -> Schema:
         "name": message.name,
         "title": f"frame type {message.frame_type.value}",
         "summary": message.summary,
-        "headers": _closed(type={"const": message.frame_type.value}, length=_integer(0, limits.FRAME_BYTES_MAX)),
-        "payload": _ref(message.name),
+        "headers": _closed(type={"const": message.frame_type.value}, length=integer(0, limits.FRAME_BYTES_MAX)),
+        "payload": ref(message.name),
     }
     if message.name in ("report", "report_ack"):
         described["correlationId"] = {"$ref": "#/components/correlationIds/report_id"}

@@ -12,8 +12,8 @@ from tasks_app.api.cursors import seal, unseal
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
-from tasks_app.api.schema_components import STRING, page, ref
 from tasks_app.domain.tasks import event_feed, logs
+from tasks_app.json_schema import STRING, page, ref
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action

@@ -15,7 +15,8 @@ from typing import Any, Final, TypeVar
 from drf_spectacular.utils import extend_schema
 
 from tasks_app import limits
-from tasks_app.api.schema_components import COMPONENTS, KEY, STRING, Schema, integer, listed, ref, shown
+from tasks_app.api.schema_components import COMPONENTS, KEY
+from tasks_app.json_schema import STRING, Schema, integer, listed, ref, shown
 from tasks_app.states import Action
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])

@@ -10,11 +10,11 @@ from rest_framework.request import Request
 from tasks_app.api.documents import firing_document, plan_document, plan_version_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
-from tasks_app.api.schema_components import page, ref, shown
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.json_schema import page, ref, shown
 from tasks_app.states import Action
 
 _PLAN: Final = shown(plan=ref("Plan"))

@@ -10,12 +10,12 @@ from rest_framework.request import Request
 from tasks_app.api.documents import queue_document, statistics_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.api.schema_components import page, ref, shown
 from tasks_app.domain.operations import statistics
 from tasks_app.domain.tasks import waiting
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.json_fields import Fields
+from tasks_app.json_schema import page, ref, shown
 from tasks_app.states import Action
 
 _QUEUE: Final = shown(queue=ref("Queue"))

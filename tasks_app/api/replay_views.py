@@ -10,12 +10,12 @@ from rest_framework.request import Request
 from tasks_app.api.documents import batch_document
 from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
-from tasks_app.api.schema_components import ref, shown
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.replays import SelectionOrder
 from tasks_app.errors import InvalidArgument
 from tasks_app.json_fields import Fields, read_string
+from tasks_app.json_schema import ref, shown
 from tasks_app.states import REPLAYABLE, Action, TaskState
 
 TAG: Final = "dead letters"

@@ -6,8 +6,8 @@ also decides which members `Endpoint.fields` requires and allows.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from tasks_app import limits
 from tasks_app.api.errors import STATUS
@@ -15,59 +15,23 @@ from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.domain.tasks.waiting import Reason
+from tasks_app.json_schema import (
+    BOOLEAN,
+    INTEGER,
+    STRING,
+    Schema,
+    closed,
+    described,
+    integer,
+    listed,
+    nullable,
+    one_of,
+    ref,
+    shown,
+    text,
+)
 from tasks_app.models import FiringStatus
 from tasks_app.states import REPLAYABLE, EventType, RetryPriority, TaskState
-
-Schema = dict[str, Any]
-
-STRING: Final[Schema] = {"type": "string"}
-INTEGER: Final[Schema] = {"type": "integer"}
-BOOLEAN: Final[Schema] = {"type": "boolean"}
-
-
-def ref(name: str) -> Schema:
-    return {"$ref": f"#/components/schemas/{name}"}
-
-
-def integer(minimum: int, maximum: int, **more: Any) -> Schema:
-    return {"type": "integer", "minimum": minimum, "maximum": maximum, **more}
-
-
-def text(minimum: int, maximum: int, **more: Any) -> Schema:
-    return {"type": "string", "minLength": minimum, "maxLength": maximum, **more}
-
-
-def closed(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object in a request: other members are refused."""
-    schema: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
-    return {**schema, "required": list(required)} if required else schema
-
-
-def shown(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
-    """An object in a response: all members but the optional ones are present. Later versions may add members."""
-    required = [name for name in properties if name not in optional]
-    return {"type": "object", "properties": properties, "required": required}
-
-
-def nullable(schema: Schema) -> Schema:
-    return {"anyOf": [schema, {"type": "null"}]}
-
-
-def listed(items: Schema) -> Schema:
-    return {"type": "array", "items": items}
-
-
-def page(items: Schema) -> Schema:
-    return shown(items=listed(items), next_cursor=nullable(STRING))
-
-
-def one_of(values: Iterable[str], **more: Any) -> Schema:
-    return {"type": "string", "enum": list(values), **more}
-
-
-def described(schema: Schema, description: str) -> Schema:
-    return {**schema, "description": description}
-
 
 _ANY: Final[Schema] = {"description": "Any JSON value, kept digit for digit."}
 # Spelled out: generators turn a bare "object" into a type without members.

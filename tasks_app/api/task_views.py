@@ -18,7 +18,7 @@ from tasks_app.api.documents import batch_document, receipt_document, step_docum
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
-from tasks_app.api.schema_components import BOOLEAN, PRIORITY, STATE, STRING, listed, page, ref, shown
+from tasks_app.api.schema_components import PRIORITY, STATE
 from tasks_app.domain.tasks import (
     batches,
     cancellation,
@@ -35,6 +35,7 @@ from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import Receipt, Submission
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
 from tasks_app.json_fields import Fields
+from tasks_app.json_schema import BOOLEAN, STRING, listed, page, ref, shown
 from tasks_app.printable import printable_fault
 from tasks_app.states import Action, TaskState
 from tasks_app.strict_json import Node

@@ -1,0 +1,66 @@
+"""Builds JSON Schemas (2020-12) for the published descriptions of the API and the protocols."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+Schema = dict[str, Any]
+
+STRING: Final[Schema] = {"type": "string"}
+INTEGER: Final[Schema] = {"type": "integer"}
+BOOLEAN: Final[Schema] = {"type": "boolean"}
+
+
+def ref(name: str) -> Schema:
+    return {"$ref": f"#/components/schemas/{name}"}
+
+
+def integer(minimum: int, maximum: int | None = None, **more: Any) -> Schema:
+    return {"type": "integer", "minimum": minimum, **({} if maximum is None else {"maximum": maximum}), **more}
+
+
+def text(minimum: int, maximum: int, **more: Any) -> Schema:
+    return {"type": "string", "minLength": minimum, "maxLength": maximum, **more}
+
+
+def closed(required: Sequence[str] = (), /, **properties: Schema) -> Schema:
+    """An object in a request: other members are refused."""
+    schema: Schema = {"type": "object", "properties": properties, "additionalProperties": False}
+    return {**schema, "required": list(required)} if required else schema
+
+
+def shown(optional: Sequence[str] = (), /, **properties: Schema) -> Schema:
+    """An object in a response: all members but the optional ones are present. Later versions may add members."""
+    required = [name for name in properties if name not in optional]
+    return {"type": "object", "properties": properties, "required": required}
+
+
+def open_object(required: Schema, optional: Schema | None = None) -> Schema:
+    """A message to which its sender may add members."""
+    return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
+
+
+def exact_object(required: Schema, optional: Schema | None = None) -> Schema:
+    """A message that has no other members."""
+    return {**open_object(required, optional), "additionalProperties": False}
+
+
+def nullable(schema: Schema) -> Schema:
+    return {"anyOf": [schema, {"type": "null"}]}
+
+
+def listed(items: Schema) -> Schema:
+    return {"type": "array", "items": items}
+
+
+def page(items: Schema) -> Schema:
+    return shown(items=listed(items), next_cursor=nullable(STRING))
+
+
+def one_of(values: Iterable[str], **more: Any) -> Schema:
+    return {"type": "string", "enum": list(values), **more}
+
+
+def described(schema: Schema, description: str) -> Schema:
+    return {**schema, "description": description}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 from typing import NamedTuple
 
 from lifecycle_app.limits import FRAME_BYTES_MAX, FRAME_HEADER_BYTES
@@ -35,21 +35,12 @@ class FrameType(IntEnum):
     TASK_REPORT_ACK = 13
 
 
-class FrameFault(StrEnum):
-    """Why the stream cannot be read on."""
-
-    UNKNOWN_TYPE = "UNKNOWN_TYPE"
-    OVERSIZE = "OVERSIZE"
-    NOT_WHOLE = "NOT_WHOLE"
-    MALFORMED = "MALFORMED"  # the body is not the message of its type
-
-
 class FrameRefused(Exception):
     """The stream is over. The text names rules, types and lengths only, never a byte of what was sent."""
 
-    def __init__(self, fault: FrameFault, detail: str) -> None:
-        super().__init__(detail)
-        self.fault = fault
+
+class FrameTooLarge(FrameRefused):
+    """Has a close code of its own."""
 
 
 class Frame(NamedTuple):
@@ -71,13 +62,13 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
     """Type and length of the frame at `at`. Raises FrameRefused; a type not in `lengths_max` may not come now."""
     code, length = _HEADER.unpack_from(data, at)
     if code > max(FrameType):
-        raise FrameRefused(FrameFault.UNKNOWN_TYPE, f"frame type {code} is unknown")
+        raise FrameRefused(f"frame type {code} is unknown")
     frame_type = FrameType(code)
     limit = lengths_max.get(frame_type)
     if limit is None:
-        raise FrameRefused(FrameFault.UNKNOWN_TYPE, f"frame type {code} is not accepted at this point")
+        raise FrameRefused(f"frame type {code} is not accepted at this point")
     if length > limit:
-        raise FrameRefused(FrameFault.OVERSIZE, f"frame type {code} announces {length} bytes, not at most {limit}")
+        raise FrameTooLarge(f"frame type {code} announces {length} bytes, not at most {limit}")
     return frame_type, length
 
 
@@ -122,8 +113,8 @@ def check_whole(message: bytes) -> None:
     at = 0
     while at < len(message):
         if len(message) - at < FRAME_HEADER_BYTES:
-            raise FrameRefused(FrameFault.NOT_WHOLE, "a message ends inside a frame header")
+            raise FrameRefused("a message ends inside a frame header")
         _, length = read_header(message, at, LENGTHS_MAX)
         at += FRAME_HEADER_BYTES + length
     if at != len(message) or not message:
-        raise FrameRefused(FrameFault.NOT_WHOLE, "a message must hold one or more whole frames")
+        raise FrameRefused("a message must hold one or more whole frames")

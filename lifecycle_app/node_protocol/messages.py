@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lifecycle_app import limits
-from lifecycle_app.node_protocol.frames import Frame, FrameFault, FrameRefused, FrameType, encode_frame
+from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType, encode_frame
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 from tasks_app.errors import InvalidArgument
@@ -103,7 +103,7 @@ def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
         rule = "is not strict JSON"  # the reader's text may quote a key, and nothing that was sent goes into a log
     except _Invalid as invalid:
         rule = str(invalid)
-    raise FrameRefused(FrameFault.MALFORMED, f"frame type {int(frame.type)}: {rule}")
+    raise FrameRefused(f"frame type {int(frame.type)}: {rule}")
 
 
 class _Invalid(Exception):

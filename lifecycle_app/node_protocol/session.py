@@ -16,7 +16,7 @@ from enum import Enum, auto
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages
-from lifecycle_app.node_protocol.frames import FrameDecoder, FrameFault, FrameRefused, FrameType, check_whole
+from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, FrameTooLarge, FrameType, check_whole
 from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.states import AckResult, StorageProtocol
 
@@ -163,5 +163,5 @@ class NodeSession:
         return events
 
     def _closed_by(self, refused: FrameRefused) -> list[Event]:
-        reason = CloseReason.OVERSIZE if refused.fault is FrameFault.OVERSIZE else CloseReason.PROTOCOL
+        reason = CloseReason.OVERSIZE if isinstance(refused, FrameTooLarge) else CloseReason.PROTOCOL
         return self.close(reason, str(refused))

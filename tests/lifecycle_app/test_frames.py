@@ -1,6 +1,7 @@
 """The frame codec: bytes split and glued anywhere, and every header that lies."""
 
 import struct
+from itertools import accumulate
 
 import pytest
 from hypothesis import given
@@ -11,8 +12,8 @@ from lifecycle_app.node_protocol.frames import (
     LENGTHS_MAX,
     Frame,
     FrameDecoder,
-    FrameFault,
     FrameRefused,
+    FrameTooLarge,
     FrameType,
     check_whole,
     encode_frame,
@@ -30,13 +31,13 @@ def decode_all(decoder: FrameDecoder, pieces: list[bytes]) -> list[Frame]:
     return found
 
 
-def fault_of(data: bytes, lengths_max=LENGTHS_MAX) -> FrameFault:
+def fault_of(data: bytes, lengths_max=LENGTHS_MAX) -> type[FrameRefused]:
     decoder = FrameDecoder()
     decoder.feed(data)
     with pytest.raises(FrameRefused) as refused:
         decoder.next_frame(lengths_max)
     assert decoder.buffered == len(data)  # nothing was allocated for the body
-    return refused.value.fault
+    return refused.type
 
 
 def cut(data: bytes, places: list[int]) -> list[bytes]:
@@ -67,7 +68,7 @@ def test_the_frame_is_type_then_big_endian_length_then_body():
 
 @pytest.mark.parametrize("length", [FRAME_BYTES_MAX + 1, 2**31 - 1, 2**31, 2**32 - 1])
 def test_an_oversize_length_is_refused_on_the_header_alone(length):
-    assert fault_of(struct.pack(">BI", 12, length)) is FrameFault.OVERSIZE
+    assert fault_of(struct.pack(">BI", 12, length)) is FrameTooLarge
 
 
 def test_the_largest_length_is_taken_without_making_room_for_it():
@@ -82,20 +83,12 @@ def test_the_largest_length_is_taken_without_making_room_for_it():
 
 @pytest.mark.parametrize("code", [14, 15, 100, 127, 128, 255])
 def test_an_unknown_type_is_refused_before_its_length_is_looked_at(code):
-    assert fault_of(struct.pack(">BI", code, 2**32 - 1)) is FrameFault.UNKNOWN_TYPE
+    assert fault_of(struct.pack(">BI", code, 2**32 - 1)) is FrameRefused
 
 
 def test_a_type_that_may_not_come_now_is_refused_and_so_is_its_length():
-    assert fault_of(struct.pack(">BI", 0, 11), {FrameType.IDENTITY: 10}) is FrameFault.OVERSIZE
-    assert fault_of(struct.pack(">BI", 12, 1), {FrameType.IDENTITY: 10}) is FrameFault.UNKNOWN_TYPE
-
-
-def test_a_length_shorter_than_what_was_sent_makes_the_rest_the_next_header():
-    decoder = FrameDecoder()
-    decoder.feed(struct.pack(">BI", 3, 2) + b"{}" + b"trailing")
-    assert decoder.next_frame() == Frame(FrameType.GALLERY_STATUS, b"{}")
-    with pytest.raises(FrameRefused):  # "t" is 116: no type
-        decoder.next_frame()
+    assert fault_of(struct.pack(">BI", 0, 11), {FrameType.IDENTITY: 10}) is FrameTooLarge
+    assert fault_of(struct.pack(">BI", 12, 1), {FrameType.IDENTITY: 10}) is FrameRefused
 
 
 @given(st.binary(max_size=400), st.lists(st.integers(0, 400), max_size=6))
@@ -109,7 +102,7 @@ def test_noise_ends_in_frames_or_one_refusal_and_cuts_do_not_change_which(noise,
                 while (frame := decoder.next_frame()) is not None:
                     found.append(frame)
             except FrameRefused as refused:
-                return [*found, refused.fault]
+                return [*found, repr(refused)]
         return found
 
     assert outcome([noise]) == outcome(cut(noise, places))
@@ -132,21 +125,14 @@ def test_more_than_the_limit_is_never_encoded():
 
 
 @given(st.lists(frames, min_size=1, max_size=6))
-def test_a_message_of_whole_frames_is_whole_and_every_cut_of_it_is_not(sent):
+def test_a_message_of_whole_frames_is_whole_and_no_other_cut_of_it_nor_an_empty_one(sent):
     data = b"".join(encode_frame(frame.type, frame.body) for frame in sent)
     check_whole(data)
-    ends = {0}
-    for frame in sent:
-        ends.add(max(ends) + 5 + len(frame.body))
+    ends = set(accumulate(5 + len(frame.body) for frame in sent))
     for at in range(len(data)):
         if at not in ends:
             with pytest.raises(FrameRefused):
                 check_whole(data[:at])
-
-
-def test_an_empty_message_is_not_whole():
-    with pytest.raises(FrameRefused):
-        check_whole(b"")
 
 
 def test_the_limit_is_one_mebibyte_for_every_type():

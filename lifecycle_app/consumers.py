@@ -7,13 +7,11 @@ import contextlib
 from functools import partial
 from typing import Any
 
-from django.conf import settings
-
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.node_gateway.connection import NodeConnection
 from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
-from tasks_app import limits
+from tasks_app import handshakes, limits
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.threads import PoolSaturated
@@ -87,17 +85,9 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
 
 async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     """Raises _Refused: 401 without a valid credential, 403 without `nodes:connect` or from a browser."""
-
-    def header(wanted: bytes) -> list[str]:
-        return [value.decode("latin-1") for name, value in scope["headers"] if name == wanted]
-
-    # Storage nodes send no Origin; a browser always does, and is refused unless the settings list it.
-    if any(origin not in settings.ORBIT.ws_origins for origin in header(b"origin")):
+    if handshakes.has_foreign_origin(scope):
         raise _Refused(CloseReason.FORBIDDEN, "browsers may not connect here")
-    authorization = header(b"authorization")
-    scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
-    token = token.strip()
-    if scheme.lower() != "bearer" or not token:
+    if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
         # Not the bare token: a stranger could send an application's id, and use that application's share.

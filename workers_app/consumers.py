@@ -9,7 +9,7 @@ from typing import Any
 from channels.consumer import AsyncConsumer
 from django.conf import settings
 
-from tasks_app import limits
+from tasks_app import handshakes, limits
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import Unauthenticated
 from tasks_app.states import Action
@@ -67,9 +67,16 @@ class WorkerConsumer(AsyncConsumer):
 
     async def _admit(self) -> Principal:
         """Checks the handshake in the order in which the HTTP API checks a request."""
-        if any(origin not in settings.ORBIT.ws_origins for origin in self._header(b"origin")):
+        if handshakes.has_foreign_origin(self.scope):
             raise _Refused(REFUSED_ACTION, "this origin may not open sockets here")
-        principal = await self._principal(self._header(b"authorization"))
+        if not (token := handshakes.bearer_token(self.scope)):
+            raise _Refused(REFUSED_TOKEN, "a bearer token is required")
+        try:
+            principal = await self._hub.authenticate(token)
+        except Unauthenticated:
+            raise _Refused(REFUSED_TOKEN, "the token is not valid") from None
+        except (*AWAY, PoolSaturated):
+            raise _Refused(REFUSED_NOW, "the credential could not be looked at; try again") from None
         if not principal.may(Action.WORKERS_CONNECT):
             raise _Refused(REFUSED_ACTION, f"the credential lacks the action {Action.WORKERS_CONNECT.value}")
         if SUBPROTOCOL not in self.scope.get("subprotocols", ()):
@@ -77,17 +84,3 @@ class WorkerConsumer(AsyncConsumer):
         if self._hub.is_draining:
             raise _Refused(REFUSED_NOW, "the node is going down; connect elsewhere")
         return principal
-
-    async def _principal(self, authorization: list[str]) -> Principal:
-        scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
-        if scheme.lower() != "bearer" or not token.strip():
-            raise _Refused(REFUSED_TOKEN, "a bearer token is required")
-        try:
-            return await self._hub.authenticate(token.strip())
-        except Unauthenticated:
-            raise _Refused(REFUSED_TOKEN, "the token is not valid") from None
-        except (*AWAY, PoolSaturated):
-            raise _Refused(REFUSED_NOW, "the credential could not be looked at; try again") from None
-
-    def _header(self, name: bytes) -> list[str]:
-        return [value.decode("latin-1") for key, value in self.scope["headers"] if key.lower() == name]

@@ -1,0 +1,24 @@
+"""Reads the headers of a WebSocket handshake, for the endpoints of workers and storage nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from django.conf import settings
+
+
+def has_foreign_origin(scope: Mapping[str, Any]) -> bool:
+    """Programs send no Origin; a browser always does, and is refused unless the settings list it."""
+    return any(origin not in settings.ORBIT.ws_origins for origin in _header(scope, b"origin"))
+
+
+def bearer_token(scope: Mapping[str, Any]) -> str:
+    """Empty unless exactly one header carries one."""
+    authorization = _header(scope, b"authorization")
+    scheme, _, token = (authorization[0] if len(authorization) == 1 else "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def _header(scope: Mapping[str, Any], name: bytes) -> list[str]:
+    return [value.decode("latin-1") for key, value in scope["headers"] if key.lower() == name]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from django.db import close_old_connections, connections
 
@@ -85,6 +85,14 @@ class Loop:
         self._wake.wait(seconds)
         self._wake.clear()
         return self._stopping.is_set()
+
+
+def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
+    """No loop begins another part while an earlier one is waited for."""
+    for loop in loops:
+        loop.ask_to_stop()
+    for loop in loops:
+        loop.stop(wait_seconds=wait_seconds)
 
 
 def _pause(seconds: float, failures: int) -> float:

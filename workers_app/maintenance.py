@@ -1,12 +1,10 @@
-"""Runs the periodic work of a node: sweeps, plans, retention, observation.
+"""Lists the periodic work of a node: sweeps, plans, retention, observation.
 
 Each has a thread of its own, so that a long retention never delays a sweep. What is done to a row is decided by the
 row's own stored policy.
 """
 
 from __future__ import annotations
-
-from collections.abc import Sequence
 
 from tasks_app.domain.operations import observation, throughput
 from tasks_app.domain.operations.retention import Retention
@@ -39,24 +37,3 @@ def counting() -> Loop:
 
 def _observe() -> None:
     observation.observe_if_due()
-
-
-class Maintenance:
-    """Runs loops from `start()` to `stop()`."""
-
-    def __init__(self, given: Sequence[Loop]) -> None:
-        self._loops = given
-
-    def start(self) -> None:
-        for loop in self._loops:
-            loop.start()
-
-    def ask_to_stop(self) -> None:
-        """No further batch begins."""
-        for loop in self._loops:
-            loop.ask_to_stop()
-
-    def stop(self, *, wait_seconds: float) -> None:
-        self.ask_to_stop()
-        for loop in self._loops:
-            loop.stop(wait_seconds=wait_seconds)

@@ -22,11 +22,11 @@ from orbit_project.serving.throttle import Throttle
 from tasks_app import ids, limits
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.instants import process_now_us
-from tasks_app.periodic import Loop
+from tasks_app.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub
-from workers_app.maintenance import Maintenance, counting, loops
+from workers_app.maintenance import counting, loops
 
 ROLES = ("api", "workers", "nodes", "maintenance", "admin")
 WORKERS_PATH, NODES_PATH = "/v1/workers/connect", "/v1/nodes/connect"
@@ -43,17 +43,17 @@ class LoopsPart:
 
     def __init__(self, name: str, loops: Sequence[Loop]) -> None:
         self.name = name
-        self._maintenance = Maintenance(loops)
+        self._loops = loops
 
     async def start(self) -> None:
-        self._maintenance.start()
+        for loop in self._loops:
+            loop.start()
 
     def begin_drain(self) -> None:
         """Nothing: other nodes may be gone already."""
 
     async def stop(self) -> None:
-        self._maintenance.ask_to_stop()
-        await asyncio.to_thread(self._maintenance.stop, wait_seconds=MAINTENANCE_STOP_SECONDS)
+        await asyncio.to_thread(stop_all, self._loops, wait_seconds=MAINTENANCE_STOP_SECONDS)
 
 
 def parse_roles(text: str) -> tuple[str, ...]:

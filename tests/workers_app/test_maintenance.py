@@ -16,7 +16,7 @@ from tasks_app.periodic import Loop
 from tests.support.waiting import eventually
 from tests.tasks_app.factories import Tenant, now, rows_of
 from tests.tasks_app.test_plans import definition
-from workers_app.maintenance import Maintenance, loops
+from workers_app.maintenance import loops
 
 pytestmark = pytest.mark.usefixtures("no_database")
 
@@ -45,18 +45,16 @@ def work() -> Work:
 @pytest.fixture
 def run() -> Iterator:  # type: ignore[type-arg]
     """Runs loops that are stopped with the test."""
-    started: list[Maintenance] = []
+    started: list[Loop] = []
 
-    def start(*loops: Loop) -> Maintenance:
-        made = Maintenance(loops)
-        made.start()
-        started.append(made)
-        return made
+    def start(*loops: Loop) -> None:
+        for loop in loops:
+            loop.start()
+            started.append(loop)
 
     yield start
-    for one in started:
-        one.stop(wait_seconds=10)
-        assert not any(loop.is_running for loop in one._loops)
+    periodic.stop_all(started, wait_seconds=10)
+    assert not any(loop.is_running for loop in started)
 
 
 def test_time_has_a_loop_for_everything_it_does() -> None:
@@ -82,9 +80,8 @@ def test_full_batch_is_followed_by_the_next_without_a_pause(run, work: Work) -> 
 
 def test_one_go_has_a_bound(run, work: Work) -> None:
     work.batches = 10**9
-    stopped = run(Loop("l", 0.01, work))
+    run(Loop("l", 0.01, work))
     eventually(lambda: work.calls > periodic.BATCHES_MAX)
-    stopped.stop(wait_seconds=10)
 
 
 def test_loop_that_hangs_does_not_hold_another_up(run, work: Work) -> None:

@@ -12,7 +12,8 @@ from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from orbit_project import outboxes
 from orbit_project.stop_signals import on_stop_signal
-from workers_app.maintenance import Maintenance, counting, loops
+from tasks_app.periodic import stop_all
+from workers_app.maintenance import counting, loops
 
 STOP_SECONDS = 10.0
 
@@ -25,13 +26,14 @@ class Command(BaseCommand):
         with asyncio.Runner() as runner:
             stop = asyncio.Event()
             on_stop_signal(runner.get_loop(), stop.set)
-            maintenance = Maintenance([*loops(), counting(), *outboxes.loops()])
-            maintenance.start()
+            maintenance = [*loops(), counting(), *outboxes.loops()]
+            for loop in maintenance:
+                loop.start()
             lifecycle = self._lifecycle()
             self.stdout.write("orbit maintenance runs")
             self.stdout.flush()
             runner.run(stop.wait())
-            maintenance.stop(wait_seconds=STOP_SECONDS)
+            stop_all(maintenance, wait_seconds=STOP_SECONDS)
             lifecycle.stop()
 
     def _lifecycle(self) -> LifecycleMaintenance:

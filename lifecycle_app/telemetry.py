@@ -7,7 +7,7 @@ import logging
 from prometheus_client import Counter, Gauge
 
 from lifecycle_app.node_protocol.session import CloseReason
-from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
+from lifecycle_app.states import StorageProtocol
 from tasks_app.telemetry import is_news
 from tasks_app.transactions import is_away
 
@@ -22,18 +22,6 @@ NODES_CONNECTED = Gauge(
 NODE_CLOSES = Counter("orbit_node_closes_total", "Connections of storage nodes that ended, by reason", ["reason"])
 RECOVERED = Counter("orbit_intents_recovered_total", "Intents that a gone process left behind", ["result"])
 NOTIFICATIONS = Counter("orbit_notifications_total", "Notifications sent, by outcome", ["result"])
-
-
-def operation_ended(result: str) -> None:
-    OPERATIONS.labels(result=result).inc()
-
-
-def report_applied(result: AckResult | None) -> None:
-    REPORTS.labels(result="NOT_COMMITTED" if result is None else result.value).inc()
-
-
-def command_sent(action: CommandAction) -> None:
-    COMMANDS.labels(action=action.value).inc()
 
 
 def node_identified(name: str, peer: str) -> None:
@@ -79,10 +67,6 @@ def loop_failed(name: str, error: Exception) -> None:
         logger.error("a lifecycle loop waits for the database", extra={"loop": name, "error": str(error)})
     else:
         logger.error("a lifecycle loop met an error", extra={"loop": name}, exc_info=error)
-
-
-def notification_sent(*, received: bool) -> None:
-    NOTIFICATIONS.labels(result="RECEIVED" if received else "FAILED").inc()
 
 
 def fenced(node_id: str) -> None:

@@ -45,16 +45,8 @@ class WaitingFilter(admin.SimpleListFilter):
         return [("all", _("All operations"))]
 
     def choices(self, changelist: Any) -> Any:
-        yield {
-            "selected": self.value() is None,
-            "query_string": changelist.get_query_string(remove=[self.parameter_name]),
-            "display": gettext("Waiting for a decision"),
-        }
-        yield {
-            "selected": self.value() == "all",
-            "query_string": changelist.get_query_string({self.parameter_name: "all"}),
-            "display": gettext("All operations"),
-        }
+        unfiltered, *others = super().choices(changelist)
+        return [{**unfiltered, "display": gettext("Waiting for a decision")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:
         if self.value() == "all" or "state__exact" in request.GET:

@@ -73,7 +73,7 @@ class Generation:
                 raise
             faults.point("lifecycle.create.answered")
             state = self._conclude(outcome)
-        telemetry.operation_ended(state)
+        telemetry.OPERATIONS.labels(result=state).inc()
         return state
 
     def as_unknown(self) -> OperationIntent:

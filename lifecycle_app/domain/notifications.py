@@ -93,7 +93,7 @@ def _send(due: Notification, url: str) -> None:
     else:  # `due` was read before this attempt was counted
         unit(lambda tx: row.update(next_attempt_at=tx.now_us + backoff_ms(due.attempts + 1) * US_PER_MS))
     faults.point("lifecycle.notify.recorded")
-    telemetry.notification_sent(received=answer.is_taken)
+    telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_taken else "FAILED").inc()
 
 
 def backoff_ms(attempts: int) -> int:

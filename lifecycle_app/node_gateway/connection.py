@@ -197,7 +197,7 @@ class NodeConnection:
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
         """Applied, and only then acknowledged; what was not committed is not answered, and the node sends it again."""
         result = await self._run(lambda: reporting.apply_report(connected, report))
-        telemetry.report_applied(result)
+        telemetry.REPORTS.labels(result=result or "NOT_COMMITTED").inc()
         if result is not None and report.report_id is not None:
             self._session.acknowledge(report_id=report.report_id, result=result)
 
@@ -205,7 +205,7 @@ class NodeConnection:
         if self.protocol is not None:
             for command in commands:
                 self._session.command(command)
-                telemetry.command_sent(command.action)
+                telemetry.COMMANDS.labels(action=command.action).inc()
             try:
                 await self._flush()
             except OSError:

@@ -11,9 +11,8 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-BRIEF_SECONDS: Final = (
-    0.02  # a task that ended so soon after it was offered suggests that those offered with it will too
-)
+# A task that ended so soon after it was offered suggests that those offered with it will too.
+BRIEF_SECONDS: Final = 0.02
 MOMENT_SECONDS: Final = 0.005
 
 

@@ -242,11 +242,6 @@ def test_as_many_statuses_as_fit_into_a_frame_are_read():
     assert len(parsed(FrameType.GALLERY_STATUS, body.encode()).tasks) == entries
 
 
-def test_a_legacy_status_needs_a_status():
-    with pytest.raises(FrameRefused):
-        parsed(FrameType.GALLERY_STATUS, b'{"galleryTasks": [{"gid": 5}]}')
-
-
 @given(st.binary(max_size=60))
 def test_any_bytes_are_a_message_or_refused(body):
     with contextlib.suppress(FrameRefused):

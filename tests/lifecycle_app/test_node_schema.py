@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -15,6 +14,7 @@ from lifecycle_app.node_protocol.frames import FrameRefused, FrameType
 from lifecycle_app.node_protocol.schema import CHANNEL_ADDRESS, FROM_NODE, FROM_SITE, node_asyncapi
 from lifecycle_app.node_protocol.session import ALLOWED, RESERVED_TYPES, CloseReason
 from tests.lifecycle_app.test_messages import BUILT, OPERATION_ID, opened, parsed, report
+from tests.orbit_project.test_protocol_documents import resolve
 
 DOCUMENT = node_asyncapi()
 
@@ -32,28 +32,6 @@ def is_read(name: str, body: Any) -> bool:
     except FrameRefused:
         return False
     return True
-
-
-def references(document: Any) -> Iterator[str]:
-    if isinstance(document, dict):
-        for key, value in document.items():
-            yield from [value] if key == "$ref" else references(value)
-    elif isinstance(document, list):
-        for value in document:
-            yield from references(value)
-
-
-def resolve(reference: str) -> Any:
-    found: Any = DOCUMENT
-    for part in reference.removeprefix("#/").split("/"):
-        found = found[part]
-    return found
-
-
-def test_the_document_is_json_and_every_reference_leads_somewhere():
-    assert json.loads(json.dumps(DOCUMENT)) == DOCUMENT
-    for reference in references(DOCUMENT):
-        assert resolve(reference)
 
 
 @pytest.mark.parametrize("name", DOCUMENT["components"]["schemas"])
@@ -80,7 +58,7 @@ def test_a_report_is_answered_by_its_acknowledgement_under_the_same_id():
         {"$ref": "#/channels/site/messages/report_ack"}
     ]
     for name in ("report", "report_ack"):
-        location = resolve(DOCUMENT["components"]["messages"][name]["correlationId"]["$ref"])["location"]
+        location = resolve(DOCUMENT, DOCUMENT["components"]["messages"][name]["correlationId"]["$ref"])["location"]
         assert location == "$message.payload#/reportId"
 
 

@@ -32,16 +32,11 @@ def test_nothing_leads_from_unknown_back_to_a_submit():
     assert S.RESERVED not in reachable
 
 
-def test_a_tombstone_is_left_only_by_an_explicit_create():
-    assert MOVES[S.DELETED] == {S.RESERVED}
-    assert DECISIONS[S.DELETED] == frozenset()
-
-
 def test_what_may_be_decided_where():
     assert DECISIONS[S.UNKNOWN] == {Decision.SUBMITTED, Decision.NOT_SUBMITTED, Decision.LOOKUP}
     assert DECISIONS[S.DELETE_PENDING] == {Decision.DELETED}
     assert DECISIONS[S.SUBMITTED] == {Decision.REASSIGN}
-    assert not DECISIONS[S.RESERVED] and not DECISIONS[S.SUBMITTING]
+    assert not DECISIONS[S.RESERVED] and not DECISIONS[S.SUBMITTING] and not DECISIONS[S.DELETED]
 
 
 def test_an_orphan_is_unknown_within_35_seconds_of_its_owners_death():

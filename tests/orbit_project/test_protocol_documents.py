@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 from django.test import Client
@@ -17,13 +19,35 @@ DOCUMENTS = {
 }
 
 
+def objects(document: Any) -> Iterator[dict[str, Any]]:
+    """Every JSON object in a document, at any depth."""
+    if isinstance(document, dict):
+        yield document
+    if isinstance(document, dict | list):
+        for value in document.values() if isinstance(document, dict) else document:
+            yield from objects(value)
+
+
+def resolve(document: Any, reference: str) -> Any:
+    assert reference.startswith("#/")
+    for part in reference[2:].split("/"):
+        document = document[part]
+    return document
+
+
+@pytest.mark.parametrize("path", DOCUMENTS)
+def test_every_reference_leads_somewhere(path):
+    document = DOCUMENTS[path]()
+    assert all(resolve(document, one["$ref"]) for one in objects(document) if "$ref" in one)
+
+
 @pytest.mark.parametrize("path", DOCUMENTS)
 def test_documents_are_served_without_a_credential_and_may_be_cached(path):
     answer = Client().get(path)
 
     assert answer.status_code == 200
     assert "json" in answer["Content-Type"]
-    assert json.loads(answer.content) == json.loads(json.dumps(DOCUMENTS[path]()))
+    assert json.loads(answer.content) == DOCUMENTS[path]()
     assert Client().get(path, headers={"If-None-Match": answer["ETag"]}).status_code == 304
 
 

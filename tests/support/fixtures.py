@@ -252,3 +252,10 @@ def connect_worker(orbit_server: RunningOrbit) -> Iterator[Callable[..., WorkerS
     yield connect
     for socket in opened:
         socket.close()
+
+
+@pytest.fixture
+def no_database(django_db_blocker: Any) -> Iterator[None]:
+    """Pools and loops close the connections of their threads. There are none here, but that must be allowed."""
+    with django_db_blocker.unblock():
+        yield

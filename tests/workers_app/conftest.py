@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from typing import Any
 
 import pytest
 
@@ -47,10 +46,3 @@ def start_node(orbit_site: Site) -> Iterator[Callable[..., Node]]:
             return stack.enter_context(Node(stack.enter_context(serving(orbit_site, *arguments, **settings))))
 
         yield start
-
-
-@pytest.fixture
-def no_database(django_db_blocker: Any) -> Iterator[None]:
-    """Pools and loops close the connections of their threads. There are none here, but that must be allowed."""
-    with django_db_blocker.unblock():
-        yield

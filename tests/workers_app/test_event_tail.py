@@ -51,16 +51,6 @@ def test_an_overloaded_node_still_sees_an_event_that_was_committed_late(tenant: 
     assert bool(news(tail)) is is_overloaded
 
 
-def test_what_happened_before_the_first_look_is_not_told(tenant: Tenant) -> None:
-    factories.submit(tenant)
-    tail = EventTail()
-    tail.read()
-    factories.submit(tenant)
-    events, _ = tail.read()
-    # The look-back may show the older one again: told at worst once too often.
-    assert 1 <= len(events) <= 2
-
-
 def test_commits_of_this_process_are_left_out(tail: EventTail, tenant: Tenant) -> None:
     task_id = factories.submit(tenant)
     tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))

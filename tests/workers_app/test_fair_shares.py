@@ -7,13 +7,7 @@ import time
 import pytest
 
 from tasks_app.group_commit import PATIENCE_SECONDS
-from tests.workers_app.nodes import (
-    ANSWERED_BY,
-    Node,
-    Worker,
-    item,
-    task_id,
-)
+from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
 
 pytestmark = pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
 

@@ -11,13 +11,7 @@ from datetime import datetime
 import pytest
 
 from tests.support.fixtures import RunningOrbit, Site
-from tests.workers_app.nodes import (
-    SAFE,
-    Node,
-    Worker,
-    serving,
-    task_id,
-)
+from tests.workers_app.nodes import SAFE, Node, Worker, serving, task_id
 
 
 @pytest.fixture(scope="module")

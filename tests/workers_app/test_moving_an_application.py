@@ -6,11 +6,7 @@ from collections.abc import Callable
 
 from tests.support.api import task_request
 from tests.support.fixtures import RunningOrbit
-from tests.workers_app.nodes import (
-    Node,
-    Worker,
-    task_id,
-)
+from tests.workers_app.nodes import Node, Worker, task_id
 
 
 def make_plan(node: Node) -> str:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.workers_app.nodes import (
-    SAFE,
-    Frame,
-    Node,
-)
+from tests.workers_app.nodes import SAFE, Frame, Node
 
 
 def test_safe_work_arrives_started_and_needs_no_start(node: Node) -> None:

@@ -8,11 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.fixtures import RunningOrbit
-from tests.workers_app.nodes import (
-    WITHOUT_MAINTENANCE,
-    Node,
-    task_id,
-)
+from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, task_id
 
 TWO_SCANS = 2.0  # seconds
 

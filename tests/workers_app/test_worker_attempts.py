@@ -10,16 +10,7 @@ import pytest
 from tests.support.api import task_request
 from tests.support.in_turn import in_turn
 from tests.support.worker_sockets import held
-from tests.workers_app.nodes import (
-    ANSWERED_BY,
-    ERROR,
-    SAFE,
-    Frame,
-    Node,
-    Worker,
-    item,
-    task_id,
-)
+from tests.workers_app.nodes import ANSWERED_BY, ERROR, SAFE, Frame, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
 
 # -- offer

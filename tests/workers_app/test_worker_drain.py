@@ -8,11 +8,7 @@ from collections.abc import Callable
 
 from tests.support.databases import connect as connect_to_database
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import (
-    Node,
-    Worker,
-    task_id,
-)
+from tests.workers_app.nodes import Node, Worker, task_id
 
 # -- The worker drains
 

@@ -13,11 +13,7 @@ from websockets.sync.client import connect
 from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
 from tests.support.worker_sockets import PATH, SUBPROTOCOL
-from tests.workers_app.nodes import (
-    WITHOUT_MAINTENANCE,
-    Node,
-    serving,
-)
+from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, serving
 
 ORIGIN = "https://desk.example"
 

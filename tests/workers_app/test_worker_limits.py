@@ -10,14 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import (
-    ANSWERED_BY,
-    Frame,
-    Node,
-    Worker,
-    item,
-    task_id,
-)
+from tests.workers_app.nodes import ANSWERED_BY, Frame, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
 
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 import time
 
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import (
-    Frame,
-    Node,
-    Worker,
-)
+from tests.workers_app.nodes import Frame, Node, Worker
 
 
 def cancel_of(offer: Frame, reason: str) -> Frame:

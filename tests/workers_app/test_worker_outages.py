@@ -15,13 +15,7 @@ from tests.support.fixtures import RunningOrbit, Site
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.support.server import ServerProcess
 from tests.support.waiting import eventually
-from tests.workers_app.nodes import (
-    WITHOUT_MAINTENANCE,
-    Node,
-    Worker,
-    item,
-    task_id,
-)
+from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Node, Worker, item, task_id
 
 pytestmark = pytest.mark.mariadb_only("an embedded database has no connection that could be lost")
 

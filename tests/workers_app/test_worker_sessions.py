@@ -11,14 +11,7 @@ from tests.support.fixtures import RunningOrbit, Site
 from tests.support.in_turn import in_turn
 from tests.support.waiting import eventually
 from tests.support.worker_sockets import held
-from tests.workers_app.nodes import (
-    WITHOUT_MAINTENANCE,
-    Frame,
-    Node,
-    Worker,
-    serving,
-    task_id,
-)
+from tests.workers_app.nodes import WITHOUT_MAINTENANCE, Frame, Node, Worker, serving, task_id
 
 
 def say_hello(socket: Worker, queue_id: str, **changes: Any) -> Worker:

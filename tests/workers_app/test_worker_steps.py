@@ -10,15 +10,7 @@ import pytest
 
 from tests.support.in_turn import in_turn
 from tests.support.worker_sockets import held
-from tests.workers_app.nodes import (
-    ERROR,
-    SAFE,
-    Frame,
-    Node,
-    Worker,
-    item,
-    task_id,
-)
+from tests.workers_app.nodes import ERROR, SAFE, Frame, Node, Worker, item, task_id
 
 
 @pytest.fixture

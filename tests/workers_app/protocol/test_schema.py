@@ -2,42 +2,17 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
 from jsonschema import Draft202012Validator
 
+from tests.orbit_project.test_protocol_documents import objects, resolve
 from tests.workers_app.protocol.frames import ATTEMPT_ID, CLIENT_FRAMES, fits_schema, held, with_items
 from workers_app.protocol.client_messages import _READERS
 from workers_app.protocol.schema import ANSWERS, SERVER_MESSAGES, UNASKED, worker_asyncapi, worker_schema
 
 
-def objects(document: Any) -> Iterator[dict[str, Any]]:
-    """Every JSON object in a document, at any depth."""
-    if isinstance(document, dict):
-        yield document
-    if isinstance(document, dict | list):
-        for value in document.values() if isinstance(document, dict) else document:
-            yield from objects(value)
-
-
-def resolve(document: Any, reference: str) -> Any:
-    assert reference.startswith("#/")
-    for part in reference[2:].split("/"):
-        document = document[part]
-    return document
-
-
 def test_schema_is_a_valid_2020_12_schema() -> None:
     Draft202012Validator.check_schema(worker_schema())
-
-
-@pytest.mark.parametrize("document", [worker_schema(), worker_asyncapi()], ids=["json-schema", "asyncapi"])
-def test_documents_are_json_and_every_reference_leads_somewhere(document: dict[str, Any]) -> None:
-    assert json.loads(json.dumps(document)) == document
-    assert all(resolve(document, one["$ref"]) for one in objects(document) if "$ref" in one)
 
 
 def test_every_client_message_has_a_schema_an_example_and_a_reader() -> None:

@@ -34,6 +34,10 @@ class Handler:
     reader: Reader | None  # of the payload
     steps: bool = False  # records steps
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A reader cannot be pickled, so a child process makes its own."""
+        return _handler, (self.name, self.version, self.function, self.run_in, self.steps)
+
     @property
     def label(self) -> str:
         return f"{self.name}@{self.version}"
@@ -79,9 +83,12 @@ class Handlers:
         if steps and process:
             raise ConfigError(f"{name}: a handler with steps does not run in a process of its own")
         run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
-        handler = Handler(name, version, function, run_in, _payload_reader(function, name), steps)
-        self._handlers[name, version] = handler
+        handler = self._handlers[name, version] = _handler(name, version, function, run_in, steps)
         return handler
+
+
+def _handler(name: str, version: str, function: Callable[..., Any], run_in: RunIn, steps: bool) -> Handler:
+    return Handler(name, version, function, run_in, _payload_reader(function, name), steps)
 
 
 def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:

@@ -7,12 +7,16 @@ import os
 import signal
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 from orbit_sdk import Context
 
 
-def tell_pid(ctx: Context, payload: Any) -> dict[str, Any]:
+class Number(TypedDict):
+    n: int
+
+
+def tell_pid(ctx: Context, payload: Number | None) -> dict[str, Any]:
     ctx.progress(50, "half way")
     return {"pid": os.getpid(), "attempt": ctx.attempt, "payload": payload}
 

@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 from django.db import connection, transaction
 from django.test import override_settings
 
-from orbit_sdk import ApiError, Policy, SubmitTask, TaskState, WaitTimeout
+from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, WaitTimeout
 from orbit_sdk.contrib.django import compat, outbox
 from orbit_sdk.contrib.django.backend import OrbitBackend, orbit_priority
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
@@ -412,6 +412,14 @@ def test_an_app_shares_the_outbox_and_the_worker(orbit: InMemoryOrbit, tasks: An
 
     assert orbit.run_pending() == 1
     assert (handle.get(timeout=1), handle.state) == ("hello a", "SUCCEEDED")
+
+
+@in_turn("key", ["", "with blank"])
+def test_an_app_writes_nothing_under_a_key_that_orbit_would_refuse(tasks: Any, key: str) -> None:
+    with pytest.raises(InvalidRequest, match="key"):
+        tasks.greet.apply_async(("a",), key=key)
+
+    assert not OutboxEntry.objects.exists()
 
 
 # -- Tests of a project, on Django's own backends

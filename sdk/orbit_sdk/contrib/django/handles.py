@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.wire import check_key
 
 if TYPE_CHECKING:
     from orbit_sdk.app import App
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
 
 def commit(app: App, key: str | None, task: SubmitTask) -> OutboxHandle:
     """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
-    written = key or outbox.new_key()
+    written = outbox.new_key() if key is None else check_key(key)
     outbox.add(written, task, is_new=key is None)
     return OutboxHandle(app, outbox.reference_of(written))
 

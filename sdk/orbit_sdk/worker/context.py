@@ -314,8 +314,9 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        publisher, child = self._require_publisher(), self.child(handler, payload, **options)
-        return await asyncio.to_thread(self._request, publisher.publish, self._child_key(key), child)
+        publisher, child_key = self._require_publisher(), self._child_key(key)
+        child = self.child(handler, payload, **options)
+        return await asyncio.to_thread(self._request, publisher.publish, child_key, child)
 
     def child(
         self, handler: str | AppTask[Any, Any], payload: Any = None, **options: Unpack[ChildOptions]

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import Accepted, Context, Credentials, FailedPrecondition, SubmitTask, Worker
+from orbit_sdk import Accepted, App, Context, Credentials, FailedPrecondition, SubmitTask, Worker
 from orbit_sdk.testing import InMemoryOrbit, run_handler
 from orbit_sdk.worker import publishing, runtime
 from orbit_sdk.worker.publishing import ChildPublisher
@@ -38,6 +38,17 @@ def test_a_retried_parent_derives_the_same_keys_and_a_given_key_never_meets_a_co
     first, second = ([key for key, _ in run_handler(parent, None, attempt=number).published] for number in (1, 2))
 
     assert first == second and len(set(first)) == 3
+
+
+def test_a_child_that_cannot_be_made_takes_its_number_in_a_coroutine_too() -> None:
+    """Keys must not shift for a parent that is retried by another version of the SDK."""
+
+    async def parent(ctx: Context, payload: Any) -> None:
+        with pytest.raises(TypeError):
+            await ctx.apublish(App().task(name="t")(lambda: None), args=(1,))
+        await ctx.apublish("child")
+
+    assert run_handler(parent, None, task_id=TASK).published[0][0] == f"child:{TASK}:2"
 
 
 def test_a_running_handler_publishes_over_http_and_repeats_what_is_unknown(

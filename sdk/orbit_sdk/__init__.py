@@ -85,18 +85,9 @@ __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version_
 __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "OrbitClient", "RetryPolicy", "StartRate", "SubmitTask"]
 
 # What comes back
-__all__ += [
-    "Accepted",
-    "AttemptLog",
-    "BatchItemError",
-    "BatchItemResult",
-    "BatchResult",
-    "Event",
-    "EventPage",
-    "Firing",
-]
-__all__ += ["Operation", "Plan", "PlanVersion", "Queue", "QueueStats", "Receipt", "Reconciliation", "Step", "Task"]
-__all__ += ["TaskError", "TaskSummary", "Waiting"]
+__all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
+__all__ += ["Firing", "Operation", "Plan", "PlanVersion", "Queue", "QueueStats", "Receipt", "Reconciliation", "Step"]
+__all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]
 __all__ += ["BatchStatus", "Decision", "EventType", "OperationDecision", "OperationState", "Policy", "RetryMode"]
 __all__ += ["RetryPriority", "TaskState"]
 

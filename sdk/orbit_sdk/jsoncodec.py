@@ -35,8 +35,6 @@ class InvalidJson(ValueError):
 
 
 class Numbers(enum.Enum):
-    """How numbers are read."""
-
     EXACT = "exact"
     DECIMAL = "decimal"
     LITERAL = "literal"

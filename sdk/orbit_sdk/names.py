@@ -1,4 +1,4 @@
-"""Checks the form of names, ids and revisions."""
+"""Checks the form of names, ids, revisions and integer settings."""
 
 from __future__ import annotations
 
@@ -38,3 +38,9 @@ def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) 
         return text
     rule = f"1 to {length_max} printable characters without a blank at either end"
     raise ConfigError(f"{what} must be {rule}, not {text!r}")
+
+
+def checked_integer(value: object, what: str, lowest: int, highest: int) -> int:
+    if type(value) is not int or not lowest <= value <= highest:
+        raise ConfigError(f"{what} must be an integer from {lowest} to {highest}, not {value!r}")
+    return value

@@ -28,7 +28,14 @@ def make_missing_queues(client: OrbitClient) -> None:
 
     def ask(name: str) -> dict[str, str]:
         found = _visible_queues(client)
-        return found if name in found else {**found, **_create(client, name)}
+        if name not in found:
+            try:
+                found[name] = client.create_queue(name).queue_id
+            except AlreadyExists as exists:  # by another process, a moment ago
+                found[name] = str(exists.detail("queue_id"))
+            except PermissionDenied:
+                pass
+        return found
 
     client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, ask))
 
@@ -36,14 +43,5 @@ def make_missing_queues(client: OrbitClient) -> None:
 def _visible_queues(client: OrbitClient) -> dict[str, str]:
     try:
         return {queue.name: queue.queue_id for queue in client.list_queues(page_size=200)}
-    except PermissionDenied:
-        return {}
-
-
-def _create(client: OrbitClient, name: str) -> dict[str, str]:
-    try:
-        return {name: client.create_queue(name).queue_id}
-    except AlreadyExists as exists:  # by another process, a moment ago
-        return {name: str(exists.detail("queue_id"))}
     except PermissionDenied:
         return {}

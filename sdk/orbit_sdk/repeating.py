@@ -1,4 +1,4 @@
-"""Repeats a request: a submit until its outcome is known, a long poll until the task ends.
+"""Repeats a request with back-off: a submit until its outcome is known, a long poll until the task ends.
 
 Both loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
 """
@@ -6,12 +6,12 @@ Both loops are generators that yield calls and pauses, so that the blocking and 
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from orbit_sdk.backoff import jittered
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.limits import WAIT_MS_MAX
 from orbit_sdk.models.tasks import Task
@@ -26,6 +26,13 @@ LONGEST_DELAY_SECONDS = 5.0
 SHORTEST_TIMEOUT_SECONDS = 0.5
 INTERRUPTION_SECONDS_MAX = 60.0  # how long a wait without a time limit tolerates a server that does not answer
 POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server answers at once
+
+
+def jittered(failures: int, *, first: float, longest: float) -> float:
+    """The delay after the n-th failure in a row (n ≥ 1): doubling, capped, and random within its upper half, so that
+    many clients do not come back together."""
+    ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
+    return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
 
 
 class Repetition:

@@ -2,6 +2,8 @@
 
 from enum import StrEnum
 
+from orbit_sdk import limits
+
 
 class TaskState(StrEnum):
     SCHEDULED = "SCHEDULED"
@@ -43,6 +45,12 @@ class EventType(StrEnum):
 class Policy(StrEnum):
     AGED = "AGED"
     STRICT = "STRICT"
+
+
+PRIORITY_RANGES = {
+    Policy.AGED: (limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX),
+    Policy.STRICT: (limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
+}
 
 
 class RetryMode(StrEnum):

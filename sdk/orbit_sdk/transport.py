@@ -7,7 +7,7 @@ Orbit has, would take half of the time that a submit costs its caller.
 from __future__ import annotations
 
 import ssl
-from typing import Final, Protocol
+from typing import Protocol
 from urllib.request import getproxies, proxy_bypass
 
 import httpx2
@@ -30,9 +30,6 @@ class AsyncTransport(Protocol):
 
     async def send(self, request: Request, *, timeout: float) -> Response: ...  # noqa: ASYNC109
     async def close(self) -> None: ...
-
-
-_STEPS: Final = ("connect", "read", "write", "pool")
 
 
 class _Address:
@@ -66,7 +63,7 @@ class _Address:
             url.copy_merge_params(list(request.query)) if request.query else url,
             headers=headers,
             stream=httpx2.ByteStream(request.body or b""),
-            extensions={"timeout": dict.fromkeys(_STEPS, timeout + request.wait_seconds)},
+            extensions={"timeout": dict.fromkeys(("connect", "read", "write", "pool"), timeout + request.wait_seconds)},
         )
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:

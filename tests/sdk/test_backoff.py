@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_sdk.backoff import jittered
+from orbit_sdk.repeating import jittered
 
 
 @given(failures=st.integers(1, 10_000))

@@ -13,21 +13,6 @@ from orbit_sdk.app.handles import (
 )
 from orbit_sdk.app.tasks import AppTask
 
-__all__ = [
-    "App",
-    "AppTask",
-    "Config",
-    "Flow",
-    "Priority",
-    "QueueConfig",
-    "Signature",
-    "TaskCanceled",
-    "TaskExpired",
-    "TaskFailed",
-    "TaskHandle",
-    "TaskNotSucceeded",
-    "TaskOutcomeUnknown",
-    "chain",
-    "chord",
-    "group",
-]
+__all__ = ["App", "AppTask", "Config", "Priority", "QueueConfig"]
+__all__ += ["Flow", "Signature", "chain", "chord", "group"]
+__all__ += ["TaskCanceled", "TaskExpired", "TaskFailed", "TaskHandle", "TaskNotSucceeded", "TaskOutcomeUnknown"]

@@ -25,8 +25,6 @@ R = TypeVar("R")
 
 
 class WorkerOptions(TypedDict, total=False):
-    """The options of `App.worker`."""
-
     queues: Iterable[str] | None
     concurrency: int | None
     prefetch: int | None

@@ -9,8 +9,8 @@ from typing import Any, Final
 from orbit_sdk import limits
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.names import checked_name
-from orbit_sdk.states import Policy
+from orbit_sdk.names import checked_integer, checked_name
+from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 
 class Priority:
@@ -101,14 +101,8 @@ class Config:
 
     def checked_priority(self, priority: object, what: str) -> int | None:
         """`priority` if it is None or in range. Raises ConfigError; nothing is clamped."""
-        if priority is None:
-            return None
-        low, high = limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX
-        if self.policy is Policy.AGED:
-            low, high = limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
-        if type(priority) is not int or not low <= priority <= high:
-            raise ConfigError(f"{what} must be an integer from {low} to {high}, not {priority!r}")
-        return priority
+        lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
+        return None if priority is None else checked_integer(priority, what, lowest, highest)
 
     def resolve_priority(self, *, call: int | None, task: int | None, queue: str) -> int | None:
         """The first priority that is given: of the call, the task, the queue, the configuration."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.instants import seconds_of
 from orbit_sdk.limits import RETRY_ATTEMPTS_MAX
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.names import checked_name
@@ -52,7 +53,13 @@ class AppTask(Generic[P, R]):
         self.retry = _checked_retry(retry, self.name) or (RetryPolicy.safe() if steps else None)
         self.steps = steps
         self.app = app
-        self._takes_context, self._signature = _arguments(function, self.name)
+        signature = inspect.signature(function)
+        parameters = list(signature.parameters.values())
+        self._takes_context = bool(parameters) and parameters[0].name == "ctx"
+        self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
+        if "priority" in signature.parameters:
+            # `delay(priority=…)` could mean either, and one of the two would be taken silently.
+            raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", self.name)
 
@@ -99,9 +106,9 @@ class AppTask(Generic[P, R]):
         """
         task = self.request(args, kwargs, priority=priority, delay=delay, expires_in=expires_in, queue=queue)
         if self.app.config.outbox:
-            from orbit_sdk.contrib.django.handles import commit
+            from orbit_sdk.contrib.django.handles import OutboxHandle
 
-            return commit(self.app, key, task)
+            return OutboxHandle(self.app, key, task)
         return self.app._submit(key, task)
 
     def request(
@@ -127,8 +134,8 @@ class AppTask(Generic[P, R]):
             handler_version=self.version,
             payload=payload,
             priority=config.resolve_priority(call=priority, task=self.priority, queue=queue),
-            delay_ms=_milliseconds(delay),
-            expires_in_ms=_milliseconds(expires_in),
+            delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
+            expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
             retry=self.retry,
         )
 
@@ -170,18 +177,6 @@ def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | 
     return RetryPolicy.safe(retry)
 
 
-def _arguments(function: Callable[..., Any], name: str) -> tuple[bool, inspect.Signature]:
-    """Whether the context is wanted, and the signature without it. Raises ConfigError."""
-    signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
-    takes_context = bool(parameters) and parameters[0].name == "ctx"
-    rest = parameters[1:] if takes_context else parameters
-    if any(parameter.name == "priority" for parameter in rest):
-        # `delay(priority=…)` could mean either, and one of the two would be taken silently.
-        raise ConfigError(f"{name}: a parameter cannot be called priority, which is an option of delay()")
-    return takes_context, signature.replace(parameters=rest)
-
-
 def default_name(function: Callable[..., Any]) -> str:
     """`module.qualname`; of a program that was started as a file, the file's name stands for the module."""
     module = function.__module__
@@ -191,10 +186,3 @@ def default_name(function: Callable[..., Any]) -> str:
         path = getattr(main, "__file__", None)
         module = spec.name if spec is not None else Path(path).stem if path else module
     return f"{module}.{function.__qualname__}"
-
-
-def _milliseconds(duration: float | timedelta | None) -> int | None:
-    if duration is None:
-        return None
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    return round(seconds * 1000)

@@ -30,9 +30,7 @@ def load_worker_target(spec: str) -> App | Worker:
 
 def load_task(spec: str) -> AppTask[Any, Any]:
     """`package.module.task` or `module:task`, a function that was made a task with @app.task."""
-    module_name, separator, attribute = spec.partition(":")
-    if not separator:
-        module_name, _, attribute = spec.rpartition(".")
+    module_name, _, attribute = spec.partition(":") if ":" in spec else spec.rpartition(".")
     if not module_name or not attribute:
         raise BadParameter(f"{spec}: give module.task")
     module = _import(module_name)

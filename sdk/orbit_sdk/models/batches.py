@@ -76,8 +76,6 @@ _CODE_OF_STATUS = {BatchStatus.UNKNOWN: "UNAVAILABLE", BatchStatus.NOT_ATTEMPTED
 
 @dataclass(frozen=True)
 class _Item(Model):
-    """An item as it is answered."""
-
     index: int
     status: BatchStatus
     receipt: Receipt | None = None

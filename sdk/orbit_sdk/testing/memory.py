@@ -46,8 +46,6 @@ _OFFERED = {*OfferedTask.__annotations__, "available_at"}
 
 @dataclass
 class _Faults:
-    """What is to go wrong next."""
-
     lost_answers: list[bool] = field(default_factory=list)
     unknown_commits: list[bool] = field(default_factory=list)
     garbled_answers: int = 0

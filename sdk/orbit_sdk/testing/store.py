@@ -18,6 +18,7 @@ from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
 from orbit_sdk.testing.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.typed_json import Model
+from orbit_sdk.wire import without_none
 from orbit_sdk.worker.outcomes import Report
 
 _KEY_REUSED = "the idempotency key was used with other content"
@@ -30,11 +31,8 @@ def as_json(row: object, model: type[Model]) -> dict[str, Any]:
     """A row as the API shows it. What a task's row has no field for is taken from its submission."""
     submitted = getattr(row, "document", {})
     members = {one.name: getattr(row, one.name, submitted.get(one.name)) for one in fields(model)}  # type: ignore[arg-type]
-    return {name: _json_value(name, value) for name, value in members.items() if value is not None}
-
-
-def _json_value(name: str, value: Any) -> Any:
-    return format_instant(value) if isinstance(value, datetime) else str(value) if name == "revision" else value
+    shown = without_none({**members, "revision": str(members["revision"])})
+    return {name: format_instant(value) if isinstance(value, datetime) else value for name, value in shown.items()}
 
 
 @dataclass

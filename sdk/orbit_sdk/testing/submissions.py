@@ -9,17 +9,13 @@ from orbit_sdk.errors import ConfigError
 from orbit_sdk.instants import parse_instant
 from orbit_sdk.jsoncodec import Literal, encode
 from orbit_sdk.names import checked_name
-from orbit_sdk.states import Policy
+from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 _MS_PER_DAY = 86_400_000
 _RANGES = {
     "delay_ms": (0, limits.HORIZON_MS_MAX),
     "expires_in_ms": (1, limits.HORIZON_MS_MAX),
     "attempt_timeout_ms": (100, _MS_PER_DAY),
-}
-_PRIORITIES = {
-    Policy.STRICT: (limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX),
-    Policy.AGED: (limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX),
 }
 _RETRY_RANGES = {
     "max_attempts": (1, 100),
@@ -57,7 +53,7 @@ def read_submission(document: dict[str, Any], policy: Policy) -> dict[str, Any]:
             raise invalid(name, str(error)) from None
     if len(encode(document["payload"])) > limits.PAYLOAD_BYTES_MAX:
         raise Refused("PAYLOAD_TOO_LARGE", "payload: must be at most 256 KiB", field="payload")
-    numbers = _integers(document, {**_RANGES, "priority": _PRIORITIES[policy]})
+    numbers = _integers(document, {**_RANGES, "priority": PRIORITY_RANGES[policy]})
     delay_ms, expires_in_ms = numbers["delay_ms"] or 0, numbers["expires_in_ms"]
     if expires_in_ms is not None and expires_in_ms <= delay_ms:
         raise invalid("expires_in_ms", "must lie after the earliest start")

@@ -6,17 +6,5 @@ from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fai
 from orbit_sdk.worker.runtime import WorkerRefused
 from orbit_sdk.worker.worker import Worker
 
-__all__ = [
-    "Cancelled",
-    "ChildFailed",
-    "Context",
-    "DuplicateStep",
-    "Fail",
-    "HandlerExit",
-    "OfferedTask",
-    "Retry",
-    "Unknown",
-    "TaskLogHandler",
-    "Worker",
-    "WorkerRefused",
-]
+__all__ = ["Context", "OfferedTask", "TaskLogHandler", "Worker", "WorkerRefused"]
+__all__ += ["Cancelled", "ChildFailed", "DuplicateStep", "Fail", "HandlerExit", "Retry", "Unknown"]

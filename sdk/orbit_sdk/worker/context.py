@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
-from orbit_sdk.instants import parse_instant
+from orbit_sdk.instants import parse_instant, seconds_of
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
@@ -236,7 +236,7 @@ class Context:
         The attempt ends here and the handler begins anew later, passing its recorded steps. A sleep under a second
         just sleeps. In a coroutine: `await ctx.sleep(…)`.
         """
-        return self._run(self._require_steps().sleep(name, _seconds(duration)))
+        return self._run(self._require_steps().sleep(name, float(seconds_of(duration))))
 
     def wait_for(self, name: str, *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT) -> Any:
         """The payload of the signal of that name (`client.signal_task`), without holding a slot until it comes.
@@ -244,7 +244,7 @@ class Context:
         When `timeout` (seconds or a timedelta) is over: `default` if one is given, else WaitTimeout. What happened
         holds for every later attempt too. In a coroutine: `await ctx.wait_for(…)`.
         """
-        seconds = None if timeout is None else _seconds(timeout)
+        seconds = None if timeout is None else float(seconds_of(timeout))
         return self._run(self._require_steps().wait_for(name, seconds, default))
 
     def _run(self, work: Work) -> Any:
@@ -350,8 +350,8 @@ class Context:
         """Submit children (`ctx.child(…)`), wait for the end of all without holding a slot, and give their results in
         order. In a coroutine: `await ctx.gather(…)`.
 
-        Raises ChildFailed with all outcomes if one did not succeed; with `return_exceptions=True` a ChildFailed stands
-        in the place of each that did not. `name` (default: `gather 1`, `gather 2`, …) is that of the step that
+        Raises ChildFailed with all outcomes if one did not succeed; with `return_exceptions=True` a ChildFailed takes
+        the place of each that did not. `name` (default: `gather 1`, `gather 2`, …) is that of the step that
         remembers them; where branches of a coroutine gather, each needs one. Needs a credential with tasks:submit and
         tasks:read.
         """
@@ -398,7 +398,3 @@ class Context:
         with self._lock:
             self._children += 1
             return f"child:{self.task.task_id}:{self._children}"
-
-
-def _seconds(duration: float | timedelta) -> float:
-    return duration.total_seconds() if isinstance(duration, timedelta) else float(duration)

@@ -4,18 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.handlers import Handler
 from orbit_sdk.worker.logs import writer
-from orbit_sdk.worker.outcomes import (
-    Fail,
-    HandlerExit,
-    Report,
-    Suspended,
-    Unknown,
-    report_of_exception,
-    report_of_result,
-)
+from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, Suspended, Unknown
 from orbit_sdk.worker.traces import attempt_span, set_outcome
 
 
@@ -27,7 +20,7 @@ def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Repo
             payload = handler.checked_payload(context.task.payload)
             result = handler.function(context, payload)
             context.require_no_wait()
-            report = report_of_result(result)
+            report = outcomes.report_of_result(result)
         except BaseException as error:
             report = _report_of_error(error, context, with_traceback=with_traceback)
         set_outcome(span, report.outcome)
@@ -47,7 +40,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
             context.require_no_wait()
             if not were_awaited:
                 raise Fail("NOT_AWAITED", "the handler returned without a step or a wait of its own: `await` them")
-            report = report_of_result(result)
+            report = outcomes.report_of_result(result)
         except BaseException as error:
             stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
             report = Report("CANCELED") if stopped else _report_of_error(error, context, with_traceback=with_traceback)
@@ -59,7 +52,7 @@ def _report_of_error(error: BaseException, context: Context, *, with_traceback: 
     error = _decisive(error)
     if not isinstance(error, HandlerExit | Unknown | Suspended):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
-    return report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
+    return outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
 
 
 def _decisive(error: BaseException) -> BaseException:

@@ -70,8 +70,6 @@ class TaskLogHandler(logging.Handler):
 class Unsent:
     """The newest lines of an attempt that were not sent yet, at most as many as Orbit keeps."""
 
-    __slots__ = ("_lines", "_size", "dropped")
-
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
         self._size = 0

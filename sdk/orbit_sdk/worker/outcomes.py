@@ -15,6 +15,7 @@ from typing import Any
 
 from orbit_sdk import limits
 from orbit_sdk.errors import ConfigError, WaitTimeout
+from orbit_sdk.instants import seconds_of
 from orbit_sdk.jsoncodec import InvalidJson, encode_text, place_of_fault
 from orbit_sdk.names import checked_name
 from orbit_sdk.worker.logs import printable
@@ -34,7 +35,7 @@ class Retry(HandlerExit):
     """Try again later, if the task's retry policy allows: `after` seconds (or a timedelta), else by its back-off."""
 
     def __init__(self, message: str = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
-        seconds = after.total_seconds() if isinstance(after, timedelta) else after
+        seconds = None if after is None else seconds_of(after)
         if seconds is not None and not 0 <= seconds * 1000 <= limits.HORIZON_MS_MAX:
             raise ConfigError(f"Retry: after must be 0 to {limits.HORIZON_MS_MAX // 1000} seconds")
         self.after_ms = None if seconds is None else round(seconds * 1000)

@@ -207,7 +207,6 @@ def _supervise(child: _Child, job: _Job, context: Context, attempt: Attempt) -> 
 
 
 def _serve(pipe: Connection, credentials: Credentials) -> None:
-    """The main function of a child."""
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
     if sys.platform != "win32":

@@ -94,7 +94,6 @@ class WorkerProtocol:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is running and nothing waits to be reported."""
         return self.running == 0 and all(attempt.phase is Phase.OFFERED for attempt in self._attempts.values())
 
     def is_silent(self, now: float) -> bool:

@@ -19,11 +19,11 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
 from websockets.typing import Subprotocol
 
-from orbit_sdk.backoff import jittered
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.jsoncodec import Numbers
 from orbit_sdk.limits import FRAME_BYTES_MAX
+from orbit_sdk.repeating import jittered
 from orbit_sdk.version import USER_AGENT
 from orbit_sdk.worker.attempts import Attempt, StepReport
 from orbit_sdk.worker.context import Context, OfferedTask, Progress
@@ -99,7 +99,7 @@ class Runtime:
         self._violations = 0
         self._awaits_drained = False
 
-    # -- Life
+    # -- Running and stopping
 
     async def run(self) -> int:
         """Work until drained, and return how many attempts were left to their leases. Raises WorkerRefused."""
@@ -244,7 +244,6 @@ class Runtime:
         )
 
     def _is_done(self) -> bool:
-        """Whether this worker is finished with its connection."""
         return self._leaving.is_set() or self.protocol.drained or (self.protocol.node_drains and self.protocol.idle)
 
     def _on_failure(self, failure: _Failure) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Self, TypeVar
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
-from orbit_sdk.names import checked_name
+from orbit_sdk.names import checked_integer, checked_name
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.events import EventLog
@@ -62,12 +62,10 @@ class Worker:
         decimals: bool = False,
     ) -> None:
         self.credentials = credentials = credentials or Credentials(url=url, token=token)
-        _check_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
-        self.concurrency = concurrency
-        self.prefetch = self.concurrency if prefetch is None else prefetch
-        _check_integer(self.prefetch, "prefetch", self.concurrency, CAPACITY_MAX)
-        _check_integer(normal_reserved_slots, "normal_reserved_slots", 0, self.prefetch - 1)
-        self.normal_reserved_slots = normal_reserved_slots
+        self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
+        prefetch = concurrency if prefetch is None else prefetch
+        self.prefetch = checked_integer(prefetch, "prefetch", concurrency, CAPACITY_MAX)
+        self.normal_reserved_slots = checked_integer(normal_reserved_slots, "normal_reserved_slots", 0, prefetch - 1)
         if self.normal_reserved_slots and credentials.policy is Policy.AGED:
             raise ConfigError("normal_reserved_slots has no meaning in an AGED namespace")
         self.name = checked_name(name or _default_name(), "the worker's name")
@@ -253,11 +251,6 @@ class Worker:
 def _default_name() -> str:
     name = f"{socket.gethostname()}-{os.getpid()}"
     return "".join(character if character.isprintable() else "?" for character in name)[-NAME_LENGTH_MAX:].strip()
-
-
-def _check_integer(value: object, what: str, minimum: int, maximum: int) -> None:
-    if type(value) is not int or not minimum <= value <= maximum:
-        raise ConfigError(f"{what} must be an integer from {minimum} to {maximum}, not {value!r}")
 
 
 def _checked_queues(credentials: Credentials, queues: Sequence[str]) -> list[str]:

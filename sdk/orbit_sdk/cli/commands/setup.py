@@ -35,7 +35,7 @@ def env() -> None:
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the doctor. `fix` is empty where all is well."""
+    """The result of one check. `fix` is empty if it passed."""
 
     what: str
     found: str

@@ -13,7 +13,7 @@ from typer import Argument, BadParameter, Exit, Option
 from orbit_sdk.app import App
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
-from orbit_sdk.reloading import Reloader
+from orbit_sdk.reloading import run_reloading
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
@@ -32,7 +32,7 @@ def worker(
     """Run a worker until SIGTERM or Ctrl-C; then it drains. 1 if attempts had to be left to their leases."""
     if reload and RELOADED not in os.environ:
         command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
-        raise Exit(Reloader(command, Path.cwd(), {RELOADED: "1"}).run())
+        raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     found = load_worker_target(target)
     _show_logs()
     if isinstance(found, App):

@@ -100,8 +100,7 @@ class DevelopmentNode:
 
     def _spawn(self, command: list[str], environ: Mapping[str, str]) -> subprocess.Popen[bytes]:
         """Start a process that writes to the log. A signal is deferred until `__exit__` knows the process."""
-        signals: list[None] = []
-        with self._log.open("ab") as log, stop_signals(lambda: signals.append(None)):
+        with self._log.open("ab") as log, stop_signals() as signals:
             self._process = subprocess.Popen(  # noqa: S603 (our own commands)
                 command, env=environ, stdout=log, stderr=log, start_new_session=True
             )

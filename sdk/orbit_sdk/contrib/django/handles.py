@@ -2,30 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from orbit_sdk.app import App
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.wire import check_key
 
-if TYPE_CHECKING:
-    from orbit_sdk.app import App
-
-
-def commit(app: App, key: str | None, task: SubmitTask) -> OutboxHandle:
-    """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
-    written = outbox.new_key() if key is None else check_key(key)
-    outbox.add(written, task, is_new=key is None)
-    return OutboxHandle(app, outbox.reference_of(written))
-
 
 class OutboxHandle(TaskHandle[Any]):
     """A task that Orbit gets once the transaction has committed. Until then only `get` has an answer: it waits."""
 
-    def __init__(self, app: App, reference: str) -> None:
+    def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
+        """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
+        entry = outbox.add(outbox.new_key() if key is None else check_key(key), task, is_new=key is None)
         self._app = app
-        self.reference = reference
+        self.reference = outbox.reference_of(entry.key)
 
     def __repr__(self) -> str:
         return f"<OutboxHandle {self.reference}>"

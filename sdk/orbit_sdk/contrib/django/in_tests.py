@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
+from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handlers import Handlers
-
-if TYPE_CHECKING:
-    from orbit_sdk.testing import InMemoryOrbit
 
 
 def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:

@@ -51,7 +51,6 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
 
 
 def new_key() -> str:
-    """For a submission that is a new one each time."""
     return f"django:{secrets.token_hex(16)}"
 
 

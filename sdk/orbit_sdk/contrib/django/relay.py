@@ -18,13 +18,13 @@ from datetime import datetime, timedelta
 from django.db import DatabaseError, close_old_connections
 from django.utils import timezone
 
-from orbit_sdk.backoff import jittered
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import decode_request
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.repeating import jittered
 
 _log = logging.getLogger("orbit_sdk.outbox")
 FIRST_DELAY_SECONDS = 1.0
@@ -47,8 +47,6 @@ _FINAL_CODES = {
 
 @dataclass
 class RoundResult:
-    """What one round achieved."""
-
     seen: int = 0
     sent: int = 0
     refused: int = 0

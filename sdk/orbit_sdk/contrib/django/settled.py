@@ -1,7 +1,7 @@
-"""Tells the project what an operator settled: outcomes of tasks whose worker was lost in the middle.
+"""Enqueues a project's `on_settled` task when an operator has reconciled a task whose outcome was unknown.
 
 `@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
-one, `outcome` and, if it has such a parameter, `result`. Orbit's event feed says what was settled; the place in the
+one, `outcome` and, if it has such a parameter, `result`. Orbit's event feed says what was settled; the cursor of the
 feed is committed together with the new task, so nothing is missed, and its key makes it one task however many processes
 read the feed.
 """

@@ -43,7 +43,6 @@ class ProjectTasks:
 
     @property
     def follow_settled(self) -> bool:
-        """Whether any task has `on_settled`."""
         return any(task.on_settled is not None for task in self.tasks.values())
 
     def register(self, handlers: Handlers) -> None:

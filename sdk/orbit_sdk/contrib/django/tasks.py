@@ -86,6 +86,6 @@ class OrbitTaskResult(TaskResult):
 
 
 def let_other_backends_take_our_options() -> None:
-    """Django's ImmediateBackend and DummyBackend, for a project's tests, take `@task(retry=3)` and leave it aside."""
+    """Django's ImmediateBackend and DummyBackend, for a project's tests, accept `@task(retry=3)` and ignore it."""
     for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask

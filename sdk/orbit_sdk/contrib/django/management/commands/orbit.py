@@ -26,7 +26,7 @@ from orbit_sdk.contrib.django.task_worker import ProjectTasks, orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.queue_names import make_missing_queues
-from orbit_sdk.reloading import Reloader
+from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, Worker
 
 CONNECT_SECONDS = 2.0
@@ -66,7 +66,7 @@ class Command(BaseCommand):
             self.stdout.write(f"orbit: node {node.url}; its admin: user {USER}, password {node.password}")
             self.stdout.flush()
             command = [sys.executable, *get_child_arguments()[1:]]
-            Reloader(command, folder.parent, {FILE_VARIABLE: str(credentials)}).run()
+            run_reloading(command, folder.parent, {FILE_VARIABLE: str(credentials)})
 
     def _work(self, options: dict[str, Any]) -> None:
         tasks = ProjectTasks(options["backend"])

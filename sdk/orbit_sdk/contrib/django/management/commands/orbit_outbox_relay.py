@@ -29,16 +29,9 @@ class Command(BaseCommand):
             make_missing_queues(client)
             relay = Relay(client, using=options["database"])
             if options["once"]:
-                self._send_what_is_due(relay)
+                while (done := relay.run_once()).seen > done.later:
+                    self.stdout.write(f"sent={done.sent} refused={done.refused} later={done.later}")
             else:
-                self._send_until_stopped(relay)
-
-    def _send_what_is_due(self, relay: Relay) -> None:
-        while (done := relay.run_once()).seen > done.later:
-            self.stdout.write(f"sent={done.sent} refused={done.refused} later={done.later}")
-
-    def _send_until_stopped(self, relay: Relay) -> None:
-        signals: list[None] = []
-        with in_background(relay.run), stop_signals(lambda: signals.append(None)):
-            while not signals:
-                time.sleep(LOOK_SECONDS)
+                with in_background(relay.run), stop_signals() as signals:
+                    while not signals:
+                        time.sleep(LOOK_SECONDS)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from orbit_sdk import OrbitClient
+from orbit_sdk.testing import InMemoryOrbit
 from tests.sdk.fake_api import QUEUE, FakeApi, running_api
 
 
@@ -20,6 +21,11 @@ def api() -> Iterator[FakeApi]:
 def client(api: FakeApi) -> Iterator[OrbitClient]:
     with OrbitClient(api.url, "orbit_test_token", timeout=10, queues={"reports": QUEUE}) as orbit:
         yield orbit
+
+
+@pytest.fixture
+def orbit() -> InMemoryOrbit:
+    return InMemoryOrbit(queues=["reports"])
 
 
 @pytest.fixture

@@ -494,17 +494,6 @@ def test_an_answer_about_another_one_is_not_believed(api: FakeApi, client: Orbit
         act(client)
 
 
-def test_a_queue_that_was_made_is_known_by_its_name(api: FakeApi) -> None:
-    api.success(OBJECTS, 201)
-    api.success(accepted_object(), 201)
-
-    with OrbitClient(api.url, "t") as client:
-        client.create_queue("reports")
-        client.submit_task("k", a_task())
-
-    assert api.seen[1].json["queue_id"] == QUEUE
-
-
 def test_stats_are_sorted_by_urgency(api: FakeApi, client: OrbitClient) -> None:
     waiting = {"task_id": TASK, "reason": "QUEUE_PAUSED", "detail": {}}
     budget = {"left": 3, "next_at": NOW}

@@ -8,20 +8,8 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    App,
-    Config,
-    ConfigError,
-    Context,
-    Fail,
-    RetryPolicy,
-    SubmitTask,
-    Unknown,
-    Worker,
-    chain,
-    chord,
-    group,
-)
+from orbit_sdk import ConfigError, Context, Fail, RetryPolicy, SubmitTask, Unknown, Worker
+from orbit_sdk.app import App, Config, chain, chord, group
 from orbit_sdk.cli.root import run
 from orbit_sdk.cli.session import Session
 from orbit_sdk.testing import InMemoryOrbit, run_handler

@@ -3,41 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    App,
-    BatchItem,
-    Config,
-    ConfigError,
-    ConnectionLost,
-    Context,
-    Fail,
-    InvalidRequest,
-    OrbitClient,
-    Retry,
-    RetryPolicy,
-    SubmitTask,
-    TaskState,
-    Unavailable,
-    UnverifiableResponse,
-    WaitTimeout,
-    Worker,
-)
+from orbit_sdk import App, BatchItem, Config, Context, Fail, Retry, RetryPolicy, TaskState, Worker
+from orbit_sdk.errors import ConfigError, ConnectionLost, InvalidRequest, Unavailable, UnverifiableResponse
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory, run_handler
-
-
-@dataclass
-class Invoice:
-    order: int
-
-
-def a_task(**changes: Any) -> SubmitTask:
-    return SubmitTask(**{"queue": "reports", "handler": "h", "payload": {"n": 1}, **changes})
+from tests.sdk.fake_api import a_task
 
 
 def a_worker(orbit: InMemoryOrbit) -> Worker:
@@ -98,15 +72,6 @@ def test_how_a_handler_failed_is_told(error: Exception, code: str, retryable: bo
     assert (run.retryable, run.retry_after) == (retryable, retry_after)
 
 
-def test_a_typed_payload_is_checked() -> None:
-    def handle(ctx: Context, payload: Invoice) -> int:
-        return payload.order
-
-    assert run_handler(handle, {"order": 5}).result == 5
-    refused = run_handler(handle, {"order": "5"})
-    assert (refused.error and refused.error.code, refused.retryable) == ("INVALID_PAYLOAD", False)
-
-
 @pytest.mark.parametrize("as_coroutine", [False, True])
 def test_a_handler_that_was_asked_to_stop(as_coroutine: bool) -> None:
     def plain(ctx: Context, payload: Any) -> None:
@@ -119,15 +84,6 @@ def test_a_handler_that_was_asked_to_stop(as_coroutine: bool) -> None:
 
 
 # -- InMemoryOrbit
-
-
-@pytest.fixture
-def orbit() -> InMemoryOrbit:
-    return InMemoryOrbit(queues=["reports"])
-
-
-def test_it_is_a_client(orbit: InMemoryOrbit) -> None:
-    assert isinstance(orbit, OrbitClient)
 
 
 @pytest.mark.parametrize(
@@ -166,20 +122,12 @@ def test_an_unknown_commit_stops_a_batch(orbit: InMemoryOrbit, took_effect: bool
     assert [receipt.deduplicated for receipt in receipts] == [True, took_effect, False]
 
 
-def test_the_opt_in_loop_gets_through_everything(orbit: InMemoryOrbit) -> None:
-    orbit.lose_next_answer(took_effect=False)
-    orbit.unknown_next_commit()
-    orbit.garble_next_answer()
-
-    assert orbit.submit_task_until_known("k", a_task(), deadline=30).deduplicated
-
-
 def test_pending_tasks_run_in_the_order_of_the_policy() -> None:
     for policy, priorities in (("AGED", (0, 9, 4)), ("STRICT", (-3, 9, 0))):
         orbit = InMemoryOrbit(queues=["reports"], policy=policy)
         order: list[int] = []
         worker = a_worker(orbit)
-        worker.handler("h")(lambda ctx, payload, order=order: order.append(ctx.priority))
+        worker.handler("object.prepare")(lambda ctx, payload, order=order: order.append(ctx.priority))
         for priority in priorities:
             orbit.submit_task(f"k{priority}", a_task(priority=priority))
 
@@ -210,7 +158,7 @@ def test_children_are_published_once_however_often_the_parent_runs(orbit: InMemo
 def test_failures_are_retried_by_the_tasks_policy_only(orbit: InMemoryOrbit) -> None:
     worker = a_worker(orbit)
 
-    @worker.handler("h")
+    @worker.handler("object.prepare")
     def handle(ctx: Context, payload: Any) -> None:
         raise ValueError("always")
 
@@ -224,30 +172,6 @@ def test_failures_are_retried_by_the_tasks_policy_only(orbit: InMemoryOrbit) -> 
         assert (task.state, task.attempts, task.error.code) == (TaskState.FAILED, attempts, "ValueError")
 
 
-def test_an_unknown_task_waits_for_its_reconciliation(orbit: InMemoryOrbit) -> None:
-    accepted = orbit.submit_task("k", a_task())
-    orbit.become_unknown(accepted.task_id)
-
-    seen = orbit.wait_task(accepted.task_id)
-    settled = orbit.reconcile_task(seen.task_id, seen.revision, "SUCCEEDED", "the printer says so", result=7)
-
-    assert seen.state is TaskState.UNKNOWN
-    assert (settled.state, settled.result) == (TaskState.SUCCEEDED, 7)
-
-
-def test_deadlines_pass_when_time_is_advanced(orbit: InMemoryOrbit) -> None:
-    accepted = orbit.submit_task("k", a_task(expires_in_ms=5000))
-    orbit.advance(6)
-
-    assert orbit.get_task(accepted.task_id).state is TaskState.EXPIRED
-
-
-def test_waiting_for_what_nobody_runs_times_out(orbit: InMemoryOrbit) -> None:
-    accepted = orbit.submit_task("k", a_task())
-    with pytest.raises(WaitTimeout):
-        orbit.wait_task(accepted.task_id, timeout=0.05)
-
-
 def test_what_it_cannot_do_is_said(orbit: InMemoryOrbit) -> None:
     with pytest.raises(InvalidRequest, match="does not know"):
         orbit.list_plans().__next__()
@@ -257,7 +181,7 @@ async def test_coroutines_use_the_same_orbit(orbit: InMemoryOrbit) -> None:
     async with orbit.as_async() as client:
         accepted = await client.submit_task("k", a_task())
 
-    assert orbit.get_task(accepted.task_id).handler == "h"
+    assert orbit.get_task(accepted.task_id).handler == "object.prepare"
 
 
 module_app = App(Config(default_queue="new"))

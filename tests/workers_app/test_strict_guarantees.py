@@ -86,7 +86,10 @@ SHOWN_BY = {
         "test_a_yield_costs_no_attempt_no_start_and_nobodys_permit",
         "test_a_yielded_task_gives_back_its_own_permit",
     ],
-    "check_cancelled": ["test_a_cancel_reaches_the_running_handler", "test_a_handle_cancels_what_runs"],
+    "check_cancelled": [
+        "test_a_cancel_reaches_the_running_handler",
+        "test_a_cancel_reaches_the_handler_and_is_reported",
+    ],
     "start racing a yield: the row decides": [
         "test_a_start_that_comes_while_a_yield_commits_is_refused",
         "test_a_yield_that_comes_while_a_start_commits_takes_nothing",

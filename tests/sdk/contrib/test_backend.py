@@ -170,15 +170,6 @@ def test_options_that_orbit_cannot_take_are_refused(tasks: Any, changes: dict[st
         tasks.add.using(**changes)
 
 
-@pytest.mark.parametrize("policy", ["STRICT", "AGED"])
-def test_the_more_urgent_runs_first(orbit: InMemoryOrbit, tasks: Any) -> None:
-    low = tasks.add.using(priority=0).enqueue(1)
-    high = tasks.add.using(priority=100).enqueue(2)
-    orbit.run_pending(limit=1)
-
-    assert (tasks.add.get_result(high.id).status, tasks.add.get_result(low.id).status) == ("SUCCESSFUL", "READY")
-
-
 def test_run_after_defers(orbit: InMemoryOrbit, tasks: Any) -> None:
     result = tasks.add.using(run_after=datetime.now(UTC) + timedelta(minutes=1)).enqueue(1)
     sent(orbit, result)

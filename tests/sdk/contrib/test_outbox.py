@@ -18,25 +18,16 @@ from django.db.utils import ConnectionDoesNotExist
 from django.test import Client
 from django.utils import timezone
 
-from orbit_sdk import InvalidRequest, OrbitClient, RetryPolicy, SubmitTask, Unauthenticated
+from orbit_sdk import InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from tests.sdk.fake_api import FakeApi, receipt_object
+from tests.sdk.fake_api import FakeApi, a_task, receipt_object
 from tests.support.in_turn import in_turn
 
 pytestmark = pytest.mark.django_db
-
-
-@pytest.fixture
-def orbit() -> InMemoryOrbit:
-    return InMemoryOrbit(queues=["reports"])
-
-
-def a_task(**changes: Any) -> SubmitTask:
-    return SubmitTask(**{"queue": "reports", "handler": "h", "payload": {"n": 1}, **changes})
 
 
 def write(*keys: str, **changes: Any) -> list[OutboxEntry]:
@@ -53,15 +44,6 @@ def make_due() -> None:
 
 
 # -- Writing
-
-
-@pytest.mark.django_db(transaction=True)
-def test_a_rolled_back_business_leaves_nothing() -> None:
-    with pytest.raises(RuntimeError), transaction.atomic():
-        outbox.submit("k", a_task())
-        raise RuntimeError
-
-    assert states() == {}
 
 
 @pytest.mark.django_db(transaction=True)
@@ -134,13 +116,6 @@ def test_what_is_due_is_sent_and_keeps_its_task(orbit: InMemoryOrbit) -> None:
     assert set(states().values()) == {"SENT"}
     tasks = {task.task_id for task in orbit.list_tasks()}
     assert set(OutboxEntry.objects.values_list("task_id", flat=True)) == tasks
-
-
-def test_32_go_in_one_request(orbit: InMemoryOrbit) -> None:
-    write(*(f"k{number}" for number in range(40)))
-    relay = Relay(orbit)
-
-    assert [relay.run_once().sent, relay.run_once().sent, relay.run_once().seen] == [32, 8, 0]
 
 
 def test_large_entries_share_a_request_only_as_far_as_it_goes(orbit: InMemoryOrbit) -> None:

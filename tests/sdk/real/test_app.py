@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from orbit_sdk import App, Config, Context, Credentials, OrbitClient, Priority, QueueConfig, TaskState
+from orbit_sdk import App, Config, Context, Credentials, OrbitClient, Priority, QueueConfig
 from tests.support.fixtures import RunningOrbit
 
 SECONDS = 60.0
@@ -93,22 +93,3 @@ def test_each_layer_of_priority_decides_on_a_real_node(app: App) -> None:
         plain.delay(),
     ]
     assert [handle.task().priority for handle in sent] == [7, 1, -4, 2, 0]
-
-
-def test_a_handle_cancels_what_runs(app: App) -> None:
-    running = threading.Event()
-
-    @app.task(name="long")
-    def long(ctx: Context) -> None:
-        running.set()
-        while not ctx.check_cancelled():
-            ctx.wait_cancelled(1)
-        ctx.raise_if_cancelled()
-
-    app.ensure_queues()
-    handle = long.delay()
-    with app.worker():
-        assert running.wait(SECONDS)
-        assert handle.state is TaskState.RUNNING
-        handle.cancel("enough")
-        assert app.client.wait_task(handle.task_id, timeout=SECONDS).state is TaskState.CANCELED

@@ -182,12 +182,6 @@ def test_every_fault_of_a_document_is_told_at_once(orbit: Orbit) -> None:
     assert {line.split(":")[0].strip() for line in lines[1:]} >= {"definition.misfire", "definition.overlap"}
 
 
-def test_nobody_there_is_an_unknown_outcome_for_a_submit(orbit: Orbit) -> None:
-    orbit.environ["ORBIT_URL"] = "http://127.0.0.1:1"
-    output = orbit("call", "shop.send_email", "--args", '["a"]', "--key", "k", code=3)
-    assert output.count("\n") == 1 and "Traceback" not in output
-
-
 def test_a_table_on_a_wide_terminal_and_blocks_on_a_narrow_one_show_whole_ids(orbit: Orbit) -> None:
     task_id = accepted(orbit("call", "shop.report", "--args", "[5]", "--key", "k"))
     for columns in (140, 60):

@@ -3,48 +3,22 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    AlreadyExists,
-    BatchItem,
-    FailedPrecondition,
-    IdempotencyConflict,
-    InvalidArgument,
-    NotFound,
-    OrbitClient,
-    PayloadTooLarge,
-    QueueFull,
-    RetryPolicy,
-    RevisionConflict,
-    TaskState,
-)
-from orbit_sdk.testing import InMemoryOrbit
+from orbit_sdk import BatchItem, OrbitClient, RetryPolicy, TaskState, errors
 from tests.sdk.fake_api import a_task
 from tests.support.in_turn import in_turn
 
 NOWHERE = "f" * 32
 
 
-@pytest.fixture(params=["memory", pytest.param("node", marks=pytest.mark.processes)])
-def orbit(request: pytest.FixtureRequest) -> Iterator[OrbitClient]:
-    if request.param == "memory":
-        yield InMemoryOrbit()
-        return
-    running = request.getfixturevalue("orbit_server")
-    with OrbitClient.from_credentials_file(running.aged.path, url=running.url) as client:
-        yield client
-
-
 @pytest.fixture
-def queue(orbit: OrbitClient) -> str:
-    """A queue of the test's own, known to the client by its name."""
-    return orbit.create_queue(f"contract-{secrets.token_hex(6)}").name
+def orbit(either_orbit: OrbitClient) -> OrbitClient:
+    return either_orbit
 
 
 def a_key() -> str:
@@ -103,7 +77,7 @@ def test_other_content_under_the_same_key_is_a_conflict(orbit: OrbitClient, queu
     key = a_key()
     first = orbit.submit_task(key, a_task(queue))
 
-    with pytest.raises(IdempotencyConflict) as conflict:
+    with pytest.raises(errors.IdempotencyConflict) as conflict:
         orbit.submit_task(key, a_task(queue, **changes))
 
     assert conflict.value.detail("task_id") == first.task_id
@@ -130,18 +104,18 @@ def test_other_content_under_the_same_key_is_a_conflict(orbit: OrbitClient, queu
     ],
 )
 def test_what_breaks_a_rule_is_refused(orbit: OrbitClient, queue: str, changes: Any) -> None:
-    with pytest.raises(InvalidArgument):
+    with pytest.raises(errors.InvalidArgument):
         orbit.submit_task(a_key(), a_task(queue, **changes))
 
 
 def test_a_payload_of_256_kib_is_the_largest(orbit: OrbitClient, queue: str) -> None:
     orbit.submit_task(a_key(), a_task(queue, payload="x" * (256 * 1024 - 2)))
-    with pytest.raises(PayloadTooLarge):
+    with pytest.raises(errors.PayloadTooLarge):
         orbit.submit_task(a_key(), a_task(queue, payload="x" * (256 * 1024 - 1)))
 
 
 def test_a_queue_that_does_not_exist_is_not_found(orbit: OrbitClient) -> None:
-    with pytest.raises(NotFound):
+    with pytest.raises(errors.NotFound):
         orbit.submit_task(a_key(), a_task(NOWHERE))
 
 
@@ -151,7 +125,7 @@ def test_a_full_queue_still_answers_for_what_it_accepted(orbit: OrbitClient) -> 
     key = a_key()
     orbit.submit_task(key, a_task(name))
 
-    with pytest.raises(QueueFull) as full:
+    with pytest.raises(errors.QueueFull) as full:
         orbit.submit_task(a_key(), a_task(name))
 
     assert full.value.retry_after == 1.0
@@ -189,7 +163,7 @@ def test_a_task_is_scheduled_until_it_is_due_and_a_time_in_the_past_means_now(or
 
 def test_cancelling_is_guarded_and_repeatable(orbit: OrbitClient, queue: str) -> None:
     accepted = orbit.submit_task(a_key(), a_task(queue))
-    with pytest.raises(RevisionConflict) as conflict:
+    with pytest.raises(errors.RevisionConflict) as conflict:
         orbit.cancel_task(accepted.task_id, "7")
     assert conflict.value.detail("current") == "1"
 
@@ -198,19 +172,19 @@ def test_cancelling_is_guarded_and_repeatable(orbit: OrbitClient, queue: str) ->
 
     assert (cancelled.state, cancelled.revision) == (TaskState.CANCELED, "2")
     assert again.state is TaskState.CANCELED
-    with pytest.raises(NotFound):
+    with pytest.raises(errors.NotFound):
         orbit.cancel_task(NOWHERE, "1")
 
 
 def test_only_an_unknown_task_is_reconciled(orbit: OrbitClient, queue: str) -> None:
     accepted = orbit.submit_task(a_key(), a_task(queue))
-    with pytest.raises(FailedPrecondition):
+    with pytest.raises(errors.FailedPrecondition):
         orbit.reconcile_task(accepted.task_id, "1", "RETRY", "because")
 
 
 def test_a_task_is_replayed_once(orbit: OrbitClient, queue: str) -> None:
     accepted = orbit.submit_task(a_key(), a_task(queue, priority=4))
-    with pytest.raises(FailedPrecondition):
+    with pytest.raises(errors.FailedPrecondition):
         orbit.replay_task(a_key(), accepted.task_id)
     orbit.cancel_task(accepted.task_id, "1")
 
@@ -221,7 +195,7 @@ def test_a_task_is_replayed_once(orbit: OrbitClient, queue: str) -> None:
     assert (new.task.replayed_from, new.task.priority, new.task.state) == (accepted.task_id, 4, TaskState.READY)
     assert (again.task_id, again.deduplicated) == (new.task_id, True)
     assert orbit.get_task(accepted.task_id).replayed_as == new.task_id
-    with pytest.raises(AlreadyExists) as exists:
+    with pytest.raises(errors.AlreadyExists) as exists:
         orbit.replay_task(a_key(), accepted.task_id)
     assert exists.value.detail("task_id") == new.task_id
 
@@ -247,7 +221,7 @@ def test_events_tell_what_happened(orbit: OrbitClient, queue: str) -> None:
 
 
 def test_queues_are_made_changed_paused_and_counted(orbit: OrbitClient, queue: str) -> None:
-    with pytest.raises(AlreadyExists) as exists:
+    with pytest.raises(errors.AlreadyExists) as exists:
         orbit.create_queue(queue)
     before = orbit.get_queue(queue)
     assert exists.value.detail("queue_id") == before.queue_id
@@ -262,7 +236,7 @@ def test_queues_are_made_changed_paused_and_counted(orbit: OrbitClient, queue: s
 
     assert (paused.paused, paused.pause_reason, resumed.paused) == (True, "maintenance", False)
     assert (changed.max_unfinished, lifted.max_unfinished) == (9, None)
-    with pytest.raises(RevisionConflict):
+    with pytest.raises(errors.RevisionConflict):
         orbit.update_queue(queue, before.revision if before.revision != lifted.revision else "99", max_unfinished=1)
     assert stats.counts == {state: 2 if state is TaskState.READY else 0 for state in TaskState}
     assert dict(stats.backlog_by_priority) == {2: 1, 0: 1}

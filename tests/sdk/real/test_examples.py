@@ -30,27 +30,28 @@ def lines_of(shell: Shell, name: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-def test_priority_prints_the_order_in_which_the_tasks_ran(shell: Shell) -> None:
-    assert lines_of(shell, "priority.py") == [
+OUTPUTS = {
+    "priority.py": [
         "submitted_priorities=0,9,4 executed_priorities=9,4,0",
         "completed=3 attempts_per_task=1 worker_drained=true",
-    ]
-
-
-def test_batch_is_half_refused_and_completed_with_the_same_keys(shell: Shell) -> None:
-    assert lines_of(shell, "batch.py") == [
+    ],
+    "batch.py": [
         "8 sent: 4 ACCEPTED, 4 REJECTED QUEUE_FULL",
         "room made: 4 ACCEPTED with the same keys, 8 run, 0 doubled",
-    ]
-
-
-def test_steps_are_not_done_twice_although_the_worker_is_killed(shell: Shell) -> None:
-    assert lines_of(shell, "steps.py") == [
+    ],
+    "steps.py": [
         "UNKNOWN: did 'charge' happen? Its worker was killed, and nothing is run again",
         "the provider's books have 1 payment: it did",
         "SUCCEEDED: payment-4711, 3 photos, by ann",
         "charged once: the second worker found the charge recorded and went on behind it",
-    ]
+    ],
+    "outbox.py": ["committed=3 rolled_back=1", "lost_answers=1 sent=3 tasks=3 doubled=0"],
+}
+
+
+@pytest.mark.parametrize("name", OUTPUTS)
+def test_an_example_prints_what_it_promises(shell: Shell, name: str) -> None:
+    assert lines_of(shell, name) == OUTPUTS[name]
 
 
 def test_curl_needs_nothing_but_a_shell(shell: Shell) -> None:
@@ -70,11 +71,7 @@ def test_strict_yield_refuses_an_aged_namespace(shell: Shell) -> None:
     assert done.returncode != 0 and "STRICT namespace" in done.stderr
 
 
-def test_outbox_sends_what_was_committed_and_nothing_else(shell: Shell) -> None:
-    assert lines_of(shell, "outbox.py") == ["committed=3 rolled_back=1", "lost_answers=1 sent=3 tasks=3 doubled=0"]
-
-
-def test_plans_tells_its_story_and_leaves_nothing_that_fires(shell: Shell, orbit_server: RunningOrbit) -> None:
+def test_plans_tells_its_story_and_leaves_nothing_that_fires(shell: Shell, orbit: OrbitClient) -> None:
     assert lines_of(shell, "plans.py") == [
         "1. A plan that renders a report every second",
         "2. Its next version renders another format; it fires once it is activated",
@@ -85,8 +82,7 @@ def test_plans_tells_its_story_and_leaves_nothing_that_fires(shell: Shell, orbit
         "5. A plan by the clock of a place: 07:30 on working days in Shanghai is 23:30 of the day before in UTC",
         "done: 2 versions fired, 1 refusal shown, 1 trigger, 2 plans paused",
     ]
-    with OrbitClient.from_credentials_file(orbit_server.aged.path, url=orbit_server.url) as orbit:
-        left = [plan for plan in orbit.list_plans() if plan.name.startswith(("report-", "mornings-"))]
+    left = [plan for plan in orbit.list_plans() if plan.name.startswith(("report-", "mornings-"))]
     assert [plan.paused for plan in left] == [True, True]
 
 

@@ -9,19 +9,8 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk import (
-    AlreadyExists,
-    Context,
-    Fail,
-    FailedPrecondition,
-    IdempotencyConflict,
-    OrbitClient,
-    RetryPolicy,
-    SubmitTask,
-    Task,
-    TaskState,
-    Worker,
-)
+from orbit_sdk import Context, Fail, OrbitClient, RetryPolicy, SubmitTask, Task, TaskState, Worker
+from orbit_sdk.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from orbit_sdk.testing import InMemoryOrbit
 from tests.support.waiting import eventually
 
@@ -70,17 +59,11 @@ class Place:
         self.orbit.signal_task(key or f"signal-{secrets.token_hex(6)}", task_id, name, payload)
 
 
-@pytest.fixture(params=["memory", pytest.param("node", marks=pytest.mark.processes)])
-def place(request: pytest.FixtureRequest) -> Iterator[Place]:
-    if request.param == "memory":
-        yield Place(InMemoryOrbit())
-        return
-    running = request.getfixturevalue("orbit_server")
-    with OrbitClient.from_credentials_file(running.aged.path, url=running.url) as client:
-        made = Place(client)
-        yield made
-        if made.is_working:
-            made.worker.close()
+@pytest.fixture
+def place(either_orbit: OrbitClient) -> Iterator[Place]:
+    made = Place(either_orbit)
+    yield made
+    made.worker.close()
 
 
 def test_signals_and_what_is_recorded_can_be_seen(place: Place) -> None:

@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 import time_machine
 
-from orbit_sdk import Context, Fail, OrbitClient, Queue, Retry, RetryPolicy, SubmitTask, TaskState, Worker
+from orbit_sdk import Context, Fail, OrbitClient, Retry, RetryPolicy, TaskState, Worker
 from orbit_sdk.worker import processes
+from tests.sdk.fake_api import a_task
 from tests.sdk.worker import process_handlers
 from tests.support.fixtures import RunningOrbit, make_site
 from tests.support.link import SilentLink
@@ -41,27 +42,16 @@ def node(request: pytest.FixtureRequest, orbit_server: RunningOrbit) -> RunningO
 
 
 @pytest.fixture
-def orbit(node: RunningOrbit) -> Iterator[OrbitClient]:
-    with OrbitClient.from_credentials_file(node.aged.path, url=node.url) as client:
-        yield client
+def worker(orbit: OrbitClient, queue: str) -> Worker:
+    return Worker.from_credentials(orbit.credentials, queues=[queue], concurrency=4, drain_timeout=10)
 
 
-@pytest.fixture
-def queue(orbit: OrbitClient) -> Queue:
-    return orbit.create_queue(f"worker-{secrets.token_hex(6)}")
-
-
-@pytest.fixture
-def worker(orbit: OrbitClient, queue: Queue) -> Worker:
-    return Worker.from_credentials(orbit.credentials, queues=[queue.name], concurrency=4, drain_timeout=10)
-
-
-def submit(orbit: OrbitClient, queue: Queue, **changes: Any) -> str:
-    task = SubmitTask(**{"queue": queue.queue_id, "handler": "h", "payload": {"n": 1}, **changes})
+def submit(orbit: OrbitClient, queue: str, **changes: Any) -> str:
+    task = a_task(queue, **{"handler": "h", **changes})
     return orbit.submit_task(f"worker-{secrets.token_hex(8)}", task).task_id
 
 
-def test_results_and_errors_come_back_digit_for_digit(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
+def test_results_and_errors_come_back_digit_for_digit(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     big = 9007199254740993
 
     @worker.handler("h")
@@ -82,7 +72,7 @@ def test_results_and_errors_come_back_digit_for_digit(orbit: OrbitClient, queue:
 
 
 def test_what_a_handler_writes_can_be_read_while_it_runs_and_afterwards(
-    orbit: OrbitClient, queue: Queue, worker: Worker
+    orbit: OrbitClient, queue: str, worker: Worker
 ) -> None:
     go_on = threading.Event()
 
@@ -101,7 +91,7 @@ def test_what_a_handler_writes_can_be_read_while_it_runs_and_afterwards(
         eventually(lambda: "WARNING the last word" in orbit.task_logs(task_id)[0].text)
 
 
-def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
+def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     running = threading.Event()
 
     @worker.handler("h")
@@ -120,7 +110,7 @@ def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: Queue, 
     assert task.state is TaskState.CANCELED
 
 
-def test_an_attempt_time_out_is_told_to_the_handler(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
+def test_an_attempt_time_out_is_told_to_the_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     reasons: list[str | None] = []
 
     @worker.handler("h")
@@ -139,7 +129,7 @@ def test_an_attempt_time_out_is_told_to_the_handler(orbit: OrbitClient, queue: Q
     assert (task.state, task.error.code) == (TaskState.FAILED, "ATTEMPT_TIMEOUT")
 
 
-def test_children_are_accepted_once_and_inherit(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
+def test_children_are_accepted_once_and_inherit(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     children: list[str] = []
 
     @worker.handler("parent")
@@ -177,11 +167,12 @@ worker.run(quiet=True)
 
 
 def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
-    short_leases: RunningOrbit, orbit: OrbitClient, queue: Queue, worker: Worker, tmp_path: Path
+    short_leases: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, tmp_path: Path
 ) -> None:
     never, safe = submit(orbit, queue), submit(orbit, queue, retry=RetryPolicy.safe(initial_backoff_ms=0))
     environ, log = {"ORBIT_URL": short_leases.url, "ORBIT_TOKEN": short_leases.aged.token}, tmp_path / "log"
-    killed = PythonProcess(["-c", PROGRAM, queue.queue_id], env=environ, cwd=tmp_path, stdout=log, stderr=log)
+    arguments = ["-c", PROGRAM, orbit.credentials.queue_id(queue)]
+    killed = PythonProcess(arguments, env=environ, cwd=tmp_path, stdout=log, stderr=log)
     try:
         for task_id in (never, safe):
             progress_of(orbit, task_id)
@@ -199,7 +190,7 @@ def test_a_killed_worker_leaves_unknown_or_a_retry_by_the_tasks_policy(
 def test_without_its_node_a_worker_stops_what_it_runs_when_the_lease_ends(
     short_leases: RunningOrbit,
     orbit: OrbitClient,
-    queue: Queue,
+    queue: str,
     worker: Worker,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -210,7 +201,7 @@ def test_without_its_node_a_worker_stops_what_it_runs_when_the_lease_ends(
     tasks = {name: submit(orbit, queue, handler=name, payload=str(tmp_path / name), retry=retry) for name in names}
     with SilentLink(short_leases.server.port) as link:
         credentials = replace(orbit.credentials, url=link.url)
-        cut_off = Worker.from_credentials(credentials, queues=[queue.queue_id], concurrency=4, drain_timeout=0.1)
+        cut_off = Worker.from_credentials(credentials, queues=[queue], concurrency=4, drain_timeout=0.1)
         cut_off.handler("thread")(process_handlers.write_reason)
         cut_off.handler("coroutine")(process_handlers.write_reason_in_coroutine)
         cut_off.handler("process", process=True)(process_handlers.write_reason)
@@ -239,7 +230,7 @@ def progress_of(orbit: OrbitClient, task_id: str) -> str:
     return eventually(messages)[-1]
 
 
-def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, queue: Queue, worker: Worker) -> None:
+def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     largest = "x" * (256 * 1024 - 2)  # with its quotes 256 KiB
     worker.handler("h")(lambda ctx, payload: payload)
     with worker:
@@ -251,7 +242,7 @@ def test_the_largest_payload_and_result_go_through_a_worker(orbit: OrbitClient, 
 
 @pytest.mark.parametrize("hours", [-30, 30])
 def test_a_worker_whose_clock_is_wrong_keeps_its_leases(
-    short_leases: RunningOrbit, orbit: OrbitClient, queue: Queue, worker: Worker, hours: int
+    short_leases: RunningOrbit, orbit: OrbitClient, queue: str, worker: Worker, hours: int
 ) -> None:
     # Longer than a lease and the scan that would end it: it ends well only if it was renewed in time.
     worker.handler("h")(lambda ctx, payload: ctx.wait_cancelled(3.5))
@@ -264,7 +255,7 @@ def test_a_worker_whose_clock_is_wrong_keeps_its_leases(
 def test_a_killed_node_interrupts_nothing_that_runs(start_orbit_server: Callable[..., RunningOrbit]) -> None:
     running = start_orbit_server()
     with OrbitClient.from_credentials_file(running.aged.path, url=running.url) as orbit:
-        queue = orbit.create_queue("restart")
+        queue = orbit.create_queue("restart").name
         worker = Worker.from_credentials(orbit.credentials, queues=["restart"], concurrency=1)
         started, release = threading.Event(), threading.Event()
         runs: list[int] = []

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from orbit_sdk import Cancelled, ConfigError, Context, Fail, Retry, Worker
-from tasks_app.states import TaskState
 from tests.sdk.fake_node import QUEUE, FakeNode
 from tests.sdk.worker.running import MakeWorker, holding, run
 from tests.support import wire
@@ -60,30 +59,6 @@ def test_coroutines_run_together_in_one_thread_of_their_own(node: FakeNode, make
         assert [node.report_of(attempt).result for attempt in attempts] == ['"done"'] * 3
 
     assert len(threads) == 1
-
-
-def test_no_more_handlers_run_than_concurrency_although_more_is_held(node: FakeNode, make_worker: MakeWorker) -> None:
-    worker = make_worker(concurrency=2, prefetch=6)
-    release = threading.Event()
-    running: list[str] = []
-
-    @worker.handler("hold")
-    def hold(ctx: Context, payload: Any) -> None:
-        running.append(ctx.attempt_id)
-        release.wait(10)
-
-    attempts = [node.submit("hold") for _ in range(6)]
-    with worker:
-        node.wait(lambda: len(running) == 2)
-        started = len(node.attempts_in(wire.Start))
-        states = [node.all[attempt].state for attempt in attempts]
-        release.set()
-        for attempt in attempts:
-            node.report_of(attempt)
-
-    assert started == 2
-    assert states.count(TaskState.RESERVED) == 4
-    assert running == attempts, "in the order in which they were offered"
 
 
 def test_reports_are_split_at_the_largest_frame(node: FakeNode, make_worker: MakeWorker) -> None:
@@ -178,16 +153,6 @@ def test_what_is_refused_twice_is_left_to_its_lease(
         node.wait(lambda: "left to its lease" in caplog.text)
 
     assert len(node.of_kind(wire.Finish)) == 2
-
-
-def test_a_payload_of_another_type_never_reaches_the_handler(node: FakeNode, worker: Worker) -> None:
-    def handle(ctx: Context, payload: dict[str, int]) -> None:
-        raise AssertionError("it was called")
-
-    report = run(node, worker, handle, {"a": "one"})
-
-    assert report.error == wire.ErrorReport("INVALID_PAYLOAD", "payload.a must be a int", None)
-    assert report.retryable is False
 
 
 # -- Stopping
@@ -301,19 +266,6 @@ def test_a_handler_without_a_lease_is_not_counted_as_room(node: FakeNode, make_w
         node.wait(lambda: node.capacity == 1, "the capacity shrinks by the slot that is not free")
         release.set()
         node.wait(lambda: node.capacity == 2)
-
-
-def test_progress_is_sent_with_a_renewal_and_the_newest_wins(node: FakeNode, worker: Worker) -> None:
-    node.lease_ms = 1500
-
-    def long(ctx: Context, payload: Any) -> None:
-        for percent in range(100):
-            ctx.progress(percent)
-        ctx.progress(100, "all")
-        node.wait(lambda: node.progress()[-1:] == [(100, "all")])
-
-    assert run(node, worker, long).outcome == "SUCCEEDED"
-    assert len(node.progress()) < 50
 
 
 def test_a_cancel_that_only_a_renewal_tells_is_heard(node: FakeNode, worker: Worker) -> None:

@@ -394,6 +394,18 @@ def test_a_claim_starts_nothing_for_a_credential_that_was_revoked(tenant: Tenant
     assert f.start(tenant, offer).answer is Answer.LEASE_LOST
 
 
+@pytest.mark.parametrize("reason", ["scope", "budget", "steps"])
+def test_a_claim_only_reserves_what_a_start_has_to_check_or_deliver(tenant: Tenant, reason: str):
+    task_id = f.submit(tenant, retry=f.SAFE)
+    credential = f.make_credential(tenant, queue_ids=[tenant.queue() if reason == "scope" else tenant.queue_id])
+    if reason == "budget":
+        f.change_queue(tenant, start_rate=(5, 60_000))
+    elif reason == "steps":
+        f.signal(tenant, task_id, "approved")
+    offer = f.claim_one(tenant, starter=f.starter(tenant, credential_id=credential.credential_id))
+    assert offer.task.state is S.RESERVED
+
+
 def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant):
     f.submit(tenant, retry=f.SAFE)
     offer = f.claim_one(tenant, starter=f.starter(tenant))

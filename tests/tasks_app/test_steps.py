@@ -119,6 +119,12 @@ def test_a_task_has_at_most_a_thousand_steps_and_half_a_mebibyte_of_results(tena
     assert code(f.step(other, "c", DONE, "1")) == "STEP_LIMIT"
 
 
+def test_a_step_is_refused_if_the_names_would_not_fit_into_one_answer(running: Offer, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 1200)
+    first, second, third = (f.step(running, letter * 128) for letter in "😀😁😂")  # 512 bytes each
+    assert (first.answer, second.answer, code(third)) == (RECORDED, RECORDED, "STEP_LIMIT")
+
+
 def test_steps_that_do_not_fit_beside_others_into_one_answer_wait_for_another(tenant: Tenant):
     text = json.dumps("x" * (512 * KIB - 2))
     for _ in range(2):

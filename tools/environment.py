@@ -10,6 +10,7 @@ import hashlib
 import importlib.util
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -108,12 +109,14 @@ def _works() -> bool:
 
 def _make() -> None:
     emptied(INSTALL_LOG)
-    make = [sys.executable, "-m", "venv", "--clear", str(VENV)]
-    has_ensurepip = importlib.util.find_spec("ensurepip") is not None
-    if not ((has_ensurepip and _logged(make)) or _logged([*make, "--without-pip"])):
-        raise StepFailed(
-            "Python could not make a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
-        )
+    without_pip = ["--without-pip"]
+    for options in ([], without_pip) if importlib.util.find_spec("ensurepip") else (without_pip,):
+        shutil.rmtree(VENV, ignore_errors=True)  # `venv --clear` would follow a link and empty another environment
+        if _logged([sys.executable, "-m", "venv", *options, str(VENV)]):
+            return
+    raise StepFailed(
+        "Python could not make a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
+    )
 
 
 def _install(groups: list[str]) -> None:

@@ -51,8 +51,7 @@ pins:
 	@.venv/bin/python -m tools.pins
 
 docs settings-page:
-	@$(PYTHON) -m tools.settings_page
-	@$(PYTHON) -m tools.architecture_page
+	@$(PYTHON) -m tools.pages
 
 schemas: env
 	@ORBIT_DEBUG=1 .venv/bin/python -m tools.schemas --write

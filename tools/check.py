@@ -6,6 +6,7 @@ import sys
 from dataclasses import dataclass, field
 
 from tools.environment import PYTHON, VENV, clean_environ
+from tools.node import Command
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, explain, run_main, run_program
 from tools.suite import prepare
 
@@ -15,17 +16,15 @@ class Check:
     """One program that must end with 0, and what to type when it does not."""
 
     name: str
-    command: tuple[str, ...]
+    command: Command
     next_command: str
     environ: dict[str, str] = field(default_factory=dict)
     folder: str = "."
 
 
-def _tool(name: str) -> str:
-    return str(VENV / "bin" / name)
-
-
-MANAGE = (str(PYTHON), "manage.py")
+RUFF, MYPY, LINT_IMPORTS = (VENV / "bin" / name for name in ("ruff", "mypy", "lint-imports"))
+MANAGE = (PYTHON, "manage.py")
+SCHEMAS = (PYTHON, "-m", "tools.schemas")
 DEBUG = {"ORBIT_DEBUG": "1", "ORBIT_DATABASE_URL": "sqlite:///var/check.sqlite3"}
 # As in production: what Django's deployment checks look at must hold where it matters.
 DEPLOYED = {
@@ -34,11 +33,11 @@ DEPLOYED = {
 }
 
 CHECKS = (
-    Check("lint", (_tool("ruff"), "check", "."), "make format, then mend what is left by hand"),
-    Check("layout", (_tool("ruff"), "format", "--check", "."), "make format"),
-    Check("layers", (_tool("lint-imports"),), "mend the import, or change the contract in pyproject.toml and say why"),
-    Check("types", (_tool("mypy"),), "mend the types that the log names"),
-    Check("types of sdk", (_tool("mypy"), "-p", "orbit_sdk"), "mend the types that the log names", folder="sdk"),
+    Check("lint", (RUFF, "check", "."), "make format, then mend what is left by hand"),
+    Check("layout", (RUFF, "format", "--check", "."), "make format"),
+    Check("layers", (LINT_IMPORTS,), "mend the import, or change the contract in pyproject.toml and say why"),
+    Check("types", (MYPY,), "mend the types that the log names"),
+    Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "mend the types that the log names", folder="sdk"),
     Check("django", (*MANAGE, "check", "--deploy", "--fail-level", "ERROR"), "mend what Django names", DEPLOYED),
     Check(
         "migrations",
@@ -46,12 +45,7 @@ CHECKS = (
         ".venv/bin/python manage.py makemigrations, and give the migration a name that says why",
         DEBUG,
     ),
-    Check(
-        "schemas",
-        (str(PYTHON), "-m", "tools.schemas"),
-        "make schemas, then look at the difference: it is what callers see",
-        DEBUG,
-    ),
+    Check("schemas", SCHEMAS, "make schemas, then look at the difference: it is what callers see", DEBUG),
 )
 
 

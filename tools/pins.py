@@ -14,20 +14,11 @@ from packaging.utils import canonicalize_name
 
 from tools.steps import ROOT
 
-GROUPS = ("build", "server", "sdk", "cli", "mysql", "redis", "otel", "dev", "browser", "audit")
 
-
-def direct_requirements(group: str) -> list[Requirement]:
-    """What pyproject.toml asks for in one group; `server` is the project's own list."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    lines = project["dependencies"] if group == "server" else project["optional-dependencies"][group]
-    return [Requirement(line) for line in lines]
-
-
-def closure(requirements: list[Requirement]) -> dict[str, str]:
+def closure(requirements: list[str]) -> dict[str, str]:
     """Every installed distribution that the requirements pull in: canonical name -> version."""
     pins: dict[str, str] = {}
-    pending = list(requirements)
+    pending = [Requirement(line) for line in requirements]
     seen: set[tuple[str, frozenset[str]]] = set()
     while pending:
         requirement = pending.pop()
@@ -44,10 +35,11 @@ def closure(requirements: list[Requirement]) -> dict[str, str]:
 
 
 def main() -> None:
-    for group in GROUPS:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    for group, ranges in {"server": project["dependencies"], **project["optional-dependencies"]}.items():
         target = ROOT / "requirements" / f"{group}.txt"
         try:
-            pins = closure(direct_requirements(group))
+            pins = closure(ranges)
         except metadata.PackageNotFoundError as missing:
             print(f"{target.relative_to(ROOT)}: left as it is ({missing.name} is not installed here)")
             continue

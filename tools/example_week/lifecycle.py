@@ -25,12 +25,12 @@ def write_lifecycle(place: Place, maker: TaskMaker, ends_at: int) -> None:
     for number in range(INTENTS):
         at = ends_at - (INTENTS - number) * 1500 * US_PER_SECOND
         operation_id, requester = maker.new_id(at), REQUESTERS[number % 3]
-        state = _state(number)
+        state, status = _outcome(number)
         is_unknown = state is IntentState.UNKNOWN
         task = LifecycleTask(
             task_id=maker.new_id(at), namespace_id=place.namespace_id, gid=900_000 + number,
-            name=f"reel-{number:04d}.mov", requester=requester, status=_status(state, number).value,
-            progress=100 if _status(state, number) is DisplayStatus.COMPLETE else 0 if is_unknown else 40,
+            name=f"reel-{number:04d}.mov", requester=requester, status=status.value,
+            progress=100 if status is DisplayStatus.COMPLETE else 0 if is_unknown else 40,
             storage_node=None if is_unknown else nodes[number % 3],
             delivery=Delivery.NONE if is_unknown else Delivery.SETTLED,
             created_at=to_datetime(at), updated_at=to_datetime(at),
@@ -77,16 +77,12 @@ def _storage_node(number: int, place: Place, maker: TaskMaker, ends_at: int) -> 
     )  # fmt: skip
 
 
-def _state(number: int) -> IntentState:
+def _outcome(number: int) -> tuple[IntentState, DisplayStatus]:
     if number % 67 == 66:
-        return IntentState.UNKNOWN
-    return IntentState.DELETE_PENDING if number % 150 == 149 else IntentState.SUBMITTED
-
-
-def _status(state: IntentState, number: int) -> DisplayStatus:
-    if state is IntentState.UNKNOWN:
-        return DisplayStatus.SUBMIT_UNKNOWN
-    return DisplayStatus.DELETE_PENDING if state is IntentState.DELETE_PENDING else _SHOWN[number % 4]
+        return IntentState.UNKNOWN, DisplayStatus.SUBMIT_UNKNOWN
+    if number % 150 == 149:
+        return IntentState.DELETE_PENDING, DisplayStatus.DELETE_PENDING
+    return IntentState.SUBMITTED, _SHOWN[number % 4]
 
 
 def _evidence(at: int, gid: int) -> str:

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.models import ActorKind, Operation
 from tasks_app.states import ENDS, LEASED, AttemptState, EventType, Lane, Policy, RetryMode, TaskState
@@ -130,9 +131,7 @@ class TaskMaker:
 
     def new_id(self, at_us: int) -> str:
         """A time-ordered id as `ids.new_id` makes them, but from the seed."""
-        stamp = at_us * 4096 // 1000
-        value = (stamp >> 12) << 80 | 0x7 << 76 | (stamp & 0xFFF) << 64 | 0b10 << 62 | self._random.getrandbits(62)
-        return f"{value:032x}"
+        return f"{int(id_floor(at_us), 16) | 0b10 << 62 | self._random.getrandbits(62):032x}"
 
     # -- What became of it
 

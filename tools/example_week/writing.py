@@ -145,7 +145,7 @@ def _make_sessions(
         at = ends_at - (3 - number) * 8 * 3600 * US_PER_SECOND - number
         gone = number == 2
         silent = (tenant.application, number) == ("search", 1)
-        session_id = f"{at * 4096 // 1000 >> 12:012x}7000{_hash_of(namespace_id, line.name, number)}"
+        session_id = f"{at // 1000:012x}7000{_hash_of(namespace_id, line.name, number)}"
         WorkerSession.objects.create(
             session_id=session_id, namespace_id=namespace_id, credential_id=credential_id,
             worker_name=f"{tenant.application}-{line.name}-{number + 1}", sdk="orbit-sdk/1.0 Python/3.11",

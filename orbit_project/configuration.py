@@ -35,24 +35,12 @@ DEBUG_DATABASE_URL: Final = "sqlite:///var/orbit.sqlite3"
 DEBUG_SECRET_KEY: Final = "orbit-debug-only-key-that-everybody-can-read-in-the-source"  # noqa: S105
 
 
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """One thing that is wrong with the environment."""
-
-    name: str
-    expected: str
-    found: str
-
-    def __str__(self) -> str:
-        return f"{self.name}: expected {self.expected}; found {self.found}"
-
-
 class ConfigurationError(Exception):
-    """The environment does not describe a server that may start."""
+    """The environment does not describe a server that may start. The message has one line for each problem."""
 
-    def __init__(self, problems: list[Problem]) -> None:
-        self.problems = problems
-        super().__init__("\n".join(str(problem) for problem in problems))
+
+def _problem(name: str, expected: str, found: str) -> str:
+    return f"{name}: expected {expected}; found {found}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,11 +60,11 @@ class Variable:
     def default_text(self) -> str:
         return self.default_note or ("none" if self.default is None else self.default)
 
-    def problem(self, text: str) -> Problem:
+    def problem(self, text: str) -> str:
         """What to report of a text that cannot be parsed."""
         expected = self.kind.expected + (f" ({self.unit})" if self.unit else "")
         found = f"{len(text)} characters (not shown)" if self.secret else self.kind.found(text)
-        return Problem(self.name, expected, found)
+        return _problem(self.name, expected, found)
 
 
 def _setting(
@@ -277,7 +265,7 @@ def load(environ: Mapping[str, str]) -> Configuration:
         except ValueError:
             problems.append(variable.problem(text))
     if problems:
-        raise ConfigurationError(problems)
+        raise ConfigurationError("\n".join(problems))
     return _complete(given)
 
 
@@ -301,9 +289,11 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     }
     missing = [name for name in required if getattr(configuration, BY_NAME[name].attribute) is None]
     if missing:
-        raise ConfigurationError([Problem(name, required[name], "nothing") for name in missing])
+        raise ConfigurationError("\n".join(_problem(name, required[name], "nothing") for name in missing))
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
-        raise ConfigurationError([Problem(one.name, one.expected, one.found(configuration)) for one in broken])
+        raise ConfigurationError(
+            "\n".join(_problem(one.name, one.expected, one.found(configuration)) for one in broken)
+        )
     return configuration
 
 
@@ -318,9 +308,9 @@ def _is_unknown(name: str) -> bool:
     return name.startswith(PREFIX) and name not in BY_NAME and not is_foreign
 
 
-def _unknown(name: str) -> Problem:
+def _unknown(name: str) -> str:
     near = difflib.get_close_matches(name, BY_NAME, n=1)
-    return Problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
+    return _problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
 
 
 def _described(variable: Variable, configuration: Configuration) -> dict[str, Any]:

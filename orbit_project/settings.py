@@ -4,7 +4,6 @@ import os
 import sys
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from orbit_project.configuration import ConfigurationError, load
 from orbit_project.databases import database_settings
@@ -98,16 +97,8 @@ SILENCED_SYSTEM_CHECKS = [
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 # -- Live pages and hints; never truth
-CHANNEL_LAYERS: dict[str, dict[str, Any]]
-if ORBIT.channel_layer_url is None:
-    CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
-else:
-    CHANNEL_LAYERS = {
-        "default": {
-            "BACKEND": "channels_redis.core.RedisChannelLayer",
-            "CONFIG": {"hosts": [ORBIT.channel_layer_url]},
-        }
-    }
+_REDIS = {"BACKEND": "channels_redis.core.RedisChannelLayer", "CONFIG": {"hosts": [ORBIT.channel_layer_url]}}
+CHANNEL_LAYERS = {"default": _REDIS if ORBIT.channel_layer_url else {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
 
 # -- HTTP
 REST_FRAMEWORK = {

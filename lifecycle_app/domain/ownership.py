@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from django.conf import settings
 
@@ -27,7 +27,7 @@ _NODE_ID_LENGTH_MAX = 64
 @dataclass(frozen=True)
 class Owner:
     node_id: str
-    incarnation: str
+    incarnation: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
 
 _in_flight: set[str] = set()  # an intent of this process that is not among them was left behind by a fault
@@ -37,7 +37,7 @@ def new_process_owner() -> Owner:
     """An identity for a process that nobody gave one to."""
     suffix = f"~{os.getpid()}"
     node_id: str = settings.ORBIT.node_id
-    return Owner(node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix, ids.new_id(process_now_us()))
+    return Owner(node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix)
 
 
 def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take_name: bool = False) -> bool:

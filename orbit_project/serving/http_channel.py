@@ -20,11 +20,13 @@ from twisted.web import http
 from orbit_project.serving import refusals, server_limits, telemetry
 from orbit_project.serving.http_exchange import Answer, Head, origin_form, read_head
 from orbit_project.serving.refusals import Refusal
+from tasks_app import limits
 from tasks_app.errors import Internal, InvalidArgument
 
 if TYPE_CHECKING:
     from orbit_project.serving.daphne_server import OrbitServer
 
+BATCH_PATH = b"/v1/tasks:batch"
 NO_BODY_STATUSES = frozenset({204, 304})
 
 
@@ -52,7 +54,7 @@ class OrbitRequest(http.Request):
     def gotLength(self, length: int | None) -> None:
         target, _ = origin_form(self.channel._path)
         path = unquote_to_bytes(target.split(b"?", 1)[0])
-        self._body_bytes_max = server_limits.body_bytes_max(path)
+        self._body_bytes_max = limits.BATCH_BODY_BYTES_MAX if path == BATCH_PATH else limits.BODY_BYTES_MAX
         self.content = BytesIO()
         if length is not None and length > self._body_bytes_max:
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import IO, Any
@@ -13,7 +14,7 @@ from orbit_project.serving.client_addresses import Caller, caller
 from orbit_project.setting_values import Network
 from tasks_app.errors import InvalidArgument
 
-_SCHEMES = (b"http://", b"https://")
+_ABSOLUTE_FORM = re.compile(rb"https?://(?P<authority>[^/?]*)/?(?P<rest>.*)", re.IGNORECASE | re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -103,10 +104,5 @@ def origin_form(target: bytes) -> tuple[bytes, bytes | None]:
 
     Proxies send `GET http://host/path`, which every server has to take; the host then is the one in the target.
     """
-    scheme = next((scheme for scheme in _SCHEMES if target[: len(scheme)].lower() == scheme), None)
-    if scheme is None:
-        return target, None
-    rest = target[len(scheme) :]
-    end = next((index for index, byte in enumerate(rest) if byte in b"/?"), len(rest))
-    authority, path = rest[:end], rest[end:]
-    return (path if path.startswith(b"/") else b"/" + path), authority
+    match = _ABSOLUTE_FORM.fullmatch(target)
+    return (target, None) if match is None else (b"/" + match["rest"], match["authority"])

@@ -19,9 +19,8 @@ from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.serving.long_poll_changes import changed
 from orbit_project.serving.node import Node, Part
 from orbit_project.serving.throttle import Throttle
-from tasks_app import ids, limits
+from tasks_app import limits
 from tasks_app.domain.tenants.credentials import application_of
-from tasks_app.instants import process_now_us
 from tasks_app.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
@@ -71,8 +70,16 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
     configuration = settings.ORBIT
     relay, throttle = HintRelay(), Throttle()
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
+    address = configuration.node_addr
+    lifecycle = LifecyclePart(
+        owner=Owner(configuration.node_id),
+        roles=roles,
+        node_address=None if address is None else (address.host, address.port),
+        shares_address=is_one_of_several,
+        connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
+    )
     figures = [counting(), *([process_figures.storing()] if settings.METRICS_ARE_SHARED else [])]
-    parts: list[Part] = [_lifecycle(roles, is_one_of_several=is_one_of_several), LoopsPart("figures", figures)]
+    parts: list[Part] = [lifecycle, LoopsPart("figures", figures)]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if "workers" in roles:
@@ -99,15 +106,4 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         application_of=application_of,
         relay=relay,
         throttle=throttle,
-    )
-
-
-def _lifecycle(roles: Sequence[str], *, is_one_of_several: bool) -> LifecyclePart:
-    address = settings.ORBIT.node_addr
-    return LifecyclePart(
-        owner=Owner(settings.ORBIT.node_id, ids.new_id(process_now_us())),
-        roles=roles,
-        node_address=None if address is None or "nodes" not in roles else (address.host, address.port),
-        shares_address=is_one_of_several,
-        connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
     )

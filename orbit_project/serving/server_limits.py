@@ -3,7 +3,7 @@
 What a stranger can hold open is bounded by these numbers alone, because it happens before anybody is authenticated.
 """
 
-from tasks_app.limits import BATCH_BODY_BYTES_MAX, BODY_BYTES_MAX, KIB
+from tasks_app.limits import KIB
 
 # -- Connections, HTTP and WebSocket together
 CONNECTIONS_MAX = 4096
@@ -37,14 +37,6 @@ REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of 
 LONG_POLLS_MAX = 1000
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies
-
-BATCH_PATH = b"/v1/tasks:batch"
-
-
-def body_bytes_max(path: bytes) -> int:
-    """The limit for a body sent to `path` (decoded, without the query)."""
-    return BATCH_BODY_BYTES_MAX if path == BATCH_PATH else BODY_BYTES_MAX
-
 
 assert HEAD_SECONDS < REQUEST_SECONDS
 assert RESPONSE_CHUNK_BYTES <= RESPONSE_MEMORY_BYTES

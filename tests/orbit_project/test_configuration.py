@@ -67,10 +67,11 @@ NUMBERS = {
 }
 
 
-def problems_of(environ: dict[str, str]) -> dict[str, configuration.Problem]:
+def problems_of(environ: dict[str, str]) -> dict[str, str]:
+    """The lines of the refusal, by the name that they begin with."""
     with pytest.raises(ConfigurationError) as caught:
         load(environ)
-    return {problem.name: problem for problem in caught.value.problems}
+    return dict(line.split(": ", 1) for line in str(caught.value).splitlines())
 
 
 def test_every_variable_has_its_published_default():
@@ -93,20 +94,18 @@ def test_numbers_are_accepted_up_to_their_bounds_and_refused_beyond(name):
 def test_a_number_is_plain_decimal_digits(text):
     problem = problems_of({**PRODUCTION, "ORBIT_LEASE_MS": text})["ORBIT_LEASE_MS"]
 
-    assert problem.expected == "an integer from 300 to 86400000 (ms)"
-    assert problem.found == repr(text)
+    assert problem == f"expected an integer from 300 to 86400000 (ms); found {text!r}"
 
 
 @pytest.mark.parametrize("text", ["true", "yes", "on", "2", "", "TRUE"])
 def test_a_switch_is_zero_or_one(text):
-    assert problems_of({**PRODUCTION, "ORBIT_DEBUG": text})["ORBIT_DEBUG"].expected == "0 or 1"
+    assert problems_of({**PRODUCTION, "ORBIT_DEBUG": text})["ORBIT_DEBUG"] == f"expected 0 or 1; found {text!r}"
 
 
 def test_an_unknown_name_is_refused_with_a_near_one():
     problem = problems_of({**PRODUCTION, "ORBIT_LEESE_MS": "1"})["ORBIT_LEESE_MS"]
 
-    assert problem.expected == "a known name (perhaps ORBIT_LEASE_MS?)"
-    assert problem.found == "an unknown setting"
+    assert problem == "expected a known name (perhaps ORBIT_LEASE_MS?); found an unknown setting"
 
 
 @pytest.mark.parametrize(
@@ -121,7 +120,7 @@ def test_everything_that_is_wrong_is_told_at_once():
     problems = problems_of({"ORBIT_LEASE_MS": "x", "ORBIT_WHAT": "1", "ORBIT_CLAIM_PACING": "fast"})
 
     assert set(problems) == {"ORBIT_LEASE_MS", "ORBIT_WHAT", "ORBIT_CLAIM_PACING"}
-    assert problems["ORBIT_CLAIM_PACING"].expected == "one of work, literal"
+    assert problems["ORBIT_CLAIM_PACING"] == "expected one of work, literal; found 'fast'"
 
 
 @pytest.mark.parametrize(
@@ -143,8 +142,8 @@ def test_relations_between_settings_are_checked(environ, blamed):
 
 @pytest.mark.parametrize("name", PRODUCTION)
 def test_secret_key_and_database_are_required_outside_debug(name):
-    assert problems_of({})[name].found == "nothing"
-    assert problems_of({**PRODUCTION, name: ""})[name].found == "nothing"
+    assert problems_of({})[name].endswith("; found nothing")
+    assert problems_of({**PRODUCTION, name: ""})[name].endswith("; found nothing")
 
 
 def test_secret_key_and_database_have_defaults_in_debug():
@@ -156,8 +155,8 @@ def test_secret_key_and_database_have_defaults_in_debug():
 def test_a_wrong_secret_is_not_repeated_in_the_message(name):
     problem = problems_of({**PRODUCTION, name: "hunter2"})[name]
 
-    assert "hunter2" not in str(problem)
-    assert problem.found == "7 characters (not shown)"
+    assert "hunter2" not in problem
+    assert problem.endswith("; found 7 characters (not shown)")
 
 
 @pytest.mark.parametrize(
@@ -171,7 +170,7 @@ def test_a_wrong_secret_is_not_repeated_in_the_message(name):
     ],
 )
 def test_a_wrong_database_url_is_shown_without_its_password(url):
-    assert "hunter2" not in str(problems_of({**PRODUCTION, "ORBIT_DATABASE_URL": url})["ORBIT_DATABASE_URL"])
+    assert "hunter2" not in problems_of({**PRODUCTION, "ORBIT_DATABASE_URL": url})["ORBIT_DATABASE_URL"]
 
 
 def test_hosts_default_to_loopback_names_and_are_required_elsewhere():

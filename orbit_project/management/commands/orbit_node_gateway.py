@@ -17,8 +17,6 @@ from orbit_project.configuration import default_node_id
 from orbit_project.serving.file_descriptors import connections_allowed
 from orbit_project.setting_values import Address, parse_address
 from orbit_project.stop_signals import on_stop_signal
-from tasks_app import ids
-from tasks_app.instants import process_now_us
 
 
 class Command(BaseCommand):
@@ -48,7 +46,7 @@ class Command(BaseCommand):
         # By default a name of its own: an API node on this machine must not be taken for an older process of it.
         node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
-            owner=Owner(node_id, ids.new_id(process_now_us())),
+            owner=Owner(node_id),
             roles=[NODES],
             node_address=(bind.host, bind.port),
             connections_max=connections_allowed(NODE_CONNECTIONS_MAX),

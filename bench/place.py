@@ -15,7 +15,7 @@ import MySQLdb
 
 from orbit_project.setting_values import parse_database_url
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
-from tools.node import Node, manage
+from tools.node import Node, bootstrap_command, manage
 
 BUFFER_POOL = "2G"
 
@@ -34,16 +34,10 @@ class Place:
             "ORBIT_LOG_LEVEL": "WARNING",
         }
 
-    def manage(self, *arguments: str) -> None:
-        manage(self.settings, *arguments, log=self.directory / "manage.log")
-
     def credentials(self, application: str, queues: list[str]) -> dict[str, Any]:
         path = self.directory / f"{application}.json"
-        options = [option for queue in queues for option in ("--queue", queue)]
-        self.manage(
-            *("orbit_bootstrap", "--application", application, "--namespace", "bench", "--environment", "bench"),
-            *(*options, "--worker-access", "--output", str(path)),
-        )
+        options = [f"--queue={queue}" for queue in queues]
+        manage(self.settings, *bootstrap_command(application, path), *options, log=self.directory / "manage.log")
         return {**json.loads(path.read_text()), "path": str(path)}
 
     def connect(self) -> Any:
@@ -94,5 +88,5 @@ def place() -> Iterator[Place]:
         start_private_mariadb(buffer_pool=BUFFER_POOL) as server,
     ):
         found = Place(server, Path(directory))
-        found.manage("migrate")
+        manage(found.settings, "migrate", log=found.directory / "manage.log")
         yield found

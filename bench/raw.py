@@ -7,18 +7,59 @@ from typing import Any
 
 from tasks_app import ids
 from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.states import Lane
 
 PAYLOAD = '{"x": "' + "p" * 1000 + '"}'
+_BACKLOG_COLUMNS = (
+    "task_id, namespace_id, application_id, queue_id, handler_ref, payload_version, payload, priority, tier, state,"
+    " lane, revision, attempts, max_attempts, losses, retry_mode, initial_backoff_ms, max_backoff_ms, multiplier,"
+    " available_at, fencing_token, yields, yieldable, created_at, updated_at, resource_ref"
+)
+_SPREAD_US = 1_000_000
+_HOUR_US = 3_600_000_000
 
 
 class RawTasks:
     """One tenant's rows, by hand: accept, then claim n, start n, finish n."""
 
-    def __init__(self, connection: Any, credentials: dict[str, Any], queue_id: str, handler_ref: int) -> None:
+    def __init__(self, connection: Any, credentials: dict[str, Any], queue_id: str) -> None:
         self.cursor = connection.cursor()
-        self.credential_id = credentials["credential_id"]
+        self.credential_id, self.queue_id = credentials["credential_id"], queue_id
         self.namespace_id, self.application_id = credentials["namespace_id"], credentials["application_id"]
-        self.queue_id, self.handler_ref = queue_id, handler_ref
+        self.handler_ref = self.add("orbit_handler", handler="bench.noop", handler_version="v1")
+
+    def add(self, table: str, **row: Any) -> int:
+        """Add one row to the namespace; its number."""
+        self._insert(table, ("namespace_id", *row), (self.namespace_id, *row.values()))
+        return int(self.cursor.lastrowid)
+
+    def number(self, sql: str, *values: Any) -> int:
+        self.cursor.execute(sql, values)
+        return int(self.cursor.fetchone()[0] or 0)
+
+    def unfinished(self) -> int:
+        return self.number("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", self.queue_id)
+
+    def fill(self, count: int, *, later: bool = False, handler_ref: int = 0, resource_ref: int | None = None) -> None:
+        """A backlog of 1 KiB tasks: READY since the last second, or with `later` of priority 9 and due in an hour."""
+        run = self.cursor.execute
+        state, priority, due = "READY", "seq MOD 10", f"@now - {_SPREAD_US} + seq MOD {_SPREAD_US}"
+        if later:
+            state, priority, due = "SCHEDULED", "9", f"@now + {_HOUR_US} + seq"
+        lane = Lane.OPEN if resource_ref is None else Lane.HELD
+        owners = (self.namespace_id, self.application_id, self.queue_id, handler_ref or self.handler_ref)
+        run("SET @now = CAST(UNIX_TIMESTAMP(NOW(6)) * 1000000 AS SIGNED), @salt = SUBSTR(MD5(RAND()), 1, 6)")
+        for first in range(1, count + 1, 100_000):
+            run(
+                f"INSERT INTO orbit_task ({_BACKLOG_COLUMNS}) SELECT"
+                " LOWER(CONCAT(LPAD(HEX(@now DIV 1000), 12, '0'), '7', LPAD(HEX(seq), 10, '0'), 'abc', @salt)),"
+                f" %s, %s, %s, %s, 'v1', REPEAT('1', 1024), {priority}, 0, %s, %s, 1, 0, 1, 0, 'NEVER', 0, 0, 1, {due},"
+                f" 0, 0, 1, @now, @now, %s FROM seq_{first}_to_{min(first + 99_999, count)}",
+                (*owners, state, lane.value, resource_ref),
+            )
+        self._counters(running=0, unfinished=count)
+        run("ANALYZE TABLE orbit_task")
+        self.cursor.fetchall()
 
     def accept(self, key: str) -> None:
         """The nine statements of one acceptance."""

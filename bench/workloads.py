@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from bench import backlog
 from bench.place import Place, cpu_ms
 from bench.raw import PAYLOAD, RawTasks
 from tests.support.waiting import eventually
@@ -31,6 +31,7 @@ from tools.steps import ROOT
 SEED = 20261130
 WARM_UP = 320  # tasks
 CONNECTIONS = 128
+TASK = {"handler": "bench.noop", "handler_version": "v1", "payload_version": "v1", "payload": {"sent": 0}}
 RETRIES = {"NEVER": {"mode": "NEVER", "max_attempts": 1}, "SAFE": {"mode": "SAFE", "max_attempts": 3}}
 
 
@@ -86,55 +87,35 @@ def _figures(name: str, rounds: list[dict[str, float]]) -> Iterator[Figure]:
     return (Figure(name, f"{what} a task", [one[what] for one in rounds]) for what in rounds[0])
 
 
-class Tenant:
-    """One application with one queue, over HTTP and by hand."""
+class Tenant(RawTasks):
+    """One application with one queue: by plain SQL, and over HTTP where it has the `url` of a node."""
 
-    def __init__(self, place: Place, name: str, *, url: str | None = None) -> None:
-        self.place, self.name, self.url = place, name, url
+    def __init__(self, place: Place, name: str, *, url: str = "") -> None:
+        self.place, self.url = place, url
         self.credentials = place.credentials(name, ["work", "parents"])
-        self.queue_id = self.credentials["queues"]["work"]
-        self.connection = place.connect()
-        self.handler_ref = self.insert("orbit_handler", "handler, handler_version", "'bench.noop', 'v1'")
-        self.raw = RawTasks(self.connection, self.credentials, self.queue_id, self.handler_ref)
-
-    def task(self, payload: Any) -> dict[str, Any]:
-        return {"queue_id": self.queue_id, "handler": "bench.noop", "handler_version": "v1", "payload_version": "v1",
-                "payload": payload}  # fmt: skip
-
-    def client(self) -> Client:
-        assert self.url is not None
-        return Client(self.url, self.credentials["token"])
-
-    def fill(self, count: int, *, handler_ref: int = 0, **how: Any) -> None:
-        backlog.fill(self.connection, self.credentials, self.queue_id, handler_ref or self.handler_ref, count, **how)
-
-    def insert(self, table: str, columns: str, values: str) -> int:
-        """Add one row to the namespace; its number."""
-        cursor = self.connection.cursor()
-        cursor.execute(
-            f"INSERT INTO {table} (namespace_id, {columns}) VALUES (%s, {values})", [self.credentials["namespace_id"]]
-        )
-        return int(cursor.lastrowid)
-
-    def number(self, sql: str, *values: Any) -> int:
-        cursor = self.connection.cursor()
-        cursor.execute(sql, values)
-        return int(cursor.fetchone()[0] or 0)
-
-    def unfinished(self) -> int:
-        return self.number("SELECT unfinished FROM orbit_queue WHERE queue_id = %s", self.queue_id)
+        super().__init__(place.connect(), self.credentials, self.credentials["queues"]["work"])
 
 
 class Client:
     """One keep-alive connection; as little Python as possible, because it shares the cores with the server."""
 
-    def __init__(self, url: str, token: str) -> None:
-        self._connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=60)
-        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    def __init__(self, tenant: Tenant) -> None:
+        self._connection = http.client.HTTPConnection(tenant.url.removeprefix("http://"), timeout=60)
+        self._headers = {"Authorization": f"Bearer {tenant.credentials['token']}", "Content-Type": "application/json"}
+        self._task = {**TASK, "queue_id": tenant.queue_id}
 
-    def post(self, path: str, body: bytes, *, key: str | None = None, expect: int) -> bytes:
-        headers = self._headers if key is None else {**self._headers, "Idempotency-Key": key}
-        self._connection.request("POST", path, body, headers)
+    def submit(self, **task: Any) -> bytes:
+        return self._post("/v1/tasks", self._task | task, {**self._headers, "Idempotency-Key": uuid4().hex}, expect=201)
+
+    def submit_many(self, count: int, **task: Any) -> None:
+        """In batches of 32."""
+        for left in range(count, 0, -32):
+            items = [{"idempotency_key": uuid4().hex, "task": self._task | task} for _ in range(min(left, 32))]
+            answer = self._post("/v1/tasks:batch", {"items": items}, self._headers, expect=200)
+            assert json.loads(answer)["data"]["summary"]["accepted"] == len(items)
+
+    def _post(self, path: str, body: Any, headers: dict[str, str], *, expect: int) -> bytes:
+        self._connection.request("POST", path, json.dumps(body).encode(), headers)
         response = self._connection.getresponse()
         answer = response.read()
         if response.status != expect:
@@ -154,7 +135,7 @@ def accept(place: Place, node: Node, scale: Scale, *, batch: int) -> Iterator[Fi
         for _ in range(scale.rounds):
             with place.metering(node, tasks=scale.accepts) as cost:
                 per_second, median_ms = _accept_rate(tenant, scale.accepts, clients, batch)
-            raw_ms = [_ms(tenant.raw.accept, uuid4().hex) for _ in range(scale.accepts)]
+            raw_ms = [_ms(tenant.accept, uuid4().hex) for _ in range(scale.accepts)]
             rate.add(per_second, 1000 / statistics.mean(raw_ms))
             latency.add(median_ms, statistics.median(raw_ms))
             costs.append(cost)
@@ -175,19 +156,12 @@ def processes(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
 
 def _accept_rate(tenant: Tenant, count: int, clients: int, batch: int) -> tuple[float, float]:
     """Submits `count` tasks; how many a second, and the median milliseconds of a request."""
-    task = tenant.task(json.loads(PAYLOAD))
-
-    def request(client: Client) -> None:
-        if batch == 1:
-            client.post("/v1/tasks", json.dumps(task).encode(), key=uuid4().hex, expect=201)
-        else:
-            items = [{"idempotency_key": uuid4().hex, "task": task} for _ in range(batch)]
-            answer = client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)
-            assert json.loads(answer)["data"]["summary"]["accepted"] == batch
+    payload = json.loads(PAYLOAD)
 
     def send(number: int) -> list[float]:
-        client = tenant.client()
-        return [_ms(request, client) for _ in range(number, count // batch, clients)]
+        client = Client(tenant)
+        request = client.submit if batch == 1 else partial(client.submit_many, batch)
+        return [_ms(request, payload=payload) for _ in range(number, count // batch, clients)]
 
     begin = time.perf_counter()
     with ThreadPoolExecutor(clients) as pool:
@@ -195,9 +169,9 @@ def _accept_rate(tenant: Tenant, count: int, clients: int, batch: int) -> tuple[
     return len(times) * batch / (time.perf_counter() - begin), statistics.median(times)
 
 
-def _ms(call: Callable[..., object], *arguments: Any) -> float:
+def _ms(call: Callable[..., object], *arguments: Any, **named: Any) -> float:
     begin = time.perf_counter()
-    call(*arguments)
+    call(*arguments, **named)
     return (time.perf_counter() - begin) * 1000
 
 
@@ -206,7 +180,7 @@ def _worker(
     tenant: Tenant, record: Path, *, concurrency: int, prefetch: int, queue: str = "work"
 ) -> Iterator[subprocess.Popen[bytes]]:
     environ = clean_environ(
-        ORBIT_URL=str(tenant.url), ORBIT_CREDENTIALS_FILE=tenant.credentials["path"], PYTHONPATH=str(ROOT / "sdk")
+        ORBIT_URL=tenant.url, ORBIT_CREDENTIALS_FILE=tenant.credentials["path"], PYTHONPATH=str(ROOT / "sdk")
     )
     with (tenant.place.directory / "worker.log").open("ab") as log:
         command = [sys.executable, "-m", "bench.worker", queue, str(concurrency), str(record), str(prefetch)]
@@ -229,7 +203,7 @@ def drain(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
             rate, cost = _drain(tenant, node, scale.drain, prefetch=prefetch, retry=RETRIES[mode])
             by_hand.fill(scale.drain)
             begin, done = time.perf_counter(), 0
-            while count := by_hand.raw.execute(32):
+            while count := by_hand.execute(32):
                 done += count
             figure.add(rate, done / (time.perf_counter() - begin))
             costs.append(cost)
@@ -248,7 +222,7 @@ def busy_key(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
 
 def _drain(tenant: Tenant, node: Node, count: int, *, prefetch: int, **task: Any) -> tuple[float, dict[str, float]]:
     """Submits tasks, then starts a worker for them; how many it ran a second, and what each cost."""
-    _submit(tenant, count, **task)
+    Client(tenant).submit_many(count, **task)
     record = tenant.place.directory / uuid4().hex
     with (
         _worker(tenant, record, concurrency=10, prefetch=prefetch) as worker,
@@ -259,16 +233,6 @@ def _drain(tenant: Tenant, node: Node, count: int, *, prefetch: int, **task: Any
     starts = sorted(int(line.split()[1]) for line in record.read_text().splitlines())
     assert len(starts) == count, f"{len(starts)} starts of {count} tasks"
     return (len(starts) - 1) / ((starts[-1] - starts[0]) / 1e9), cost
-
-
-def _submit(tenant: Tenant, count: int, **task: Any) -> None:
-    client = tenant.client()
-    for first in range(0, count, 32):
-        items = [
-            {"idempotency_key": uuid4().hex, "task": tenant.task({"sent": 0}) | task}
-            for _ in range(first, min(first + 32, count))
-        ]
-        client.post("/v1/tasks:batch", json.dumps({"items": items}).encode(), expect=200)
 
 
 def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
@@ -283,13 +247,11 @@ def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
             eventually(lambda: tenant.unfinished() == 0, timeout=600)
         return cost
 
-    _submit(tenant, scale.drain)
+    Client(tenant).submit_many(scale.drain)
     alone = run()
     with _worker(tenant, place.directory / "parents", concurrency=1, prefetch=1, queue="parents"):
-        task = tenant.task({"queue": tenant.queue_id, "children": scale.drain})
-        task |= {"queue_id": tenant.credentials["queues"]["parents"], "handler": "bench.parent",
-                 "retry": RETRIES["SAFE"]}  # fmt: skip
-        answer = tenant.client().post("/v1/tasks", json.dumps(task).encode(), key="parent", expect=201)
+        parents, payload = tenant.credentials["queues"]["parents"], {"queue": tenant.queue_id, "children": scale.drain}
+        answer = Client(tenant).submit(queue_id=parents, handler="bench.parent", payload=payload, retry=RETRIES["SAFE"])
         parent_id = json.loads(answer)["data"]["receipt"]["task_id"]
         begun = "SELECT COUNT(*) FROM orbit_wait WHERE task_id = %s"
         eventually(lambda: tenant.number(begun, parent_id) == 1, timeout=600)
@@ -310,16 +272,15 @@ def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
 def pick_up(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """From just before a submit to the start of its task, on an idle node; beside the raw statements alone."""
     tenant, by_hand = Tenant(place, "pickup", url=node.url), Tenant(place, "pickup-raw")
-    record, client, gaps = place.directory / "pickup", tenant.client(), random.Random(SEED)
+    record, client, gaps = place.directory / "pickup", Client(tenant), random.Random(SEED)
     record.touch()
 
     def sample(next_line: Callable[[], str]) -> tuple[float, float]:
         time.sleep(gaps.uniform(0.005, 0.015))
-        task = tenant.task({"sent": time.monotonic_ns()})
-        client.post("/v1/tasks", json.dumps(task).encode(), key=uuid4().hex, expect=201)
+        client.submit(payload={"sent": time.monotonic_ns()})
         time.sleep(gaps.uniform(0.02, 0.04))  # for the task's end too
         sent, begun = map(int, eventually(next_line, timeout=30).split())
-        return (begun - sent) / 1e6, _ms(by_hand.raw.accept, uuid4().hex) + _ms(by_hand.raw.execute, 1)
+        return (begun - sent) / 1e6, _ms(by_hand.accept, uuid4().hex) + _ms(by_hand.execute, 1)
 
     with _worker(tenant, record, concurrency=10, prefetch=10), record.open() as lines:
         for _ in range(10):  # connecting and warming up
@@ -337,7 +298,7 @@ def memory(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     tenant = Tenant(place, "memory", url=node.url)
     figure = Figure(f"memory of the node at {CONNECTIONS} connections", "MiB", [])
     for _ in range(scale.rounds):
-        _submit(tenant, CONNECTIONS * 8)
+        Client(tenant).submit_many(CONNECTIONS * 8)
         with ExitStack() as stack:
             for _ in range(CONNECTIONS):
                 worker = stack.enter_context(WorkerSocket(f"ws://127.0.0.1:{node.port}", tenant.credentials["token"]))
@@ -364,9 +325,9 @@ def claim(place: Place, scale: Scale) -> Iterator[Figure]:
         large.fill(ready - large.unfinished())
         yield measured(large, f"{ready:,} ready")
     later, others = scale.backlogs[0], scale.backlogs[0] // 10
-    large.fill(later, state="SCHEDULED", priority="9")
+    large.fill(later, later=True)
     yield measured(large, f"the same and {later:,} not due, priority 9")
-    keyed.fill(others, lane=2, resource_ref=keyed.insert("orbit_resource_key", "resource_key, held", "'busy', 1"))
+    keyed.fill(others, resource_ref=keyed.add("orbit_resource_key", resource_key="busy", held=1))
     keyed.fill(1_000)
     yield measured(keyed, f"1,000 ready behind {others:,} of a busy key")
     foreign.fill(others, handler_ref=foreign.handler_ref + 1_000_000)
@@ -375,7 +336,7 @@ def claim(place: Place, scale: Scale) -> Iterator[Figure]:
 
 
 def _claim_ms(tenant: Tenant, scale: Scale) -> float:
-    ids = (tenant.credentials["application_id"], tenant.credentials["namespace_id"], tenant.queue_id)
+    ids = (tenant.application_id, tenant.namespace_id, tenant.queue_id)
     command = [sys.executable, "-m", "bench.claims", *ids, str(tenant.handler_ref), str(scale.claim_samples)]
     return float(subprocess.check_output(command, cwd=ROOT, env=clean_environ(**tenant.place.settings)))
 

@@ -1,6 +1,4 @@
-"""`manage.py orbit_bench`: Orbit beside the raw SQL of the same rows. Never touches the configured
-database.
-"""
+"""`manage.py orbit_bench`: Orbit beside the raw SQL of the same rows. Never touches the configured database."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def _rows(text: str, heading: str) -> list[list[str]]:
 def test_every_link_between_the_documents_leads_somewhere():
     broken = [
         f"{page.relative_to(ROOT)}: {link}"
-        for page in DOCS.rglob("*.md")
+        for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
         for link in re.findall(r"\]\(([^)#]+)(?:#[^)]*)?\)", page.read_text())
         if "://" not in link and not (page.parent / link).exists()
     ]

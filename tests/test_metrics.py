@@ -6,8 +6,7 @@ import contextlib
 import json
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx2
 import pytest
@@ -43,25 +42,18 @@ TOKEN = re.compile(
 )
 
 
-@dataclass(frozen=True)
-class Query:
-    """What a PromQL expression names: (metric, label, values it is compared with) and labels to group by."""
+class Query(NamedTuple):
+    """What a PromQL expression names: metrics, labels, and (metric, label, values it is compared with)."""
 
-    metrics: frozenset[str]
-    labels: frozenset[str]
-    matched: tuple[tuple[str, str, str], ...]
+    metrics: set[str]
+    labels: set[str]
+    matched: list[tuple[str, str, str]]
 
 
 def read(text: str) -> Query:
     """Raises AssertionError for what cannot be PromQL: unknown signs, brackets that do not match, unknown functions."""
-    tokens: list[tuple[str, str]] = []
-    at = 0
-    while at < len(text):
-        match = TOKEN.match(text, at)
-        assert match is not None, f"{text!r} at {at}: {text[at : at + 10]!r}"
-        at = match.end()
-        if match.lastgroup != "space":
-            tokens.append((str(match.lastgroup), match.group()))
+    assert not TOKEN.sub("", text), f"unknown signs in {text!r}"
+    tokens = [(match.lastgroup, match.group()) for match in TOKEN.finditer(text) if match.lastgroup != "space"]
     metrics, labels, matched, open_, last_metric = set(), set(), [], [], ""
     for number, (kind, word) in enumerate(tokens):
         following = tokens[number + 1][1] if number + 1 < len(tokens) else ""
@@ -83,7 +75,7 @@ def read(text: str) -> Query:
                 last_metric = word
     assert not open_, text
     assert metrics or text == "time()", text
-    return Query(frozenset(metrics), frozenset(labels), tuple(matched))
+    return Query(metrics, labels, matched)
 
 
 def queries() -> dict[str, str]:

@@ -23,12 +23,6 @@ def test_the_readmes_client_gets_what_its_worker_made(orbit_server: RunningOrbit
     assert second == "{'pdf': 'invoices/4711.pdf'}"
 
 
-def test_what_the_readme_links_to_exists():
-    links = re.findall(r"\]\(([^)#]+)\)", README)
-
-    assert [link for link in links if "://" not in link and not (ROOT / link).exists()] == []
-
-
 def test_the_commands_that_the_readme_names_exist():
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
 

@@ -5,6 +5,7 @@ from django.conf import settings
 from django.db import connection
 
 from tests.support import engine
+from tests.support.fixtures import Site
 
 
 def ask(statement: str) -> object:
@@ -17,6 +18,10 @@ def ask(statement: str) -> object:
 def test_the_database_is_of_the_engine_that_was_asked_for_and_belongs_to_this_run_alone():
     assert connection.vendor == engine.chosen_engine()
     assert engine.database_name("main") in settings.DATABASES["default"]["NAME"]
+
+
+def test_the_database_of_real_nodes_belongs_to_this_run_alone(orbit_site: Site):
+    assert engine.database_name("site") in orbit_site.database_url
 
 
 @pytest.mark.sqlite_only("the session of the embedded database")

@@ -31,8 +31,7 @@ PURE = (
     "lifecycle_app/node_protocol/session.py",
 )
 IMPURE = (
-    "django.db.transaction",
-    "django.db.connection",
+    "django.db",
     "django.http",
     "django.conf",
     "rest_framework",
@@ -66,19 +65,12 @@ def imported(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{name.name}" for name in node.names)
 
 
-def is_part_of(name: str, module: str) -> bool:
-    return name == module or name.startswith(module + ".")
-
-
 @pytest.mark.parametrize("path", [str(path.relative_to(ROOT)) for path in python_files(*PURE)])
 def test_pure_modules_import_nothing_that_reads_or_writes_the_world(path):
-    found = [
-        name
-        for name in imported(ROOT / path)
-        if any(is_part_of(name, module) for module in (*IMPURE, "django.db")) and (path, name) not in ALLOWED
-    ]
+    impure = tuple(f"{module}." for module in IMPURE)
+    found = [name for name in imported(ROOT / path) if f"{name}.".startswith(impure)]
 
-    assert found == []
+    assert [name for name in found if (path, name) not in ALLOWED] == []
 
 
 def test_no_code_uses_the_one_thread_that_asgiref_shares_among_all_connections():

@@ -81,31 +81,19 @@ def test_no_text_around_a_password_shows_it(prefix):
 
 
 @pytest.mark.parametrize(
-    ("text", "address"),
+    ("text", "address", "is_loopback"),
     [
-        ("127.0.0.1:8080", Address("127.0.0.1", 8080)),
-        ("[::1]:80", Address("::1", 80)),
-        (":9090", Address("0.0.0.0", 9090)),
-        ("localhost:0", Address("localhost", 0)),
+        ("127.0.0.1:8080", Address("127.0.0.1", 8080), True),
+        ("127.9.9.9:1", Address("127.9.9.9", 1), True),
+        ("[::1]:80", Address("::1", 80), True),
+        ("localhost:0", Address("localhost", 0), True),
+        (":9090", Address("0.0.0.0", 9090), False),
+        ("host:1", Address("host", 1), False),
     ],
 )
-def test_addresses_are_read(text, address):
+def test_addresses_are_read_and_loopback_is_recognised(text, address, is_loopback):
     assert parse_address(text) == address
-
-
-@pytest.mark.parametrize(
-    ("text", "loopback"),
-    [
-        ("127.0.0.1:1", True),
-        ("127.9.9.9:1", True),
-        ("[::1]:1", True),
-        ("localhost:1", True),
-        (":1", False),
-        ("host:1", False),
-    ],
-)
-def test_loopback_is_recognised(text, loopback):
-    assert parse_address(text).is_loopback is loopback
+    assert address.is_loopback is is_loopback
 
 
 def test_a_relative_sqlite_path_starts_at_the_project():

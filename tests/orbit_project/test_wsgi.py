@@ -11,28 +11,14 @@ from django.test import RequestFactory
 from orbit_project import wsgi
 
 
-@pytest.fixture
-def seen(monkeypatch, settings):
-    """What Django sees of a request that arrives from 10.0.0.9, where 10.0.0.0/8 is trusted."""
+@pytest.mark.parametrize(
+    ("peer", "seen"), [("10.0.0.9", ["203.0.113.7", "https"]), ("192.0.2.1", ["192.0.2.1", "http"])]
+)
+def test_only_a_trusted_proxy_can_say_who_calls(monkeypatch, settings, peer, seen):
     settings.ORBIT = dataclasses.replace(settings.ORBIT, trusted_proxies=(ipaddress.ip_network("10.0.0.0/8"),))
-    environs: list[dict] = []
-    monkeypatch.setattr(wsgi, "_django", lambda environ, start_response: environs.append(environ) or [])
-
+    monkeypatch.setattr(wsgi, "_django", lambda environ, _: [environ["REMOTE_ADDR"], environ["wsgi.url_scheme"]])
     monkeypatch.setattr(wsgi, "_store_counts", lambda: None)
+    forwarded = {"X-Forwarded-For": "203.0.113.7", "X-Forwarded-Proto": "https"}
+    request = RequestFactory().get("/", REMOTE_ADDR=peer, headers=forwarded)
 
-    def send(peer: str) -> tuple[str, str]:
-        request = RequestFactory().get(
-            "/", REMOTE_ADDR=peer, HTTP_X_FORWARDED_FOR="203.0.113.7", HTTP_X_FORWARDED_PROTO="https"
-        )
-        wsgi.application(request.environ, lambda *answer: None)
-        return environs[-1]["REMOTE_ADDR"], environs[-1]["wsgi.url_scheme"]
-
-    return send
-
-
-def test_a_trusted_proxy_tells_who_calls(seen):
-    assert seen("10.0.0.9") == ("203.0.113.7", "https")
-
-
-def test_nobody_else_can_choose_the_address_he_is_limited_by(seen):
-    assert seen("192.0.2.1") == ("192.0.2.1", "http")
+    assert wsgi.application(request.environ, lambda *answer: None) == seen

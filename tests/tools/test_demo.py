@@ -6,17 +6,14 @@ import fcntl
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.server import ROOT
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(300),
-    pytest.mark.usefixtures("the_only_demo"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.usefixtures("the_only_demo")]
 
 
 @pytest.fixture
@@ -33,14 +30,10 @@ def processes_of_this_checkout() -> set[str]:
     """Command lines of the processes that run on the database of this checkout."""
     found = set()
     for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if (
-                os.readlink(process / "cwd") == str(ROOT)
-                and b"ORBIT_DATABASE_URL=sqlite:///var/" in (process / "environ").read_bytes()
-            ):
+        with suppress(OSError):  # it has ended, or is somebody else's
+            is_here = (process / "cwd").readlink() == ROOT
+            if is_here and b"ORBIT_DATABASE_URL=sqlite:///var/" in (process / "environ").read_bytes():
                 found.add(f"{process.name} {(process / 'cmdline').read_bytes()!r}")
-        except OSError:
-            continue
     return found
 
 

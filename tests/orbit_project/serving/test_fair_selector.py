@@ -5,6 +5,7 @@ from __future__ import annotations
 import selectors
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -24,20 +25,17 @@ def selector() -> Iterator[FairSelector]:
 @pytest.fixture
 def ready_socket(selector: FairSelector) -> Iterator[Callable[..., int]]:
     """Makes a socket with something to read, of a caller or of nobody; its descriptor."""
-    sockets: list[socket.socket] = []
+    with ExitStack() as sockets:
 
-    def make(caller: str | None = None) -> int:
-        ours, theirs = socket.socketpair()
-        sockets.extend((ours, theirs))
-        theirs.send(b"x")
-        selector.register(ours, selectors.EVENT_READ)
-        if caller is not None:
-            selector.callers[ours.fileno()] = caller
-        return ours.fileno()
+        def make(caller: str | None = None) -> int:
+            ours, theirs = map(sockets.enter_context, socket.socketpair())
+            theirs.send(b"x")
+            selector.register(ours, selectors.EVENT_READ)
+            if caller is not None:
+                selector.callers[ours.fileno()] = caller
+            return ours.fileno()
 
-    yield make
-    for one in sockets:
-        one.close()
+        yield make
 
 
 def turn(selector: FairSelector) -> list[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from orbit_project.serving.http_exchange import origin_form
 from tasks_app import limits
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head, trickling
 from tests.support.waiting import eventually
@@ -135,6 +136,24 @@ def test_host_may_be_empty_and_in_http_1_0_missing(node: TinyNode, rest: bytes) 
     assert node.ask(b"GET /v1/echo " + rest + b"\r\n\r\n").status == 200
 
 
+@pytest.mark.parametrize(
+    ("target", "found"),
+    [
+        (b"/v1/tasks?x=1", (b"/v1/tasks?x=1", None)),
+        (b"*", (b"*", None)),
+        (b"/http://a/", (b"/http://a/", None)),
+        (b"http://a/v1", (b"/v1", b"a")),
+        (b"HttpS://a:1/v1?x=/", (b"/v1?x=/", b"a:1")),
+        (b"http://a", (b"/", b"a")),
+        (b"http://a?x=1", (b"/?x=1", b"a")),
+        (b"http://", (b"/", b"")),
+        (b"ftp://a/v1", (b"ftp://a/v1", None)),
+    ],
+)
+def test_a_target_is_split_into_origin_form_and_authority(target: bytes, found: tuple[bytes, bytes | None]) -> None:
+    assert origin_form(target) == found
+
+
 @pytest.mark.parametrize("target", ["http://other:80/v1/echo", "HTTPS://other:80/v1/echo?x=1"])
 def test_target_in_absolute_form_names_path_and_host(node: TinyNode, target: str) -> None:
     reply = node.get(target)
@@ -209,16 +228,8 @@ def test_idle_connection_is_closed_after_its_time_and_serves_until_then(start_no
 def test_answer_that_nobody_reads_is_dropped_and_its_connection_cut(start_node: StartNode) -> None:
     node = start_node(UNREAD_RESPONSE_SECONDS=1, TICK_SECONDS=0.1)
     connection = node.connect(head("GET /v1/whole/200"), receive_buffer=4096)
-    eventually(lambda: _is_cut(connection))
-
-
-def _is_cut(connection: RawConnection) -> bool:
-    """Whether the node reset the connection, seen without reading what it sent."""
-    try:
-        connection.send(b"\r\n")
-    except OSError:
-        return True
-    return False
+    with pytest.raises(ConnectionError):  # the reset is seen without reading what was sent
+        eventually(lambda: not connection.send(b"\r\n"))
 
 
 def test_two_hundred_slow_clients_do_not_keep_others_out(node: TinyNode) -> None:

@@ -84,7 +84,10 @@ def test_wrong_argument_is_an_error_before_anything_starts(
     ("role", "served", "refused"),
     [
         ("api", "/v1/queues", "/admin/"),
+        ("api", "/static/admin/css/base.css", "/"),
         ("admin", "/admin/", "/v1/queues"),
+        ("admin", "/", "/v1/queues"),
+        ("workers", "/readyz", "/static/admin/css/base.css"),
         ("workers", "/readyz", "/v1/queues"),
         ("maintenance", "/metrics", "/v1/queues"),
     ],

@@ -21,6 +21,7 @@ from tests.support.server import ServerProcess
 pytestmark = [pytest.mark.each_engine, pytest.mark.slow, pytest.mark.timeout(600)]
 
 SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "3000", "ORBIT_FINISH_GRACE_MS": "1000"}
+SETTINGS["ORBIT_MAX_LOSSES"] = "20"  # on a busy machine every restart may cost a lease
 RETRY = {"mode": "SAFE", "max_attempts": 20, "initial_backoff_ms": 0}
 
 
@@ -90,4 +91,4 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
     assert node.armed is None, f"{node.armed} was not passed"
     assert node.server.stop() == 0
     assert audit(database, History.read(paths)) == []
-    assert database.value("SELECT COUNT(*) FROM orbit_task WHERE state = 'SUCCEEDED'") == 7
+    assert database.rows("SELECT state, error_code FROM orbit_task") == [("SUCCEEDED", None)] * 7

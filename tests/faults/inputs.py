@@ -29,7 +29,7 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_machine_as_test
 
 from lifecycle_app.limits import FRAME_BYTES_MAX
-from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, FrameType
+from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, FrameTooLarge, FrameType
 from lifecycle_app.node_protocol.session import NodeSession
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
@@ -178,7 +178,7 @@ def try_frames(count: int, dice: random.Random) -> tuple[Counter[str], list[str]
                 while (frame := decoder.next_frame()) is not None:
                     found.append((int(frame.type), frame.body))
             except FrameRefused as refused:
-                found.append(refused.fault.value)
+                found.append("OVERSIZE" if isinstance(refused, FrameTooLarge) else "UNKNOWN_TYPE")
                 break
         seen["refused" if found and isinstance(found[-1], str) else "whole"] += FRAMES_AT_ONCE
         if found != (expected := _frames_in(data)):

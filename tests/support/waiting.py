@@ -9,7 +9,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-POLL_SECONDS = 0.01
+POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.005, 0.2
 DEFAULT_TIMEOUT_SECONDS = 60.0
 
 
@@ -23,16 +23,18 @@ def eventually(
 
     `describe` adds what was seen last to the failure.
     """
-    deadline = time.monotonic() + timeout
+    begin = time.monotonic()
     while True:
         answer = predicate()
         if answer:
             return answer
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - begin
+        if waited > timeout:
             seen = f"; seen last: {describe()!r}" if describe is not None else f"; answer: {answer!r}"
             try:
                 wanted = inspect.getsource(predicate).strip()
             except (OSError, TypeError):
                 wanted = repr(predicate)
             raise AssertionError(f"not within {timeout} s: {wanted}{seen}")
-        time.sleep(POLL_SECONDS)
+        # Asking often costs a request or a query: the longer it has taken already, the more rarely.
+        time.sleep(min(max(waited / 5, POLL_SECONDS_MIN), POLL_SECONDS_MAX))

@@ -9,6 +9,7 @@ MODULES = (
     *("autobahn.twisted.websocket", "twisted.internet.asyncioreactor", "twisted.internet.ssl", "twisted.web.http"),
     *("h11", "httpcore2", "httpx2", "orbit_sdk", "rich.console", "typer", "unittest.mock", "websockets.asyncio.client"),
 )
+gc.set_threshold(20_000)
 for name in MODULES:  # not `daphne.server`, which makes an event loop
     importlib.import_module(name)
 gc.freeze()  # a collection in a fork would copy every page

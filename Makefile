@@ -16,7 +16,7 @@ help:
 	@echo "make demo       from nothing to tasks running, in one minute; leaves nothing running"
 	@echo "make run        a node with the operators' site, until Ctrl-C"
 	@echo "make test       the whole suite on SQLite and on MariaDB   (ARGS='-k name' for pytest)"
-	@echo "make test-fast  the decisions, and the main job on both engines, in half a minute"
+	@echo "make test-fast  the pure logic, and the main job on SQLite, in half a minute"
 	@echo "make torture    kills, freezes and cuts everything under load, and audits it   (ARGS='--minutes 10 --seed 1')"
 	@echo "make check      lint, types, layers, migrations, published schemas"
 	@echo "make doctor     what is missing on this machine, and how to mend it"

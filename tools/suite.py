@@ -23,8 +23,6 @@ from tools.environment import PYTHON
 from tools.steps import ROOT, StepFailed, Steps, run_main
 
 ENGINES = ("sqlite", "mysql")
-PARALLEL = "2"
-PARALLEL_WITH_SERVERS = "4"  # these tests spend much of their time waiting for leases and time-outs
 NOTHING_COLLECTED = 5  # pytest's word for a selection without a test
 
 
@@ -34,45 +32,29 @@ class Part:
 
     name: str
     selection: str
-    processes: str
+    engine: str
+    processes: int
     paths: tuple[str, ...] = ()
-    engines: tuple[str, ...] = ENGINES
+    # How tests are shared out. Those of a file may share a node and what is on it, so they stay together and in order.
+    dist: tuple[str, ...] = ("loadfile", "--no-loadscope-reorder")
 
 
-# What stands on no database is the same on both engines, and runs once, with SQLite. What only passes on what the
-# domain says (pages, commands, requests, the tests that start a node) is marked `one_engine` and runs on MariaDB.
+# What needs no database runs once, with SQLite. What only passes on what the domain says (pages, commands, requests,
+# most tests that start a node) is marked `one_engine` and runs on MariaDB. There are more processes than cores because
+# tests with nodes spend much of their time waiting for leases and time-outs.
 WHOLE = (
-    Part(
-        "parallel",
-        "not serial and not browser and (not one_engine or sqlite_only)",
-        PARALLEL_WITH_SERVERS,
-        engines=("sqlite",),
-    ),
-    Part(
-        "parallel",
-        "not serial and not browser and (database or processes or mariadb_only)",
-        PARALLEL_WITH_SERVERS,
-        engines=("mysql",),
-    ),
-    Part("one by one", "serial", "0", ("tests/faults",), engines=("mysql",)),
+    Part("parallel", "not serial and not browser and (not one_engine or sqlite_only)", "sqlite", 4),
+    Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 5),
+    Part("fault runs", "serial", "mysql", 2, ("tests/faults",)),
 )
 # By themselves, since Playwright's loop stays in the thread; on one engine, since a page looks the same on both.
-IN_A_BROWSER = Part("in a browser", "browser", PARALLEL, ("tests/browser",), engines=("mysql",))
-# The decisions, which need no database, once; accepting, claiming and running, which do, on both engines.
-MAIN_JOB = tuple(f"tests/tasks_app/test_{name}.py" for name in ("submission", "claims", "attempts"))
-FAST = (
-    Part(
-        "decisions, main job",
-        "not serial and not slow and not processes and (main_job or not database)",
-        PARALLEL,
-        (
-            *("tests/tasks_app", "tests/workers_app", "tests/lifecycle_app"),
-            *("--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
-        ),
-        ("sqlite",),
-    ),
-    Part("main job", "main_job and not slow", PARALLEL, MAIN_JOB, ("mysql",)),
+IN_A_BROWSER = Part("in a browser", "browser", "mysql", 2, ("tests/browser",), ("worksteal",))
+# The pure logic, and accepting, claiming and running tasks.
+CORE = (
+    *("tests/tasks_app", "tests/workers_app", "tests/lifecycle_app"),
+    *("--ignore=tests/tasks_app/api", "--ignore=tests/tasks_app/management"),
 )
+FAST = Part("fast", "not slow and not processes and (main_job or not database)", "sqlite", 2, CORE, ("worksteal",))
 
 
 def prepare() -> None:
@@ -87,8 +69,8 @@ def prepare() -> None:
 
 
 def chromium() -> str | None:
-    """The browser that the pages are tried in, if it is installed: nothing here installs it but `.ci/run`."""
-    return shutil.which("chromium")
+    """The browser for the tests of pages, if there is one: only `.ci/run` installs it. The headless shell is faster."""
+    return shutil.which("chromium-headless-shell") or shutil.which("chromium")
 
 
 def run(parts: tuple[Part, ...], engines: list[str], arguments: list[str]) -> int:
@@ -106,7 +88,7 @@ def run(parts: tuple[Part, ...], engines: list[str], arguments: list[str]) -> in
             shared = one_run()
             directories.append(shared["ORBIT_TEST_DIRECTORY"])
             for part in parts:
-                if engine not in part.engines:
+                if part.engine != engine:
                     continue
                 began = time.monotonic()
                 status = _pytest(engine, url, part, arguments, shared)
@@ -147,10 +129,7 @@ def _pytest(engine: str, url: str, part: Part, arguments: list[str], shared: dic
     environ["PYTHONDONTWRITEBYTECODE"] = ""
     if engine == "mysql":
         environ["ORBIT_TEST_MYSQL_URL"] = url
-    # The tests of a file may share a server and what is on it, so they stay together and in order. Elsewhere whoever
-    # is done first takes from the others.
-    how = ("loadfile", "--no-loadscope-reorder") if part.processes == PARALLEL_WITH_SERVERS else ("worksteal",)
-    shared_out = ("-n", part.processes, "--dist", *how)
+    shared_out = ("-n", str(part.processes), "--dist", *part.dist)
     # What a person names is run, and nothing beside it.
     is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
     paths = () if is_named else part.paths
@@ -160,22 +139,22 @@ def _pytest(engine: str, url: str, part: Part, arguments: list[str], shared: dic
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on both engines; other arguments go to pytest.")
-    parser.add_argument("--fast", action="store_true", help="leave out what is slow")
+    parser.add_argument("--fast", action="store_true", help="the pure logic, and the main job on SQLite")
     parser.add_argument("--prepare", action="store_true", help="install what the tests need, run nothing")
     parser.add_argument("--engine", choices=ENGINES, help="one engine alone (said so, not silently)")
     options, arguments = parser.parse_known_args()
     prepare()
     if options.prepare:
         return 0
+    if options.fast:
+        return run((FAST,), [FAST.engine], arguments)
     if options.engine:
         print(f"only {options.engine}, as asked for")
     engines = [options.engine] if options.engine else list(ENGINES)
     if server_version() is None and "mysql" in engines and not os.environ.get("ORBIT_TEST_MYSQL_URL"):
         raise StepFailed("mariadbd is not there although it was installed", next_command="make doctor")
-    if options.fast:
-        return run(FAST, engines, arguments)
     if chromium() is None:
-        print("left out: the operators' site in a browser, for want of Chromium   (apt-get install chromium)")
+        print("left out: the tests in a browser, for want of Chromium   (apt-get install chromium-headless-shell)")
     return run(WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER), engines, arguments)
 
 

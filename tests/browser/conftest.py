@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,8 +17,9 @@ from pytest_django.live_server_helper import LiveServer
 
 from tests.admin.world import World
 from tests.tasks_app.factories import Tenant
+from tools.suite import chromium
 
-CHROMIUM = shutil.which("chromium")
+CHROMIUM = chromium()
 FLAGS = [
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),

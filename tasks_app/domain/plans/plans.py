@@ -14,23 +14,14 @@ from typing import Any, Final, TypeVar
 
 from django.db.models import F, QuerySet
 
-from tasks_app import dialect, ids, limits
+from tasks_app import dialect, errors, ids, limits
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition, stored_definition
 from tasks_app.domain.plans.schedule import BadSchedule, Overlap, next_fire_times
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import (
-    AlreadyExists,
-    FailedPrecondition,
-    NotFound,
-    OrbitError,
-    PermissionDenied,
-    RevisionConflict,
-    first_or_not_found,
-    require_length,
-)
+from tasks_app.errors import first_or_not_found
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
@@ -81,7 +72,8 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         check_definition(definition, caller.policy)
         _require_queue(caller, definition)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
-            raise AlreadyExists.about("name", "is taken", "a plan of this name exists already", plan_id=taken.plan_id)
+            message = "a plan of this name exists already"
+            raise errors.AlreadyExists.about("name", "is taken", message, plan_id=taken.plan_id)
         _require_room(caller.namespace_id)
         plan = Plan.objects.create(
             plan_id=ids.new_id(tx.now_us),
@@ -125,9 +117,9 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         plan, definition = _find(caller, plan_id, lock=True)
         if not 1 <= version <= plan.versions:
-            raise NotFound.about("version", "no such version", "no such version")
+            raise errors.NotFound.about("version", "no such version", "no such version")
         if plan.revision != revision:
-            raise RevisionConflict.about("revision", "the plan changed since then", current=str(plan.revision))
+            raise errors.RevisionConflict.about("revision", "the plan changed since then", current=str(plan.revision))
         if version != plan.active_version:
             definition = _sound(_definition(plan_id, version))
             caller.require_queue(definition.task.queue_id)
@@ -153,7 +145,7 @@ def resume(principal: Principal, plan_id: str, *, note: str | None, actor: Actor
 
 
 def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: str | None, actor: Actor) -> PlanView:
-    require_length("note", note, 1, limits.REASON_LENGTH_MAX)
+    errors.require_length("note", note, 1, limits.REASON_LENGTH_MAX)
 
     def run(tx: Tx) -> PlanView:
         plan, definition = _find(authorize(tx, principal, Action.PLANS_MANAGE), plan_id, lock=True)
@@ -185,7 +177,7 @@ def _require_room(namespace_id: str) -> None:
     most = Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False).count()
     if most is not None and count >= most:
-        raise FailedPrecondition(
+        raise errors.FailedPrecondition(
             f"the namespace has {count} plans that are not paused, and may have {most}; pause one, or have the operator"
             " raise max_plans",
             details=[{"field": "max_plans", "reason": "is reached", "maximum": most, "current": count}],
@@ -198,7 +190,7 @@ def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datet
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
         message = "the schedule of this version means nothing on this node"
-        raise FailedPrecondition.about("definition.schedule", str(error), message) from None
+        raise errors.FailedPrecondition.about("definition.schedule", str(error), message) from None
     return None if at is None else to_datetime(at)
 
 
@@ -225,7 +217,9 @@ def _find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Pl
     if definition is not None:
         principal.require_queue(definition.task.queue_id)
     elif principal.queue_scope is not None:
-        raise PermissionDenied("the queue of the plan cannot be read, and the credential is for a list of queues")
+        raise errors.PermissionDenied(
+            "the queue of the plan cannot be read, and the credential is for a list of queues"
+        )
     return plan, definition
 
 
@@ -238,13 +232,15 @@ def _read(raw: str) -> PlanDefinition | None:
     again once a readable version is active."""
     try:
         return stored_definition(raw)
-    except OrbitError:
+    except errors.OrbitError:
         return None
 
 
 def _sound(definition: PlanDefinition | None) -> PlanDefinition:
     if definition is None:
-        raise FailedPrecondition("the definition of this version cannot be read; make and activate another version")
+        raise errors.FailedPrecondition(
+            "the definition of this version cannot be read; make and activate another version"
+        )
     return definition
 
 

@@ -14,7 +14,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tasks_app import faults, ids, telemetry
+from tasks_app import errors, faults, ids, telemetry
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
@@ -26,16 +26,7 @@ from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import (
-    AlreadyExists,
-    FailedPrecondition,
-    IdempotencyConflict,
-    InvalidArgument,
-    NotFound,
-    OrbitError,
-    Unavailable,
-    require_range,
-)
+from tasks_app.errors import OrbitError
 from tasks_app.limits import REPLAY_LIMIT_MAX, REPLAY_LIMIT_MIN, RETRY_ATTEMPTS_MAX
 from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
 from tasks_app.retries import NEVER, RetryPolicy
@@ -76,7 +67,7 @@ def replay(
     own = Task.objects.filter(task_id=source_id, namespace_id=principal.namespace_id)
     source = own.select_related("handler", "resource").first()
     if source is None:
-        return earlier_receipt(otherwise=NotFound("no such task"))  # it may have been pruned since
+        return earlier_receipt(otherwise=errors.NotFound("no such task"))  # it may have been pruned since
     request = _request_again(source, priority, delay_ms)
     mark, handler_ref = mark_of_done(source_id) if steps else Steps.NONE, None
     if mark is Steps.RECORDED:
@@ -97,7 +88,7 @@ def replay(
     )
     try:
         return accept(principal, submission).receipt
-    except AlreadyExists as error:
+    except errors.AlreadyExists as error:
         return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
@@ -129,10 +120,10 @@ def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
 def _mark_replayed(tx: Tx, source_id: str, task: TaskView, actor: Actor) -> None:
     row = _lock_with_parent(tx, source_id).get(source_id)
     if row is None:
-        raise NotFound("no such task")
+        raise errors.NotFound("no such task")
     if row.replayed_as is not None:
         message = "the task was replayed before"
-        raise AlreadyExists.about("task_id", "was replayed before", message, task_id=row.replayed_as)
+        raise errors.AlreadyExists.about("task_id", "was replayed before", message, task_id=row.replayed_as)
     if row.state not in REPLAYABLE:
         message = f"a task that is {row.state.value} cannot be replayed"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
@@ -166,13 +157,13 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         rows = {} if new_id is None else lock(tx, [source_id, new_id])
         source, new = rows.get(source_id), rows.get(new_id or "")
         if source is None or new is None or source.namespace_id != principal.namespace_id:
-            raise FailedPrecondition("the task was not replayed")
+            raise errors.FailedPrecondition("the task was not replayed")
         principal.require_queue(source.queue_id)
         if source.replayed_as != new.task_id or new.state not in NOT_STARTED:
             message = "the new task has started: cancel it instead"
-            raise FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
+            raise errors.FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
         if Child.objects.filter(child_id=new.task_id).exists():
-            raise FailedPrecondition("another task waits for the new one: cancel it instead")
+            raise errors.FailedPrecondition("another task waits for the new one: cancel it instead")
         cancel_locked(tx, new, revision=new.revision, reason="the replay was taken back", actor=actor)
         ledger = Ledger(tx)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
@@ -194,7 +185,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             raise wrong_state(row, "must be FAILED", message)
         if row.replayed_as is not None:
             message = "the task was replayed: it is no dead letter"
-            raise FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
+            raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
         if Task.objects.filter(task_id=task_id, dismissed_at=None).exists():
             require_revision(row, revision)
             ledger = Ledger(tx)
@@ -251,7 +242,7 @@ def replay_many(
             outcome = error
         except Exception as error:  # what was committed before this item must be reported all the same
             telemetry.batch_item_failed(error)
-            outcome = Unavailable()
+            outcome = errors.Unavailable()
         results[source_id] = ItemResult.of(outcome)
         if results[source_id].ends_batch:
             break
@@ -272,7 +263,7 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
             return list(json.loads(record.selection or ""))
         _require_valid(caller, order)
         if record is not None:
-            raise IdempotencyConflict.about("idempotency_key", "was used with other content")
+            raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content")
         selection = _select(caller, order)
         stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
@@ -283,17 +274,17 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
     try:
         selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
     except CommitOutcomeUnknown as error:
-        raise Unavailable() from error
+        raise errors.Unavailable() from error
     faults.point("replay_many.frozen")
     return selection
 
 
 def _require_valid(principal: Principal, order: SelectionOrder) -> None:
-    require_range("limit", order.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
+    errors.require_range("limit", order.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
     if not order.states or not order.states <= REPLAYABLE:
         allowed = sorted(state.value for state in REPLAYABLE)
-        raise InvalidArgument.field("states", "must be some of CANCELED, EXPIRED and FAILED", allowed=allowed)
-    require_range("priority", order.priority, *priority_range(principal.policy))
+        raise errors.InvalidArgument.field("states", "must be some of CANCELED, EXPIRED and FAILED", allowed=allowed)
+    errors.require_range("priority", order.priority, *priority_range(principal.policy))
     queues.get(principal, order.queue_id)
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from django.db import IntegrityError
 
-from tasks_app import dialect, faults, ids, tallies, telemetry
+from tasks_app import dialect, errors, faults, ids, tallies, telemetry
 from tasks_app.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -25,17 +25,7 @@ from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
-from tasks_app.errors import (
-    ApplicationFull,
-    FailedPrecondition,
-    IdempotencyConflict,
-    NotFound,
-    OrbitError,
-    PermissionDenied,
-    QueueFull,
-    Unauthenticated,
-    Unavailable,
-)
+from tasks_app.errors import OrbitError
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.models import Operation
@@ -110,7 +100,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     try:
         outcomes = _accept_until_definite(principal, checked)
     except CommitOutcomeUnknown:
-        return [Unavailable() for _ in checked]
+        return [errors.Unavailable() for _ in checked]
     for outcome in outcomes:
         if isinstance(outcome, OrbitError):
             telemetry.REJECTED.labels(code=outcome.code).inc()
@@ -140,9 +130,11 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
             outcomes = unit(run)
         except Refused as refused:
             outcomes = refused.args[0]
-        except Unauthenticated as error:
+        except errors.Unauthenticated as error:
             raise CommitOutcomeUnknown from error
-        return [Unavailable() if isinstance(outcome, PermissionDenied) else outcome for outcome in outcomes]
+        return [
+            errors.Unavailable() if isinstance(outcome, errors.PermissionDenied) else outcome for outcome in outcomes
+        ]
 
     while True:
         try:
@@ -203,13 +195,15 @@ class _Queue(NamedTuple):
     application_max_unfinished: int | None
     application_unfinished: int
 
-    def refusal(self, taken: int = 0, taken_of_application: int = 0) -> QueueFull | ApplicationFull | None:
+    def refusal(
+        self, taken: int = 0, taken_of_application: int = 0
+    ) -> errors.QueueFull | errors.ApplicationFull | None:
         """Spares the writes where a limit is reached already; the guarded counters decide."""
         if self.max_unfinished is not None and self.unfinished + taken >= self.max_unfinished:
-            return QueueFull()
+            return errors.QueueFull()
         limit = self.application_max_unfinished
         if limit is not None and self.application_unfinished + taken_of_application >= limit:
-            return ApplicationFull()
+            return errors.ApplicationFull()
         return None
 
 
@@ -264,10 +258,10 @@ def _judge(tx: Tx, seen: _Seen, submission: Submission, fault: OrbitError | None
         raise fault
     queue = seen.queues.get(request.queue_id)
     if queue is None:
-        raise NotFound.about("queue_id", "no such queue", "no such queue")
+        raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     principal.require_queue(request.queue_id)
     if record is not None:
-        raise IdempotencyConflict.about("idempotency_key", "was used with other content", task_id=record[1])
+        raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", task_id=record[1])
     if (fault := time_fault(request, tx.now_us)) is not None:
         raise fault
     task = _new_task(tx, submission, _priority(tx, seen, request))
@@ -324,9 +318,8 @@ def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:
             or not parent.has_lease(tx.now_us)
         ):
             reason = "is not the current token of a running parent"
-            raise FailedPrecondition.about(
-                "parent_fencing_token", reason, "the parent is not running under this fencing token"
-            )
+            message = "the parent is not running under this fencing token"
+            raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
         default = parent.priority
     elif seen.principal.policy is Policy.AGED:
         default = 0

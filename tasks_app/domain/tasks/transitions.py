@@ -19,7 +19,7 @@ from typing import Any
 
 from django.conf import settings
 
-from tasks_app import dialect, ids, tallies, telemetry
+from tasks_app import dialect, ids, states, tallies, telemetry
 from tasks_app.attempt_items import Starter
 from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS
 from tasks_app.domain import audit
@@ -28,17 +28,7 @@ from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.quotas import counter_statements
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.hints import Hint, HintKind, publish
-from tasks_app.states import (
-    ENDS,
-    EVENTS_WITHOUT_REVISION,
-    HOLDS_RESOURCE_KEY,
-    LEASED,
-    MOVES,
-    AttemptState,
-    EventType,
-    Lane,
-    TaskState,
-)
+from tasks_app.states import ENDS, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
 from tasks_app.transactions import Query, Tx, insert_statement
 
 _NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
@@ -88,7 +78,7 @@ class Ledger:
         Permits, counters, lease columns, lane and revision follow from the two states and the event.
         """
         before = task.state
-        if to not in MOVES[before]:
+        if to not in states.MOVES[before]:
             raise IllegalMove(f"{before} -> {to}")
         columns: dict[str, Any] = {"state": to.value, **(changes or {})}
         if before in LEASED and to not in LEASED:
@@ -218,7 +208,7 @@ class Ledger:
             now_us = self.tx.now_us
             if event is not EventType.STARTED:  # `attempts.begin` counts it, together with the time waited
                 self._counted.append((event, task.queue_id, task.handler_ref))
-            if event not in EVENTS_WITHOUT_REVISION:
+            if event not in states.EVENTS_WITHOUT_REVISION:
                 columns["revision"] = task.revision + 1
                 columns["updated_at"] = now_us
             state, revision = columns.get("state", task.state.value), columns.get("revision", task.revision)

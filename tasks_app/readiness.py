@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
@@ -15,25 +14,18 @@ from tasks_app.transactions import AWAY, DATABASE, reading, unit
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
-
-@dataclass(frozen=True)
-class Finding:
-    name: str
-    problem: str | None
-
-
 _checks: dict[str, Check] = {}
 _sound, _migrated = threading.Event(), threading.Event()
 
 
 def register(name: str, check: Check) -> None:
-    """Adds a check under its name; a second one of the same name takes the place of the first."""
+    """Adds a check, or replaces the one of that name."""
     _checks[name] = check
 
 
-def findings() -> list[Finding]:
-    """Runs every check, in the order of registration. An unreachable database is a finding, not an error."""
-    return [Finding(name, _run(check)) for name, check in _checks.items()]
+def findings() -> dict[str, str | None]:
+    """The result of every check by name, in the order of registration. An unreachable database is no error here."""
+    return {name: _run(check) for name, check in _checks.items()}
 
 
 def _run(check: Check) -> str | None:

@@ -25,10 +25,10 @@ def live(request: HttpRequest) -> HttpResponse:
 def ready(request: HttpRequest) -> HttpResponse:
     """Requests may be sent here; else 503 and why. `?verbose` lists every check."""
     found = readiness.findings()
-    reasons = [f"{finding.name}: {finding.problem}" for finding in found if finding.problem is not None]
+    reasons = [f"{name}: {problem}" for name, problem in found.items() if problem is not None]
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}
     if "verbose" in request.GET:
-        document["checks"] = {finding.name: finding.problem or "ok" for finding in found}
+        document["checks"] = {name: problem or "ok" for name, problem in found.items()}
     return _status(document, 503 if reasons else 200)
 
 

@@ -472,7 +472,7 @@ class TestStart:
             node = part.negotiated()
             assert part.order.may_connect and not part.order.may_dispatch
             assert "recovery" in str(part.order.problem())
-            found = {finding.name: finding.problem for finding in readiness.findings()}
+            found = readiness.findings()
             assert found["lifecycle recovery"] is not None
             assert "the disk is full" in str(RecoveryRun.objects.get(orbit_node_id=site.owner.node_id).error)
             node.assert_served()  # reports are taken

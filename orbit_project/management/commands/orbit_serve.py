@@ -90,9 +90,8 @@ class Command(BaseCommand):
         """A server with unsafe settings is refused. One that does not answer yet may come: `/readyz` says so."""
         try:
             require_sound(connection)
-            for finding in readiness.findings():
-                if finding.problem:
-                    self.stderr.write(f"not ready yet: {finding.problem}")
+            for problem in filter(None, readiness.findings().values()):
+                self.stderr.write(f"not ready yet: {problem}")
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
         except OperationalError as error:

@@ -43,9 +43,8 @@ def test_a_live_process_says_so_without_asking_the_database(path: str, client: C
 
 def test_a_ready_node_says_so_and_lists_its_checks_when_asked(client: Client):
     assert client.get("/readyz").json() == {"status": "ok"}
-    assert client.get("/readyz?verbose").json()["checks"] == {"database": "ok", "migrations": "ok"} | {
-        finding.name: "ok" for finding in readiness.findings()
-    }
+    checks = dict.fromkeys(["database", "migrations", *readiness.findings()], "ok")
+    assert client.get("/readyz?verbose").json()["checks"] == checks
 
 
 def test_a_database_that_does_not_answer_makes_a_node_unready_and_the_reason_holds_no_address(
@@ -67,7 +66,7 @@ def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_
     """Cut off from its cluster it still answers SELECT 1, while every submit fails."""
 
     def database() -> str | None:
-        return next(finding.problem for finding in readiness.findings() if finding.name == "database")
+        return readiness.findings()["database"]
 
     assert database() is None
     proxy.demote(1047)

@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Self, TypeVar
+
+from django.db.models import QuerySet
 
 from tasks_app.limits import RETRY_AFTER_MS
 
-T = TypeVar("T", covariant=True)
+T = TypeVar("T")
 
 Detail = dict[str, Any]  # {"field": "items[3].task.priority", "reason": "…", …}
 
@@ -92,12 +94,8 @@ class NotFound(OrbitError):
     default_message = "no such object"
 
 
-class _Rows(Protocol[T]):
-    def first(self) -> T | None: ...
-
-
-def first_or_not_found(rows: _Rows[T], absent: str, *, field: str | None = None) -> T:
-    """Raises NotFound with the text `absent`, which `details` give for the `field`."""
+def first_or_not_found(rows: QuerySet[Any, T], absent: str, *, field: str | None = None) -> T:
+    """The first row. Raises NotFound with the message `absent`, and with a detail if `field` is given."""
     found = rows.first()
     if found is None:
         raise NotFound(absent, details=[] if field is None else [{"field": field, "reason": absent}])

@@ -20,9 +20,11 @@ import httpcore2
 
 from tasks_app.name_lookup import addresses_of
 
+_ssl_context = cache(ssl.create_default_context)
+
 
 class CallFault(StrEnum):
-    """Why there is no whole answer. Only the first two are certain to have reached nobody."""
+    """Why there is no complete response. Only with the first two is it certain that nothing was sent."""
 
     NOT_CONNECTED = "NOT_CONNECTED"
     NOT_ALLOWED = "NOT_ALLOWED"  # every address of the host is one that `may_reach` refuses
@@ -60,7 +62,7 @@ def call_once(
 ) -> Answer:
     """Never raises for what the peer or the network does; never sends twice.
 
-    `may_reach` is asked of each numeric address that the host's name stands for at this moment: no other is tried.
+    `may_reach` filters the numeric addresses that the host resolves to; no other address is tried.
     """
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
@@ -74,19 +76,16 @@ def call_once(
         headers.append(("Content-Type", "application/json"))
     headers += (more_headers or {}).items()
     try:
-        with (
-            httpcore2.ConnectionPool(
-                ssl_context=_trusted(), max_connections=1, max_keepalive_connections=0, network_backend=backend
-            ) as connection,
-            connection.stream(method, url, headers=headers, content=content) as response,
-        ):
+        pool = httpcore2.ConnectionPool(
+            ssl_context=_ssl_context(), max_connections=1, max_keepalive_connections=0, network_backend=backend
+        )
+        with pool, pool.stream(method, url, headers=headers, content=content) as response:
             status = response.status
             for piece in response.iter_stream():
-                if len(body) + len(piece) > body_bytes_max:
-                    body += piece[: body_bytes_max - len(body)]
+                body += piece
+                if len(body) > body_bytes_max:
                     fault = CallFault.ANSWER_TOO_LONG
                     break
-                body += piece
     except httpcore2.TimeoutException:
         fault = CallFault.TIMED_OUT
     except httpcore2.ConnectError:
@@ -98,12 +97,7 @@ def call_once(
         fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
-    return Answer(status, bytes(body), fault, elapsed_ms=round((time.monotonic() - started) * 1000))
-
-
-@cache
-def _trusted() -> ssl.SSLContext:
-    return ssl.create_default_context()
+    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms=round((time.monotonic() - started) * 1000))
 
 
 class _DeadlineBackend(httpcore2.NetworkBackend):

@@ -20,9 +20,9 @@ _UNKNOWN_NAMED_MAX: Final = 20
 
 
 class Fields:
-    """The members of one object, read by name and type. A reader of an absent member gives None.
+    """The members of one object, read by name and type. An absent member is read as None.
 
-    `read_object` makes them; what it called required is there, so `required_…` readers never give None.
+    The `required_…` methods are for members that `read_object` was told to require.
     """
 
     def __init__(self, node: Node, members: dict[str, Node]) -> None:
@@ -53,14 +53,21 @@ class Fields:
         return read_integer(self._members[name]) if name in self._members else None
 
     def boolean(self, name: str) -> bool | None:
-        return read_boolean(self._members[name]) if name in self._members else None
+        if (node := self._members.get(name)) is None:
+            return None
+        _require(node, "boolean", "must be true or false")
+        return node.truth
 
     def identity(self, name: str) -> str | None:
         return read_identity(self._members[name]) if name in self._members else None
 
     def instant(self, name: str) -> int | None:
         """Microseconds since the epoch."""
-        return read_instant(self._members[name]) if name in self._members else None
+        text = self.string(name)
+        try:
+            return None if text is None else parse_rfc3339(text)
+        except ValueError as fault:
+            raise InvalidArgument.field(self.path(name), str(fault)) from None
 
     def object(self, name: str, *, required: Collection[str] = (), optional: Collection[str] = ()) -> Fields | None:
         member = self._members.get(name)
@@ -115,8 +122,7 @@ def read_string(node: Node) -> str:
 
 
 def read_integer(node: Node) -> int:
-    """An integer written as one: no point, no exponent, no quotes. Past 30 digits it is cut to a value of 31 digits,
-    which every range refuses, so that thousands of digits cost nothing and are no special case for anybody."""
+    """No point, exponent or quotes. A huge integer is clamped to 31 digits, which every range check refuses."""
     _require(node, "number", "must be an integer")
     written = node.raw
     if not written.lstrip("-").isdigit():
@@ -126,23 +132,11 @@ def read_integer(node: Node) -> int:
     return int(written)
 
 
-def read_boolean(node: Node) -> bool:
-    _require(node, "boolean", "must be true or false")
-    return node.truth
-
-
 def read_identity(node: Node) -> str:
     text = read_string(node)
     if not is_id(text):
         raise InvalidArgument.field(node.path, "must be an id: 32 lower-case hex digits")
     return text
-
-
-def read_instant(node: Node) -> int:
-    try:
-        return parse_rfc3339(read_string(node))
-    except ValueError as fault:
-        raise InvalidArgument.field(node.path, str(fault)) from None
 
 
 def refusal(faults: Sequence[Detail]) -> InvalidArgument:
@@ -153,7 +147,7 @@ def refusal(faults: Sequence[Detail]) -> InvalidArgument:
 
 
 class Faults:
-    """Collects what is wrong with the members of the object at `path`, each with its place."""
+    """Collects validation errors of the object at `path`, each with the path of its field."""
 
     def __init__(self, path: str = "", found: list[Detail] | None = None) -> None:
         self._path = path

@@ -18,7 +18,7 @@ JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # in one go; then others get their turn at the database
 PAUSE_SECONDS_MAX = 30.0
 
-# In heavy overload a loop with a backlog rests after each part, but not so long that what comes due for other tenants
+# In heavy overload a loop with a backlog rests after each batch, but not so long that what comes due for other tenants
 # meanwhile is late.
 REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
 
@@ -26,7 +26,7 @@ REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
 class Loop:
     """Calls `work` every `seconds`, and at once when `wake` is set.
 
-    `work` does a small part and may return True: then there is more to do at once.
+    `work` does one small batch, and returns True to be called again at once.
     """
 
     def __init__(
@@ -44,12 +44,12 @@ class Loop:
         self._thread.start()
 
     def ask_to_stop(self) -> None:
-        """No further part begins."""
+        """No further batch begins."""
         self._stopping.set()
         self._wake.set()
 
     def stop(self, *, wait_seconds: float = 1.0) -> None:
-        """Wait for the part that is under way; one that hangs is left behind, as in a crash."""
+        """Waits for the current batch; one that hangs is left behind, as in a crash."""
         self.ask_to_stop()
         self._thread.join(wait_seconds)
 
@@ -59,7 +59,11 @@ class Loop:
 
     def _run(self) -> None:
         failures = 0
-        while not self._wait(_pause(self.seconds, failures)):
+        while True:
+            self._wake.wait(_pause(self.seconds, failures))
+            self._wake.clear()
+            if self._stopping.is_set():
+                break
             try:
                 close_old_connections()
                 for _ in range(BATCHES_MAX):
@@ -80,15 +84,9 @@ class Loop:
                 failures = 0
         connections.close_all()
 
-    def _wait(self, seconds: float) -> bool:
-        """Whether the loop is to end."""
-        self._wake.wait(seconds)
-        self._wake.clear()
-        return self._stopping.is_set()
-
 
 def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
-    """No loop begins another part while an earlier one is waited for."""
+    """Signals all loops first, so that none begins another batch while one is being joined."""
     for loop in loops:
         loop.ask_to_stop()
     for loop in loops:
@@ -96,7 +94,7 @@ def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
 
 
 def _pause(seconds: float, failures: int) -> float:
-    """The loop's own pace with jitter, so that nodes do not work in step; longer with every failure."""
+    """The loop's interval with jitter, so that nodes do not work in step; longer with every failure."""
     if failures:
         seconds = min(max(seconds, 0.5) * 2**failures, PAUSE_SECONDS_MAX)
     return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

@@ -5,8 +5,6 @@ unassigned characters; no blank at either end. The only blank is U+0020: two nam
 would look the same to the person who has to choose between them.
 """
 
-BLANK = " "
-
 
 def printable_fault(text: str, *, length_max: int) -> str | None:
     """Why `text` is not a printable name of 1 to `length_max` characters, as a sentence; None if it is one."""
@@ -17,6 +15,6 @@ def printable_fault(text: str, *, length_max: int) -> str | None:
     # `str.isprintable` is this very rule: it refuses the categories "other" and "separator", U+0020 excepted.
     if not text.isprintable():
         return "must not contain control, format, private or unassigned characters, nor blanks other than U+0020"
-    if text[0] == BLANK or text[-1] == BLANK:
+    if text.startswith(" ") or text.endswith(" "):
         return "must not begin or end with a blank"
     return None

@@ -39,7 +39,7 @@ _KINDS = {'"': "string", "{": "object", "[": "array", "t": "boolean", "f": "bool
 
 
 class _Fault(ValueError):
-    """What the hooks refuse."""
+    """Raised by the scanner's hooks: a duplicate key, `NaN` or `Infinity`."""
 
 
 def _object_of(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -129,7 +129,7 @@ class Node:
         return _elements(self._text, self._start, self.path, self._value)
 
     def _require(self, kind: str) -> None:
-        """A reader of one kind on a node of another is a fault of the program, not of the document."""
+        """A mismatch here is a bug in the caller, not an error in the document."""
         if self.kind != kind:
             raise TypeError(f"{self.path or 'the document'} is of kind {self.kind}, not {kind}")
 
@@ -177,10 +177,6 @@ def child_path(path: str, key: str) -> str:
     if _PLAIN_KEY.fullmatch(key) is None:
         return f"{path}[{_shown(key)}]"
     return f"{path}.{key}" if path else key
-
-
-def element_path(path: str, index: int) -> str:
-    return f"{path}[{index}]"
 
 
 def _decode(body: bytes | str) -> tuple[str, bytes]:
@@ -286,7 +282,7 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[Node]
     for index, value in enumerate(values):
         at = _after_white_space(text, at + 1)  # behind the bracket or the comma
         end = _skip(text, at)[1]
-        nodes.append(Node(text, at, end, value, element_path(path, index)))
+        nodes.append(Node(text, at, end, value, f"{path}[{index}]"))
         at = _after_white_space(text, end)
     return nodes
 
@@ -314,13 +310,13 @@ def _faulty_path(text: str, start: int) -> str:
 
 
 def _first_faulty_child(text: str, start: int, path: str) -> tuple[int, str] | None:
-    """Up to the fault the text is sound: the scanner has been there."""
+    """Checks no syntax: the scanner has read the text up to the fault."""
     opening = text[start]
     if opening not in "[{":
         return None
     at, index = _after_white_space(text, start + 1), 0
     while text[at] not in "]}":
-        place = element_path(path, index)
+        place = f"{path}[{index}]"
         if opening == "{":
             key, at = _scan_string(text, at + 1, True)
             place = child_path(path, key)

@@ -19,7 +19,7 @@ from typing import Final
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
 from tasks_app.instants import US_PER_MS
-from tasks_app.json_fields import Faults, Fields, read_object, read_string
+from tasks_app.json_fields import Faults, Fields, read_object
 from tasks_app.printable import printable_fault
 from tasks_app.retries import NEVER, RetryPolicy
 from tasks_app.states import Policy, RetryMode
@@ -38,7 +38,6 @@ OPTIONAL: Final = (
     "parent_fencing_token",
 )
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
-_NAMES: Final = ("handler", "handler_version", "payload_version", "resource_key")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without blanks"
 _DIGEST_FORM: Final = b"orbit submit 1\n"  # a change of the normal form would need another name
@@ -103,7 +102,7 @@ def read_batch(document: Node) -> list[tuple[str, SubmitRequest]]:
     first_with: dict[str, int] = {}
     for index, item in enumerate(items):
         fields = read_object(item, required=("idempotency_key", "task"))
-        key = read_string(fields.required_node("idempotency_key"))
+        key = fields.required_string("idempotency_key")
         place = fields.path("idempotency_key")
         if _KEY.fullmatch(key) is None:
             raise InvalidArgument.field(place, _KEY_RULE)
@@ -129,17 +128,15 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         place, rule = child_path(request.path, "payload"), f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
         return PayloadTooLarge.about(place, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
     faults = Faults(request.path)
-    for name in _NAMES:
+    for name in ("handler", "handler_version", "payload_version", "resource_key"):
         value: str | None = getattr(request, name)
-        reason = None if value is None else printable_fault(value, length_max=limits.NAME_LENGTH_MAX)
-        if reason is not None:
+        if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
             faults.add(name, reason)
     faults.range("priority", request.priority, *priority_range(policy))
     faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
     faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
-    faults.range(
-        "attempt_timeout_ms", request.attempt_timeout_ms, limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX
-    )
+    timeout_range = limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX
+    faults.range("attempt_timeout_ms", request.attempt_timeout_ms, *timeout_range)
     if request.available_at is not None and request.delay_ms is not None:
         faults.add("delay_ms", "must not be given together with available_at")
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
@@ -172,14 +169,17 @@ def resolve_times(request: SubmitRequest, now_us: int) -> tuple[int, int | None]
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
     """SHA-256 (32 bytes) of the request's normal form: two requests with one digest ask for the same."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
-    retry = request.retry
+    retry, priority = request.retry, request.priority
+    # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
+    if policy == Policy.AGED and request.parent_task_id is None:
+        priority = priority or 0
     normal = {
         "queue_id": request.queue_id,
         "handler": request.handler,
         "handler_version": request.handler_version,
         "payload_version": request.payload_version,
         "payload": payload_digest.hex(),
-        "priority": _normal_priority(request, policy),
+        "priority": priority,
         "available_at": request.available_at,
         "delay_ms": request.delay_ms or None,  # 0 is what an omitted one stands for: now
         "expires_in_ms": request.expires_in_ms,
@@ -195,14 +195,6 @@ def priority_range(policy: Policy) -> tuple[int, int]:
     if policy == Policy.STRICT:
         return limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX
     return limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
-
-
-def _normal_priority(request: SubmitRequest, policy: Policy) -> int | None:
-    """Omitted means 0 in an AGED namespace, for ever. Elsewhere it means what the queue, the namespace or the parent
-    says, which may change: then omitted and 0 are two requests."""
-    if policy == Policy.AGED and request.parent_task_id is None:
-        return request.priority or 0
-    return request.priority
 
 
 def _read_retry(fields: Fields | None) -> RetryPolicy:
@@ -228,6 +220,5 @@ def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
     faults.range("initial_backoff_ms", retry.initial_backoff_ms, 0, limits.RETRY_BACKOFF_MS_MAX)
     faults.range("multiplier", retry.multiplier, limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX)
     if retry.initial_backoff_ms <= limits.RETRY_BACKOFF_MS_MAX:
-        faults.range(
-            "max_backoff_ms", retry.max_backoff_ms, max(retry.initial_backoff_ms, 0), limits.RETRY_BACKOFF_MS_MAX
-        )
+        lowest = max(retry.initial_backoff_ms, 0)
+        faults.range("max_backoff_ms", retry.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)

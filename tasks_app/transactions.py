@@ -56,7 +56,7 @@ class Refused(Exception):
 
 
 class Tx:
-    """A cursor inside a unit: plain SQL for the hot verbs, the database's clock, and what to do after commit."""
+    """A cursor inside a unit: plain SQL for the hot paths, the database's clock, and what to do after commit."""
 
     def __init__(self) -> None:
         self.connection: Any = connections[DATABASE]
@@ -121,11 +121,10 @@ class Tx:
         return self._send(statements, lambda: self._cursor.rowcount)
 
     def _send(self, statements: Sequence[Query], read: Callable[[], T]) -> list[T]:
-        """One packet; `read` is called at every answer."""
+        """Sends the statements as one packet and calls `read` for the result of each."""
+        packet = "; ".join(sql for sql, _ in statements)
         try:
-            self._cursor.execute(
-                "; ".join(sql for sql, _ in statements), [value for _, params in statements for value in params]
-            )
+            self._cursor.execute(packet, [value for _, params in statements for value in params])
             answers = [read()]
             while self._cursor.nextset():
                 answers.append(read())
@@ -149,10 +148,6 @@ class Tx:
         if self.connection.needs_rollback:
             raise transaction.TransactionManagementError("a statement of the unit failed: nothing of it is committed")
 
-    def run_after_commit(self) -> None:
-        for action in self._after_commit:
-            action()
-
 
 def insert_statement(
     table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, verb: str = "INSERT INTO"
@@ -166,23 +161,23 @@ def insert_statement(
 # Reentrant, so that a unit inside a unit is refused by `durable` and does not wait for itself.
 _sqlite_writer = threading.RLock()
 
-_patience = threading.local()
+_deadline = threading.local()
 
 
 @contextmanager
 def give_up_at(moment: float) -> Iterator[None]:
     """Units of this thread wait for no lock and are not tried again past `moment` (of `time.monotonic()`)."""
-    before = getattr(_patience, "ends_at", math.inf)
-    _patience.ends_at = min(moment, before)
+    before = getattr(_deadline, "ends_at", math.inf)
+    _deadline.ends_at = min(moment, before)
     try:
         yield
     finally:
-        _patience.ends_at = before
+        _deadline.ends_at = before
 
 
 def seconds_left() -> float:
     """How long a unit that this thread begins now may take."""
-    return min(UNIT_SECONDS_MAX, getattr(_patience, "ends_at", math.inf) - time.monotonic())
+    return min(UNIT_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
 
 
 def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
@@ -207,7 +202,7 @@ def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) ->
                 committing = True
         except (OperationalError, InterfaceError) as error:
             code = error_code(error)
-            if code in ROLLED_BACK_CODES or _is_sqlite_locked(error):
+            if code in ROLLED_BACK_CODES or (connection.vendor == "sqlite" and "locked" in str(error)):
                 telemetry.database_retried(code)
                 if attempt == TRIES_MAX or time.monotonic() >= ends_at:
                     raise
@@ -226,7 +221,8 @@ def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) ->
             time.sleep(_backoff_seconds(attempt))
         else:
             # Outside the `try`: whatever goes wrong now, the commit has happened and must not be run again.
-            tx.run_after_commit()
+            for action in tx._after_commit:
+                action()
             return result
     raise AssertionError("unreachable: the last try returns or raises")
 
@@ -291,10 +287,9 @@ def _unique_by_columns() -> dict[str, str]:
     for model in apps.get_models():
         table, fields = model._meta.db_table, model._meta.local_fields
         columns = {field.name: field.column for field in fields}
-        named: list[tuple[str, Sequence[str]]] = []
-        for field in fields:
-            if field.unique:
-                named.append(("PRIMARY" if field.primary_key else str(field.column), (field.name,)))
+        named: list[tuple[str, Sequence[str]]] = [
+            ("PRIMARY" if field.primary_key else str(field.column), [field.name]) for field in fields if field.unique
+        ]
         for constraint in model._meta.constraints:
             if isinstance(constraint, UniqueConstraint):
                 named.append((str(constraint.name), constraint.fields))
@@ -312,12 +307,8 @@ AWAY: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
 
 
 def is_away(error: BaseException) -> bool:
-    """The database cannot answer now: the caller says UNAVAILABLE, not INTERNAL, and the same may be asked again."""
+    """Whether the database is unreachable: the response is UNAVAILABLE, not INTERNAL, and may be retried."""
     return isinstance(error, AWAY)
-
-
-def _is_sqlite_locked(error: Exception) -> bool:
-    return connections[DATABASE].vendor == "sqlite" and "locked" in str(error)
 
 
 @contextmanager

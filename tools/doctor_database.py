@@ -35,7 +35,7 @@ def main() -> int:
 
 def _check_server(findings: Findings) -> None:
     """What Orbit asks of a database before it trusts it with a receipt, and that its clock agrees with ours."""
-    faults = server_faults(connection, relaxed_durability=settings.ORBIT.accept_relaxed_durability)
+    faults = server_faults(connection)
     for fault in faults:
         findings.line("server", False, fault, "docs/settings.md, Databases")
     if connection.vendor == "sqlite":

@@ -17,30 +17,22 @@ SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on the disk before it is answere
 
 def require_sound(connection: BaseDatabaseWrapper) -> None:
     """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers."""
-    faults = server_faults(connection, relaxed_durability=settings.ORBIT.accept_relaxed_durability)
+    faults = server_faults(connection)
     if faults:
         raise ImproperlyConfigured("the database is not as it must be:\n" + "\n".join(f"- {fault}" for fault in faults))
 
 
-def server_faults(connection: BaseDatabaseWrapper, *, relaxed_durability: bool) -> list[str]:
-    """One sentence for everything that would break a promise; empty when the server is right.
-
-    `relaxed_durability` (ORBIT_ACCEPT_RELAXED_DURABILITY) accepts a server that may lose its last second of commits.
-    """
-    if connection.vendor == "sqlite":
-        return _sqlite_faults(connection)
-    return _mysql_faults(connection, relaxed_durability)
+def server_faults(connection: BaseDatabaseWrapper) -> list[str]:
+    """One sentence for each version or setting of the server that would break a guarantee."""
+    return _sqlite_faults(connection) if connection.vendor == "sqlite" else _mysql_faults(connection)
 
 
-def _mysql_faults(connection: BaseDatabaseWrapper, relaxed_durability: bool) -> list[str]:
+def _mysql_faults(connection: BaseDatabaseWrapper) -> list[str]:
     # MariaDB renamed tx_isolation in 11.1 and keeps both for now; MySQL 8 has only the new name.
-    version_text, time_zone, sql_mode, flush = _row(
-        connection,
-        "SELECT VERSION(), @@session.time_zone, @@session.sql_mode, @@global.innodb_flush_log_at_trx_commit",
-    )
-    isolation = _row(
-        connection, "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
-    )[1]
+    sql = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+    _, isolation = _row(connection, sql)
+    sql = "SELECT VERSION(), @@session.time_zone, @@session.sql_mode, @@global.innodb_flush_log_at_trx_commit"
+    version_text, time_zone, sql_mode, flush = _row(connection, sql)
     faults: list[str] = []
     is_mariadb = "mariadb" in version_text.lower()
     least = MARIADB_VERSION_MIN if is_mariadb else MYSQL_VERSION_MIN
@@ -56,7 +48,7 @@ def _mysql_faults(connection: BaseDatabaseWrapper, relaxed_durability: bool) -> 
         faults.append(f"the session's time_zone must be +00:00, it is {time_zone}")
     if "STRICT_TRANS_TABLES" not in sql_mode and "STRICT_ALL_TABLES" not in sql_mode:
         faults.append(f"sql_mode must be strict, it is {sql_mode or 'empty'}")
-    if int(flush) != 1 and not relaxed_durability:
+    if int(flush) != 1 and not settings.ORBIT.accept_relaxed_durability:
         faults.append(
             f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. Set it to"
             " 1, or say ORBIT_ACCEPT_RELAXED_DURABILITY=1 if losing the last second is wanted"

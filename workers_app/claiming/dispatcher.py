@@ -18,7 +18,7 @@ from typing import Protocol
 
 from tasks_app import overload, tracing
 from tasks_app.attempt_items import Claimant, Starter
-from tasks_app.domain.tasks import claims, queues_with_work
+from tasks_app.domain.tasks import claims
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
 from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import US_PER_SECOND, process_now_us
@@ -65,7 +65,7 @@ class Dispatcher:
         database_now_us: Callable[[], int] = process_now_us,
         running_attempts: Callable[[], Mapping[str, int]] = Counter,
         claim: Callable[[ClaimOrder], ClaimOutcome] = claims.claim,
-        with_work: Callable[[Collection[str]], list[str]] = queues_with_work.with_work,
+        with_work: Callable[[Collection[str]], list[str]] = claims.queues_with_work,
     ) -> None:
         self._scheduler = scheduler
         self._pool = pool

@@ -11,7 +11,7 @@ guarded update decides.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, NamedTuple
@@ -29,16 +29,15 @@ from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Task
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
-from tasks_app.transactions import Query, Tx, unit
+from tasks_app.transactions import Query, Tx, reading, unit
 
-_ORDER = "tier, dispatch_at, available_at, task_id"
 _DIRECT_SEEKS_MAX = 4  # up to so many seeks run without asking first which of them have rows
 _ROUNDS_MAX = 64  # index reads in one claim: each starts behind tasks that expired or that others are taking
 _RETRIES_MAX = 4  # claims that lost the race for the last permit and look again
 
 
 class EmptyReason(Enum):
-    """Why a claim brought nothing: the first gate that closed it."""
+    """Why a claim found nothing: the first condition that was not met."""
 
     NO_WORK = "no_work"
     QUEUE_PAUSED = "queue_paused"
@@ -128,7 +127,7 @@ def claim(order: ClaimOrder) -> ClaimOutcome:
 
 
 def count(outcome: ClaimOutcome) -> None:
-    """Shows a claim in the metrics."""
+    """Records a claim in the metrics."""
     telemetry.CLAIMS.labels(result="claimed" if outcome.offers else str(outcome.reason and outcome.reason.value)).inc()
     telemetry.CLAIMED.inc(len(outcome.offers))
 
@@ -183,6 +182,28 @@ def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int
         return [], {}
     urgent_limit = order.limit if order.urgent_limit is None else order.urgent_limit
     return _within(_candidates(tx, order, room, room.limit, urgent_limit, set()), urgent_limit), room.by_queue
+
+
+def queues_with_work(queue_ids: Collection[str]) -> list[str]:
+    """The queues that are not paused or full and have a claimable task, for some worker: one seek a queue."""
+    wanted = sorted(queue_ids)
+    if not wanted:
+        return []
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "task_to_claim")
+        # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole line.
+        in_line = " OR ".join(
+            f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"
+            for _ in (Lane.OPEN, Lane.KEYED)
+        )
+        rows = tx.rows(
+            "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND NOT q.paused"
+            " AND (q.max_running IS NULL OR q.running < q.max_running)"
+            f" AND (a.max_running IS NULL OR a.running < a.max_running) AND ({in_line})",
+            [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
+        )
+    return [queue_id for (queue_id,) in rows]
 
 
 def claim_in(ledger: Ledger, order: ClaimOrder, reserved: list[Offer], *, wait: bool = True) -> ClaimOutcome:
@@ -247,7 +268,9 @@ def _room(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Room:
     tx, limit = ledger.tx, order.limit
     room = _Room(has_budgets=any(row[5] is not None or row[11] is not None for row in rows))
     reserved = _reserved(tx, order) if room.has_budgets else {}
-    for queue_id, weight, paused, max_running, running, *rates, app_max, app_running, a1, a2, a3, a4, now in rows:
+    for row in rows:
+        queue_id, weight, paused, max_running, running, *queue_rate = row[:9]
+        app_max, app_running, *app_rate, now = row[9:]
         tx.saw_now(now)
         running += ledger.running_change(queue_id)
         room.has_limits |= max_running is not None or app_max is not None
@@ -262,12 +285,12 @@ def _room(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Room:
             room.reason = room.reason or EmptyReason.QUEUE_LIMIT
             continue
         free = order.limit if max_running is None else max_running - running
-        if budget := StartBudget.of(a1, a2, a3, a4):
+        if budget := StartBudget.of(*app_rate):
             wanting = sum(reserved.values())
             limit = min(limit, budget.left(tx.now_us) - wanting)
             if limit < 1:
                 return _Room(reason=EmptyReason.START_RATE, retry_at=_frees_at(tx, budget, wanting))
-        if budget := StartBudget.of(*rates):
+        if budget := StartBudget.of(*queue_rate):
             wanting = reserved.get(queue_id, 0)
             free = min(free, budget.left(tx.now_us) - wanting)
             if free < 1:
@@ -337,7 +360,7 @@ def _line_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, p
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
         " WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref = %s{urgency}"
-        f" ORDER BY {_ORDER} LIMIT %s"
+        " ORDER BY tier, dispatch_at, available_at, task_id LIMIT %s"
     )
     selects: list[str] = []
     params: list[Any] = []

@@ -68,7 +68,7 @@ class Claimant:
 
 @dataclass(frozen=True, slots=True)
 class Starter:
-    """On whose behalf attempts start: checked in the transaction that starts them."""
+    """The session that starts attempts. Its credential is checked in the transaction that starts them."""
 
     credential_id: str
     session_id: str
@@ -160,10 +160,6 @@ class FinishItem(Item):
         if self.wait is not None:
             content += [self.wait.until, self.wait.children, *self.wait.signals]
         return hashlib.sha256(json.dumps(content).encode()).digest()
-
-    @property
-    def error_code(self) -> str | None:
-        return None if self.error is None else self.error.code
 
     def error_json(self) -> str | None:
         return None if self.error is None else error_json(self.error.code, self.error.message, self.error.details)

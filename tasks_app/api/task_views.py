@@ -37,7 +37,7 @@ from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require
 from tasks_app.json_fields import Fields
 from tasks_app.json_schema import BOOLEAN, STRING, listed, page, ref, shown
 from tasks_app.printable import printable_fault
-from tasks_app.states import Action, TaskState
+from tasks_app.states import WAITING, Action, TaskState
 from tasks_app.strict_json import Node
 from tasks_app.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.transactions import give_up_at
@@ -182,7 +182,7 @@ class Task(Endpoint):
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
-        reason = waiting.why(task_id) if task.waits else None
+        reason = waiting.why(task_id) if task.state in WAITING else None
         response = self.answer_with_etag({"task": task_document(task, self.principal.policy, waiting=reason)})
         if seen is None:
             seen = waits.earlier_wait(self.http).get("baseline", task.revision)

@@ -14,9 +14,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
+from django.db.models import Exists, OuterRef
+
 from tasks_app import dialect
 from tasks_app.hints import Hint, HintKind, publish
-from tasks_app.models import ResourceKey
+from tasks_app.models import ResourceKey, Task
 from tasks_app.states import Lane, TaskState
 from tasks_app.transactions import Tx
 
@@ -79,11 +81,8 @@ def recheck(tx: Tx, resource_ref: int) -> None:
 
 def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
     """Schedules a recheck of every key of the namespace that READY tasks wait for."""
-    tx.execute(
-        "UPDATE orbit_resource_key SET recheck_at = %s WHERE namespace_id = %s AND recheck_at IS NULL AND EXISTS"
-        " (SELECT 1 FROM orbit_task t WHERE t.resource_ref = orbit_resource_key.resource_ref AND t.state = %s)",
-        [tx.now_us, namespace_id, _READY],
-    )
+    has_waiters = Exists(Task.objects.filter(resource=OuterRef("pk"), state=_READY))
+    ResourceKey.objects.filter(has_waiters, namespace_id=namespace_id, recheck_at=None).update(recheck_at=tx.now_us)
 
 
 def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int | None:
@@ -92,16 +91,11 @@ def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int
     return None if row is None else max(0, row[1] - row[0])
 
 
-def wanted_permits(tx: Tx, task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
+def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
     """task_id -> (resource_ref, its free permits) of the tasks that have a key. Takes no locks."""
-    rows = tx.rows(
-        "SELECT t.task_id, k.resource_ref, n.resource_limit - k.held FROM orbit_task t"
-        " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref"
-        " JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
-        f" WHERE t.task_id IN ({dialect.placeholders(task_ids)})",
-        list(task_ids),
-    )
-    return {task_id: (int(resource_ref), int(free)) for task_id, resource_ref, free in rows}
+    tasks = Task.objects.filter(task_id__in=task_ids, resource__isnull=False)
+    rows = tasks.values_list("task_id", "resource_id", "resource__namespace__resource_limit", "resource__held")
+    return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
 
 
 def hold_back(tx: Tx, task_id: str) -> None:
@@ -162,9 +156,9 @@ def _open_best(tx: Tx, resource_ref: int, groups: Iterable[Group], free: int) ->
             params += [resource_ref, _READY, lane.value, queue_id, handler_ref, limit]
         rows = tx.rows(f"{dialect.union_all(tx.connection, [arm, arm])} ORDER BY {_ORDER}", params)
         first = {task_id for task_id, *_ in rows[:free]}
-        close = [task_id for task_id, lane, *_ in rows if lane == Lane.KEYED and task_id not in first]
+        to_close = [task_id for task_id, lane, *_ in rows if lane == Lane.KEYED and task_id not in first]
         to_open = [task_id for task_id, lane, *_ in rows if lane == Lane.HELD and task_id in first]
-        _move_unlocked(tx, close, Lane.KEYED, Lane.HELD)
+        _move_unlocked(tx, to_close, Lane.KEYED, Lane.HELD)
         complete &= _move_unlocked(tx, to_open, Lane.HELD, Lane.KEYED)
     return complete
 

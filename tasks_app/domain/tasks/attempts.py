@@ -27,7 +27,7 @@ from tasks_app.domain.tenants.credentials import Principal, principal_of, princi
 from tasks_app.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
-from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE, STRICT_PRIORITY_MIN
+from tasks_app.limits import HORIZON_MS_MAX, PROGRESS_EVENTS_PER_LEASE, STRICT_PRIORITY_MIN
 from tasks_app.models import Attempt
 from tasks_app.states import Action, AttemptState, EventType, RetryPriority, TaskState
 from tasks_app.transactions import Query, Tx, idempotent_unit
@@ -324,8 +324,8 @@ def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRo
         if item.outcome is not Report.CANCELED:
             message = "a step is open: report first whether it happened (`step` with DONE or UNDONE)"
         return Result(attempt_id, Answer.INVALID, message=message)
-    if item.wait is not None and (fault := waits.fault_of(item.wait, tx.now_us)) is not None:
-        return Result(attempt_id, Answer.INVALID, message=fault)
+    if item.wait is not None and (item.wait.until or 0) > tx.now_us + HORIZON_MS_MAX * US_PER_MS:
+        return Result(attempt_id, Answer.INVALID, message=f"wait.until must be at most {HORIZON_MS_MAX} ms ahead")
     ran = max(0, tx.now_us - (row.started_at or tx.now_us)) / US_PER_SECOND
     tx.after_commit(lambda: telemetry.RUN_SECONDS.observe(ran))
     ledger.end_attempt(attempt_id, ending.attempt_state, report_digest=digest, error=item.error_json())
@@ -370,7 +370,7 @@ def _ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
 
 def _apply(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool) -> None:
     """Moves a RUNNING task as its ending says. `item` is the worker's report, if there is one."""
-    error, error_code = (item.error_json(), item.error_code) if item else (None, None)
+    error, error_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
     # Orbit's own error may replace the worker's, which stays on the attempt.
     if ending.error_code and (error is None or ending.state is TaskState.FAILED or ending.error_code == STEP_UNKNOWN):
         error_code = ending.error_code

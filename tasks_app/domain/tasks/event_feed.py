@@ -15,7 +15,7 @@ from tasks_app import dialect, faults
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, EventHead
-from tasks_app.transactions import Query, Tx, reading, unit
+from tasks_app.transactions import Tx, reading, unit
 
 SEQUENCE_BATCH: Final = 1000  # events that get their position in one unit
 _ROUNDS_MAX: Final = 20  # batches that one read works through for a credential that may see few of the events
@@ -106,7 +106,13 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
-    tx.script([_place(positions[i : i + _STATEMENT_ROWS]) for i in range(0, len(positions), _STATEMENT_ROWS)])
+    updates = []
+    for first in range(0, len(positions), _STATEMENT_ROWS):
+        some = positions[first : first + _STATEMENT_ROWS]
+        case, params = dialect.case_by_id("event_id", some)
+        where = f"event_id IN ({dialect.placeholders(some)}) AND position IS NULL"
+        updates.append((f"UPDATE orbit_event SET position = {case} WHERE {where}", [*params, *dict(some)]))
+    tx.script(updates)  # an event that retention deleted meanwhile leaves a gap, which is harmless
     EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
     faults.point("event_feed.before_commit")
     return len(positions)
@@ -146,10 +152,3 @@ def in_order(events: Iterable[_Unplaced]) -> list[_Unplaced]:
     for event in sorted(by_time, key=lambda event: event.revision):
         by_task[event.task_id].append(event)
     return [by_task[event.task_id].popleft() for event in by_time]
-
-
-def _place(positions: Sequence[tuple[str, int]]) -> Query:
-    """An event that retention deleted meanwhile leaves a gap, which is harmless."""
-    case, params = dialect.case_by_id("event_id", positions)
-    where = f"event_id IN ({dialect.placeholders(positions)}) AND position IS NULL"
-    return f"UPDATE orbit_event SET position = {case} WHERE {where}", [*params, *dict(positions)]

@@ -62,9 +62,8 @@ def joined(before: Lines, more: Lines) -> Lines:
     start = whole.find(b"\n", len(whole) - LOG_BYTES_MAX - 1) + 1
     if start in (0, len(whole)):
         start = len(whole) - LOG_BYTES_MAX
-    return Lines(
-        before.attempt_id, whole[start:].decode(errors="ignore"), dropped + max(1, whole.count(b"\n", 0, start))
-    )
+    dropped += max(1, whole.count(b"\n", 0, start))
+    return Lines(before.attempt_id, whole[start:].decode(errors="ignore"), dropped)
 
 
 @dataclass(frozen=True, slots=True)

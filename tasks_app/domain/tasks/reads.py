@@ -18,7 +18,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SECONDS_MAX, LIST_STRETCH_ROWS
 from tasks_app.models import Handler, ResourceKey
 from tasks_app.retries import RetryPolicy
-from tasks_app.states import WAITING, TaskState
+from tasks_app.states import TaskState
 from tasks_app.transactions import Query, Tx, reading
 
 
@@ -55,10 +55,6 @@ class TaskView:
     result: str | None = None
     error: str | None = None
 
-    @property
-    def waits(self) -> bool:
-        return self.state in WAITING
-
 
 # In the order of the view.
 _COLUMNS: Final = (
@@ -69,8 +65,6 @@ _COLUMNS: Final = (
     " t.error"
 )
 _WHOLE: Final = _COLUMNS.format(payload="t.payload", result="t.result")
-_SUMMARY: Final = _COLUMNS.format(payload="NULL", result="NULL")
-_WITH_RESULT: Final = _COLUMNS.format(payload="NULL", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
     " LEFT JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref"
@@ -139,7 +133,7 @@ def page(
         if not found:
             return [], last
         where, params = _where([_among("t.task_id", found)])
-        columns = _WITH_RESULT if wanted.with_results else _SUMMARY
+        columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
         rows = tx.rows(f"SELECT {columns} FROM orbit_task t{_JOINS} WHERE {where} ORDER BY t.task_id DESC", params)
     return [_view(row) for row in rows], last
 

@@ -56,7 +56,7 @@ class Submission:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """What was promised at acceptance; the same for as long as the key lives."""
+    """The response to a submit. It stays the same for as long as the idempotency key is kept."""
 
     task_id: str
     queue_id: str
@@ -120,6 +120,8 @@ def _fitting(submissions: Sequence[Submission]) -> Sequence[Submission]:
 
 
 def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
+    """Runs the unit again after each lost race or missing reference, until every outcome is known."""
+
     def run(tx: Tx) -> list[Outcome]:
         return _accept_in(tx, principal, checked)
 
@@ -142,7 +144,11 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
         except Refused as refused:
             return list(refused.args[0])
         except _ReferencesMissing as missing:
-            _create_references(principal.namespace_id, *missing.args)
+            handlers, keys = missing.args
+            if handlers:
+                handler_refs(principal.namespace_id, handlers)
+            if rows := [(principal.namespace_id, key, 0) for key in keys]:
+                _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
         except IntegrityError as error:
             # Another request with the same key committed while this one waited: its receipt answers this one too.
             if not violated(error, "idempotency_key_unique"):
@@ -198,7 +204,7 @@ class _Queue(NamedTuple):
     def refusal(
         self, taken: int = 0, taken_of_application: int = 0
     ) -> errors.QueueFull | errors.ApplicationFull | None:
-        """Spares the writes where a limit is reached already; the guarded counters decide."""
+        """An early check that saves the writes; the guarded counters decide."""
         if self.max_unfinished is not None and self.unfinished + taken >= self.max_unfinished:
             return errors.QueueFull()
         limit = self.application_max_unfinished
@@ -450,14 +456,6 @@ def _cached_handlers(seen: _Seen, tasks: Sequence[TaskView]) -> dict[Handler, in
     if keys or len(found) < len(wanted):
         raise _ReferencesMissing(sorted(wanted - found.keys()), sorted(keys))
     return found
-
-
-def _create_references(namespace_id: str, handlers: Sequence[Handler], keys: Sequence[str]) -> None:
-    if handlers:
-        handler_refs(namespace_id, handlers)
-    if keys:
-        rows = [(namespace_id, key, 0) for key in keys]
-        _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
 
 
 def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: bool = False) -> dict[Handler, int]:

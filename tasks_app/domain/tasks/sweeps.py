@@ -27,7 +27,7 @@ from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, ResourceKey
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
-from tasks_app.transactions import Tx, reading, unit
+from tasks_app.transactions import Tx, database_now_us, reading, unit
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
@@ -201,9 +201,8 @@ _keys: SetAside[int] = SetAside("resource_key")
 def recheck_resource_keys() -> int:
     """Rechecks the keys of which a locked waiter had to be skipped. Returns how many."""
     skipped = _keys.resting()
-    with reading() as tx:
-        due = ResourceKey.objects.filter(recheck_at__lte=tx.now_us).order_by("recheck_at").values_list("pk", flat=True)
-    refs = [ref for ref in due[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
+    due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
+    refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
     for ref in refs:
         try:
             with short_patience():

@@ -18,14 +18,14 @@ from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Application, Child, Queue, Task, Wait
 from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
-from tasks_app.transactions import Tx, reading
+from tasks_app.transactions import Tx, database_now_us, reading
 
-AHEAD_MAX: Final = 1000  # how far it is counted
+AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
 HOLDERS_MAX: Final = 10
 
 
 class Reason(Enum):
-    """In the order in which they are looked for."""
+    """In the order in which they are checked."""
 
     WAITS = "WAITS"
     NOT_DUE = "NOT_DUE"
@@ -72,18 +72,14 @@ def know_workers_by(look_up: Callable[[str], Sequence[Worker]]) -> None:
 
 
 def why(task_id: str) -> Waiting | None:
-    """Why that task waits; None if it does not wait (any more). The caller has checked who asks."""
+    """Why that task waits; None if it does not wait (any more). The caller has checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")
     waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
     task = waiting.select_related(*related).defer("payload", "error").first()
     if task is None:
         return None
-    with reading() as tx:
-        return _first_gate(tx, task)
-
-
-def _first_gate(tx: Tx, task: Task) -> Waiting:
-    now = to_datetime(tx.now_us)
+    now_us = database_now_us()
+    now = to_datetime(now_us)
     if task.available_at > now:
         wait = getattr(task, "wait", None)
         if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
@@ -101,12 +97,13 @@ def _first_gate(tx: Tx, task: Task) -> Waiting:
         if task.steps >= Steps.RECORDED:
             detail["steps"] = "recorded"
         return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
-    if (found := _by_permits(tx, task)) is not None:
+    if (found := _by_permits(task, now_us)) is not None:
         return found
     if workers and not _has_free_slot(task, workers):
         capacity = sum(worker.capacity for worker in workers)
         return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
-    ahead = _ahead(tx, task)
+    with reading() as tx:
+        ahead = _ahead(tx, task)
     return Waiting(Reason.BEHIND_OTHERS, {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX})
 
 
@@ -127,7 +124,7 @@ def _waits_for(wait: Wait) -> dict[str, Any]:
     return detail
 
 
-def _by_permits(tx: Tx, task: Task) -> Waiting | None:
+def _by_permits(task: Task, now_us: int) -> Waiting | None:
     owners: Sequence[tuple[str, Application | Queue]] = [("application", task.application), ("queue", task.queue)]
     for reason, (_, owner) in zip((Reason.APPLICATION_LIMIT, Reason.QUEUE_LIMIT), owners, strict=True):
         if owner.max_running is not None and owner.running >= owner.max_running:
@@ -139,8 +136,8 @@ def _by_permits(tx: Tx, task: Task) -> Waiting | None:
         return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
     for scope, owner in owners:
         budget = budget_of(owner)
-        if budget is not None and budget.left(tx.now_us) < 1:
-            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": budget.next_at(tx.now_us)})
+        if budget is not None and budget.left(now_us) < 1:
+            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": budget.next_at(now_us)})
     return None
 
 

@@ -14,21 +14,14 @@ from tasks_app.attempt_items import Wait
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.hints import Hint, HintKind
-from tasks_app.instants import US_PER_MS, format_rfc3339
-from tasks_app.limits import HORIZON_MS_MAX, SIGNAL_PREFIX
+from tasks_app.instants import format_rfc3339
+from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.states import EventType, Lane, Steps, TaskState
 from tasks_app.transactions import Tx, insert_statement
 
 # `available_at` of a wait that nothing but the task's deadline ends: 9999-12-31.
 NEVER_AT: Final = 253_402_214_400_000_000
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
-
-
-def fault_of(wait: Wait, now_us: int) -> str | None:
-    """What is wrong with a wait at this moment."""
-    if wait.until is not None and wait.until > now_us + HORIZON_MS_MAX * US_PER_MS:
-        return f"wait.until must be at most {HORIZON_MS_MAX} ms ahead"
-    return None
 
 
 def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:

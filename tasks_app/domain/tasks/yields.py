@@ -51,7 +51,7 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
         # A reservation that goes back leaves its place in its own queue, which another task of that queue may take.
         if row.queue_id in room:
             room[row.queue_id] += 1
-    urgent = _seatable(tx, candidates, room)
+    urgent = _claimable_together(candidates, room)
     chosen = choose(present, urgent, min_delta=settings.ORBIT.yield_min_delta, free_urgent_slots=free_urgent_slots)
     ledger = Ledger(tx)
     for row in chosen:
@@ -92,14 +92,14 @@ def choose(
     return chosen
 
 
-def _seatable(tx: Tx, candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
-    """The priorities of those that could be reserved together.
+def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
+    """The priorities of the candidates that could all be reserved at once.
 
     Five tasks of a queue that may run one more, or of one resource key, make one reservation give way and not five.
     """
-    permits = resource_keys.wanted_permits(tx, [candidate.task_id for candidate in candidates])
+    permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
     free = dict(permits.values())
-    seated: list[int] = []
+    priorities: list[int] = []
     for candidate in candidates:
         resource_ref, _ = permits.get(candidate.task_id, (None, 0))
         if room[candidate.queue_id] < 1 or (resource_ref is not None and free[resource_ref] < 1):
@@ -107,5 +107,5 @@ def _seatable(tx: Tx, candidates: Sequence[Candidate], room: dict[str, int]) -> 
         room[candidate.queue_id] -= 1
         if resource_ref is not None:
             free[resource_ref] -= 1
-        seated.append(-candidate.tier)
-    return seated
+        priorities.append(-candidate.tier)
+    return priorities

@@ -103,9 +103,7 @@ def make_tenant(
         settings = NamespaceSettings(
             "test", Policy(policy), default_priority=default_priority, resource_limit=resource_limit
         )
-        namespace_id, _ = applications.ensure_namespace(
-            tx, application_id, f"namespace {number}", settings, actor=SYSTEM
-        )
+        namespace_id = applications.ensure_namespace(tx, application_id, f"namespace {number}", settings, actor=SYSTEM)
         first = queues.create_in(tx, namespace_id, queues.QueueSettings("main", **(queue or {})), actor=SYSTEM)
         issued = credentials.issue_credential(
             tx, namespace_id=namespace_id, actions=wanted[-1], queue_ids=None, expires_in_seconds=None, actor=SYSTEM

@@ -103,7 +103,7 @@ def _make_tenant(tenant: Tenant, ends_at: int) -> Iterator[Place]:
     def run(tx: Tx) -> tuple[str, str, str]:
         application_id, _ = ensure_application(tx, tenant.application, actor=ACTOR)
         settings = NamespaceSettings(environment=tenant.environment, policy=tenant.policy)
-        namespace_id, _ = ensure_namespace(tx, application_id, "main", settings, actor=ACTOR)
+        namespace_id = ensure_namespace(tx, application_id, "main", settings, actor=ACTOR)
         # Nobody ever sees this token: the credential is there to be looked at.
         issued = issue_credential(
             tx, namespace_id=namespace_id, actions=[Action.TASKS_SUBMIT.value, Action.TASKS_READ.value],

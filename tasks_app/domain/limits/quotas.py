@@ -88,22 +88,20 @@ class StartBudget:
         return now_us if missing <= 0 else now_us + -(-missing // self.starts)
 
 
-def start_rate_columns(rate: tuple[int, int] | None, budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """Columns for a start rate (starts, per_ms); `budget` is that of the rate in force.
+def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
+    """The columns for settings of a queue or an application. `budget` is that of its current start rate.
 
-    The first rate starts with a full bucket; another one keeps the starts that were left, so that changing it back and
-    forth refills nothing.
+    `start_rate` is (starts, per_ms) or None. The first rate starts with a full bucket; another one keeps the starts
+    that were left, so that changing it back and forth refills nothing.
     """
-    if rate is None:
-        return {"start_rate_starts": None, "start_rate_per_ms": None, "start_level": 0, "start_level_at": now_us}
-    starts, per_ms = rate
-    left = starts if budget is None else min(budget.left(now_us), starts)
-    return {
-        "start_rate_starts": starts,
-        "start_rate_per_ms": per_ms,
-        "start_level": left * per_ms * 1000,
-        "start_level_at": now_us,
-    }
+    columns = dict(settings)
+    if "start_rate" in columns:
+        starts, per_ms = columns.pop("start_rate") or (None, None)
+        level = 0
+        if starts is not None and per_ms is not None:
+            level = (starts if budget is None else min(budget.left(now_us), starts)) * per_ms * 1000
+        columns.update(start_rate_starts=starts, start_rate_per_ms=per_ms, start_level=level, start_level_at=now_us)
+    return columns
 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:

@@ -40,8 +40,6 @@ PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # then plans that came due meanwhile get their turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
-_MINUTE_MS: Final = 60_000
-_TRIGGER_FORM: Final = b"orbit trigger 1\n"
 _failing: SetAside[str] = SetAside("plan")
 
 
@@ -107,13 +105,14 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
 
 
 def _is_frequent(definition: str) -> bool:
-    """Avoids the full parser: this runs for every plan that is then skipped."""
-    return int(json.loads(definition)["schedule"].get("interval_ms") or _MINUTE_MS) < _MINUTE_MS
+    """Whether it fires more than once a minute. Avoids the full parser: it runs for every plan that is skipped."""
+    interval_ms = json.loads(definition)["schedule"].get("interval_ms")
+    return bool(interval_ms) and int(interval_ms) < 60_000
 
 
 def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[Any, ...]]]:
     """(now, rows): of the plans that are due and not `passed`, the first of each application, then the second, …"""
-    beside = f" AND p.plan_id NOT IN ({dialect.placeholders(sorted(passed))})" if passed else ""
+    beside = f" AND p.plan_id NOT IN ({dialect.placeholders(passed)})" if passed else ""
     with reading() as tx:
         now = tx.now_us
         rows = tx.rows(
@@ -267,7 +266,7 @@ def trigger(
         submission = Submission(
             key=key,
             request=definition.task,
-            digest=hashlib.sha256(_TRIGGER_FORM + plan_id.encode()).digest(),
+            digest=hashlib.sha256(b"orbit trigger 1\n" + plan_id.encode()).digest(),
             actor=actor,
             operation=Operation.PLAN_TRIGGER,
             action=Action.PLANS_MANAGE,

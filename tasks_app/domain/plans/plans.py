@@ -121,7 +121,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
         if plan.revision != revision:
             raise errors.RevisionConflict.about("revision", "the plan changed since then", current=str(plan.revision))
         if version != plan.active_version:
-            definition = _sound(_definition(plan_id, version))
+            definition = _readable(_definition(plan_id, version))
             caller.require_queue(definition.task.queue_id)
             changes = {
                 "active_version": version,
@@ -155,7 +155,9 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
             if not paused:
                 _require_room(plan.namespace_id)
                 # Intervals keep their even steps; what passed meanwhile is neither fired nor missed.
-                changes["next_fire_at"] = _next_fire_at(_sound(definition), tx.now_us, from_datetime(plan.activated_at))
+                changes["next_fire_at"] = _next_fire_at(
+                    _readable(definition), tx.now_us, from_datetime(plan.activated_at)
+                )
         elif note is not None and note != plan.note:
             changes = {"note": note}
         if changes:
@@ -236,7 +238,7 @@ def _read(raw: str) -> PlanDefinition | None:
         return None
 
 
-def _sound(definition: PlanDefinition | None) -> PlanDefinition:
+def _readable(definition: PlanDefinition | None) -> PlanDefinition:
     if definition is None:
         raise errors.FailedPrecondition(
             "the definition of this version cannot be read; make and activate another version"
@@ -339,7 +341,7 @@ def firings(
 def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinition]:
     """A plan with its active definition. Raises NotFound, PermissionDenied, FailedPrecondition."""
     plan, definition = _find(principal, plan_id)
-    return plan, _sound(definition)
+    return plan, _readable(definition)
 
 
 def unfinished_task(tx: Tx, plan_id: str) -> tuple[str, str] | None:

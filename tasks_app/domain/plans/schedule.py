@@ -23,7 +23,6 @@ from cronsim import CronSim, CronSimError
 from tasks_app import limits
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 
-CRON_FIELDS: Final = 5
 TIMES_PER_CALL_MAX: Final = 5_000  # fire times that one call of `due` works through
 
 assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
@@ -56,7 +55,17 @@ class Cron:
     timezone: str
 
     def __post_init__(self) -> None:
-        _check_expression(self.expression)
+        expression = self.expression
+        if len(expression) > limits.CRON_LENGTH_MAX:
+            raise BadSchedule(f"must be at most {limits.CRON_LENGTH_MAX} characters long")
+        if not (expression.isascii() and expression.isprintable()) or len(expression.split()) != 5:
+            raise BadSchedule("must have exactly five fields, separated by blanks")
+        try:
+            fires = next(iter(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC))), None)
+        except CronSimError as error:
+            raise BadSchedule(f"is not a cron expression: {error}") from None
+        if fires is None:
+            raise BadSchedule("names a time that never comes")
         _zone(self.timezone)
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
@@ -79,10 +88,10 @@ class Cron:
         """
         if not any(part.startswith("*") for part in self.expression.split()[:2]):
             return
-        turned = _turned_at(last, at, _zone(self.timezone))
-        if turned is None:
+        changed_at = _offset_changed_at(last, at, _zone(self.timezone))
+        if changed_at is None:
             return
-        for begin in (turned - US_PER_SECOND, turned):
+        for begin in (changed_at - US_PER_SECOND, changed_at):
             for skipped in self._moments_after(begin):
                 if skipped >= at:
                     break
@@ -106,7 +115,7 @@ class Interval:
         return itertools.count(anchor + step * max(1, (after - anchor) // step + 1), step)
 
 
-def _turned_at(earlier: int, later: int, zone: tzinfo) -> int | None:
+def _offset_changed_at(earlier: int, later: int, zone: tzinfo) -> int | None:
     """The second in between at which the zone's offset changed; None if it is the same at both ends."""
 
     def offset(at: int) -> timedelta:
@@ -174,19 +183,6 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
 def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) -> list[int]:
     """The next `count` fire times later than `after`, fewer where there are no more."""
     return list(itertools.islice(schedule.times_after(after, anchor=anchor), count))
-
-
-def _check_expression(expression: str) -> None:
-    if len(expression) > limits.CRON_LENGTH_MAX:
-        raise BadSchedule(f"must be at most {limits.CRON_LENGTH_MAX} characters long")
-    if not (expression.isascii() and expression.isprintable()) or len(expression.split()) != CRON_FIELDS:
-        raise BadSchedule("must have exactly five fields, separated by blanks")
-    try:
-        fires = next(iter(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC))), None)
-    except CronSimError as error:
-        raise BadSchedule(f"is not a cron expression: {error}") from None
-    if fires is None:
-        raise BadSchedule("names a time that never comes")
 
 
 @functools.cache

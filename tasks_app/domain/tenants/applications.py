@@ -11,7 +11,7 @@ from tasks_app import ids, limits
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.limits.quotas import StartBudget, start_rate_columns
+from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import from_datetime, to_datetime
@@ -65,15 +65,13 @@ def ensure_application(tx: Tx, name: str, *, actor: Actor) -> tuple[str, bool]:
     return application_id, True
 
 
-def ensure_namespace(
-    tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor
-) -> tuple[str, bool]:
-    """(namespace_id, whether it was created now). An existing one is left as it is: the caller compares its values."""
+def ensure_namespace(tx: Tx, application_id: str, name: str, settings: NamespaceSettings, *, actor: Actor) -> str:
+    """Returns its id. An existing one is left as it is: the caller compares its values."""
     require_name("namespace", name)
     require_name("environment", settings.environment)
     existing = Namespace.objects.select_for_update().filter(application_id=application_id, name=name).first()
     if existing is not None:
-        return existing.namespace_id, False
+        return existing.namespace_id
     namespace_id, created_at = ids.new_id(tx.now_us), to_datetime(tx.now_us)
     Namespace.objects.create(
         namespace_id=namespace_id, application_id=application_id, name=name, created_at=created_at, **asdict(settings)
@@ -81,7 +79,7 @@ def ensure_namespace(
     EventHead.objects.create(namespace_id=namespace_id, position=0)
     data = {"name": name, "policy": settings.policy.value}
     audit.write(tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id, data=data)
-    return namespace_id, True
+    return namespace_id
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
@@ -89,31 +87,28 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
 
     A limit below what is held stops new tasks and takes nothing away. Raises InvalidArgument for a number out of range.
     """
-    columns: dict[str, Any] = {name: quotas[name] for name in ("max_unfinished", "max_running") if name in quotas}
-    for name, value in columns.items():
-        require_range(name, value, 0, limits.QUOTA_MAX)
-    if "start_rate" in quotas:
-        rate = quotas["start_rate"]
-        if rate is not None:
-            require_range("start_rate.starts", rate[0], 1, limits.START_RATE_STARTS_MAX)
-            require_range("start_rate.per_ms", rate[1], 1, limits.START_RATE_PER_MS_MAX)
-        # Locked, so that no start is spent between this read and the change.
-        now = Application.objects.select_for_update().get(application_id=application_id)
-        columns |= start_rate_columns(rate, budget_of(now), tx.now_us)
-    if columns:
-        Application.objects.filter(application_id=application_id).update(**columns)
-        audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
-        # A lifted limit may let something run: claims that found nothing try again.
-        namespace_ids = Namespace.objects.filter(application_id=application_id).values_list("namespace_id", flat=True)
-        hints = [Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id) for namespace_id in namespace_ids]
-        tx.after_commit(lambda: publish(*hints))
+    if not quotas:
+        return
+    for name in ("max_unfinished", "max_running"):
+        require_range(name, quotas.get(name), 0, limits.QUOTA_MAX)
+    if (rate := quotas.get("start_rate")) is not None:
+        require_range("start_rate.starts", rate[0], 1, limits.START_RATE_STARTS_MAX)
+        require_range("start_rate.per_ms", rate[1], 1, limits.START_RATE_PER_MS_MAX)
+    rows = Application.objects.filter(application_id=application_id)
+    # Locked, so that no start is spent between this read and the change.
+    budget = budget_of(rows.select_for_update().get()) if "start_rate" in quotas else None
+    rows.update(**columns_of(quotas, budget, tx.now_us))
+    audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
+    # A lifted limit may let something run: claims that found nothing try again.
+    namespace_ids = Namespace.objects.filter(application_id=application_id).values_list("namespace_id", flat=True)
+    hints = [Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id) for namespace_id in namespace_ids]
+    tx.after_commit(lambda: publish(*hints))
 
 
 def budget_of(row: Application | Queue) -> StartBudget | None:
     """The start budget of an application or a queue; None where it has no start rate."""
-    return StartBudget.of(
-        row.start_rate_starts, row.start_rate_per_ms, row.start_level, from_datetime(row.start_level_at)
-    )
+    level_at = from_datetime(row.start_level_at)
+    return StartBudget.of(row.start_rate_starts, row.start_rate_per_ms, row.start_level, level_at)
 
 
 def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:

@@ -62,8 +62,11 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
     """
 
     def run(tx: Tx) -> dict[str, Any]:
-        application = _application(tx, order, actor)
-        namespace = _namespace(tx, order, application.application_id, actor)
+        application_id, is_new = applications.ensure_application(tx, order.application, actor=actor)
+        if is_new:
+            applications.set_application_quotas(tx, application_id, order.application_quotas, actor=actor)
+        application = Application.objects.get(application_id=application_id)
+        namespace = _namespace(tx, order, application_id, actor)
         differences = _differences("application", application, order.application_quotas)
         differences += _differences("namespace", namespace, order.namespace_settings)
         if order.superuser is not None and (difference := _superuser(tx, order.superuser, actor)):
@@ -86,13 +89,6 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
     return unit(run)
 
 
-def _application(tx: Tx, order: BootstrapOrder, actor: Actor) -> Application:
-    application_id, is_new = applications.ensure_application(tx, order.application, actor=actor)
-    if is_new:
-        applications.set_application_quotas(tx, application_id, order.application_quotas, actor=actor)
-    return Application.objects.get(application_id=application_id)
-
-
 def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor) -> Namespace:
     given = order.namespace_settings
     require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
@@ -102,7 +98,7 @@ def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor)
     lowest, highest = (0, 0) if policy is Policy.AGED else priority_range(policy)
     require_range("default_priority", given.get("default_priority"), lowest, highest)
     settings = NamespaceSettings(**{**given, "policy": policy})
-    namespace_id, _ = applications.ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
+    namespace_id = applications.ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
     return Namespace.objects.get(namespace_id=namespace_id)
 
 

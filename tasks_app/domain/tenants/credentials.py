@@ -277,17 +277,16 @@ def rotate_credential(
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")
     if isinstance(expires_in_seconds, Expiry):
-        new_ends_at = None if expires_in_seconds is Expiry.NEVER else _own_end(old)
+        new_ends_at = None if expires_in_seconds is Expiry.NEVER else _original_expiry(old)
     else:
         new_ends_at = _end_after(tx, expires_in_seconds)
     if new_ends_at is not None and new_ends_at <= tx.now_us:
         raise InvalidArgument.field("expires_in", "the credential has expired: say when the new one is to end")
-    queues = None if old.all_queues else list(old.queue_scope.values_list("queue_id", flat=True))
     issued = issue_credential(
         tx,
         namespace_id=old.namespace_id,
         actions=old.actions.split(),
-        queue_ids=queues,
+        queue_ids=None if old.all_queues else list(old.queue_scope.values_list("queue_id", flat=True)),
         expires_at=new_ends_at,
         actor=actor,
         name=old.name,
@@ -299,8 +298,8 @@ def rotate_credential(
     return issued
 
 
-def _own_end(credential: Credential) -> int | None:
-    """When a credential was to end before rotations cut it short: its last successor has that time."""
+def _original_expiry(credential: Credential) -> int | None:
+    """When a credential would have expired without rotations: its last successor has that time."""
     while credential.rotated_to is not None:
         credential = Credential.objects.get(credential_id=credential.rotated_to)
     return None if credential.expires_at is None else from_datetime(credential.expires_at)

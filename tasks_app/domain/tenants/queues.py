@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from django.db.models import F, QuerySet
+from django.db.models import F
 
 from tasks_app import ids, limits
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.limits.quotas import StartBudget, start_rate_columns
+from tasks_app.domain.limits.quotas import columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, PermissionDenied, RevisionConflict, first_or_not_found, require_length
@@ -72,7 +72,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
         name=settings.name,
         created_at=to_datetime(tx.now_us),
         updated_at=to_datetime(tx.now_us),
-        **_columns_of(values, None, tx.now_us),
+        **columns_of(values, None, tx.now_us),
     )
     data = {"name": settings.name, **values}
     audit.write(tx, actor, "queue.create", "queue", queue.pk, namespace_id=namespace_id, revision_after=1, data=data)
@@ -123,7 +123,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
 
 
 def _locked(tx: Tx, principal: Principal, queue_id: str) -> Queue:
-    return _find(Queue.objects.select_for_update(), authorize(tx, principal, Action.QUEUES_MANAGE), queue_id)
+    return get(authorize(tx, principal, Action.QUEUES_MANAGE), queue_id, lock=True)
 
 
 def _write(
@@ -132,7 +132,7 @@ def _write(
     if not changes:
         return queue
     before = {name: getattr(queue, name) for name in changes}
-    columns = _columns_of(changes, budget_of(queue), tx.now_us)
+    columns = columns_of(changes, budget_of(queue), tx.now_us)
     Queue.objects.filter(queue_id=queue.queue_id).update(
         **columns, revision=F("revision") + 1, updated_at=to_datetime(tx.now_us)
     )
@@ -146,14 +146,6 @@ def _write(
     tx.after_commit(lambda: publish(hint))
     queue.refresh_from_db()
     return queue
-
-
-def _columns_of(changes: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """Columns for settings; `budget` is that of the start rate in force."""
-    columns = {name: value for name, value in changes.items() if name != "start_rate"}
-    if "start_rate" in changes:
-        columns |= start_rate_columns(changes["start_rate"], budget, now_us)
-    return columns
 
 
 def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
@@ -178,24 +170,18 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
     return faults
 
 
-def get(principal: Principal, queue_id: str) -> Queue:
+def get(principal: Principal, queue_id: str, *, lock: bool = False) -> Queue:
     """Raises NotFound, PermissionDenied."""
-    return _find(Queue.objects.all(), principal, queue_id)
+    rows = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
+    queue = first_or_not_found(rows.select_for_update() if lock else rows, "no such queue", field="queue_id")
+    principal.require_queue(queue_id)
+    return queue
 
 
 def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[Queue], str | None]:
     """Up to `limit` queues in the credential's scope, oldest first, and the id to continue after (None at the end)."""
-    queues = Queue.objects.filter(namespace_id=principal.namespace_id).order_by("queue_id")
-    if after is not None:
-        queues = queues.filter(queue_id__gt=after)
+    queues = Queue.objects.filter(namespace_id=principal.namespace_id, queue_id__gt=after or "").order_by("queue_id")
     if principal.queue_scope is not None:
         queues = queues.filter(queue_id__in=principal.queue_scope)
     found = list(queues[: limit + 1])
     return found[:limit], found[limit - 1].queue_id if len(found) > limit else None
-
-
-def _find(queues: QuerySet[Queue], principal: Principal, queue_id: str) -> Queue:
-    rows = queues.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
-    queue = first_or_not_found(rows, "no such queue", field="queue_id")
-    principal.require_queue(queue_id)
-    return queue

@@ -21,7 +21,7 @@ NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cann
 
 
 class Answer(Enum):
-    """What became of one item, in the words of the worker protocol."""
+    """The status of one item, as named in the worker protocol."""
 
     STARTED = "STARTED"
     LEASE_LOST = "LEASE_LOST"  # expired, taken or yielded

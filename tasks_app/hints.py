@@ -1,6 +1,6 @@
 """Tells other parts of this process what was just committed. A hint saves waiting; it never authorises anything.
 
-The claim dispatcher clears empty answers by them, long polls look again. A lost hint costs at most a scan cycle.
+Hints wake the claim dispatcher and long polls. A lost hint costs at most a scan cycle.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _listeners: list[Listener] = []
 
 
 def subscribe(listener: Listener) -> Callable[[], None]:
-    """Calls `listener` with every later hint, in the publishing thread: it must only pass it on. Returns the undo."""
+    """Calls `listener` with each hint in the publisher's thread; it must not block. Call the result to unsubscribe."""
     _listeners.append(listener)
     return lambda: _listeners.remove(listener)
 

@@ -45,7 +45,7 @@ NEVER: Final = RetryPolicy(RetryMode.NEVER, max_attempts=1, initial_backoff_ms=0
 def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
     """How long to wait after the `attempt_n`th attempt (from 1): `initial × multiplier^(n−1)`, capped, then ± 20 %.
 
-    `random_unit` in [0, 1] places the jitter: 0 is −20 %, 0.5 none, 1 is +20 %.
+    `random_unit` in [0, 1] selects the jitter: 0 is −20 %, 0.5 none, 1 is +20 %.
     """
     if attempt_n < 1 or not 0 <= random_unit <= 1:
         raise ValueError("attempts count from 1 and the random unit lies in [0, 1]")

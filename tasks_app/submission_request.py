@@ -45,7 +45,7 @@ _DIGEST_FORM: Final = b"orbit submit 1\n"  # a change of the normal form would n
 
 @dataclass(frozen=True)
 class SubmitRequest:
-    """A task object as it was asked for. `None` means omitted; instants are microseconds, durations milliseconds.
+    """A parsed task object, not yet validated. `None` means omitted; instants are microseconds, durations milliseconds.
 
     `payload` is the JSON text exactly as sent. `path` is where the object stood in its document; `payload_digest` is
     the digest of the payload's canonical form (computed from `payload` where it was not given).
@@ -123,7 +123,7 @@ def check_idempotency_key(values: Sequence[str]) -> str:
 
 
 def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
-    """What is wrong with the request in a namespace of that policy, whatever the time; every fault in one refusal."""
+    """One error with all faults that the request has in a namespace of that policy, regardless of the time."""
     if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
         place, rule = child_path(request.path, "payload"), f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
         return PayloadTooLarge.about(place, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
@@ -147,7 +147,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
 
 
 def time_fault(request: SubmitRequest, now_us: int) -> InvalidArgument | None:
-    """What is wrong with the times of an otherwise sound request that would be accepted at `now_us`."""
+    """The error in the times of an otherwise valid request, if it were accepted at `now_us`."""
     faults = Faults(request.path)
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
         faults.add("available_at", "must be at most 31 days ahead")

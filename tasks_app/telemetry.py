@@ -17,7 +17,7 @@ from prometheus_client import Counter, Histogram
 logger = logging.getLogger("orbit")
 
 SAME_FAILURE_SECONDS = 30.0
-_told: dict[tuple[str, ...], float] = {}  # by place and kind of error: few of each
+_logged_at: dict[tuple[str, ...], float] = {}  # by place and kind of error: few of each
 _lock = threading.Lock()
 
 ACCEPTED = Counter("orbit_tasks_accepted_total", "Tasks accepted", ["deduplicated"])
@@ -58,10 +58,10 @@ def is_news(*failure: str) -> bool:
     """Whether to log this failure now. An outage may last for hours, so each is logged twice a minute at most."""
     now = time.monotonic()
     with _lock:
-        told_at = _told.get(failure)
-        if told_at is not None and now - told_at < SAME_FAILURE_SECONDS:
+        logged_at = _logged_at.get(failure)
+        if logged_at is not None and now - logged_at < SAME_FAILURE_SECONDS:
             return False
-        _told[failure] = now
+        _logged_at[failure] = now
     return True
 
 
@@ -80,7 +80,7 @@ def database_failed(what: str, error: BaseException) -> None:
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
-    """Once per outage, not once per try. Only a fault of ours needs its traceback."""
+    """Once per outage, not once per try. Database errors are logged without a traceback."""
     away = isinstance(error, Error)
     extra = {"loop": loop, "error": type(error).__name__, "detail": str(error)}
     logger.warning("periodic work fails and is tried again", extra=extra, exc_info=None if away else error)
@@ -128,20 +128,20 @@ def plan_fired(statuses: Mapping[str, int]) -> None:
 
 
 def counters_drifted(identity: str, *, unfinished: int, running: int) -> None:
-    """Of a queue or an application; once, by one node."""
+    """The counters of a queue or an application are wrong. Logged once, by one node."""
     facts = {"id": identity, "unfinished_off_by": unfinished, "running_off_by": running}
     logger.warning("counters are wrong: run manage.py orbit_check --repair", extra=facts)
 
 
 def set_aside(kind: str, error: BaseException, *, failures: int, pause_seconds: float, **names: Any) -> None:
-    """Maintenance could not do its work on one thing and goes on with the others."""
+    """Maintenance failed on one row and continues with the others."""
     SET_ASIDE.labels(kind=kind).inc()
     facts = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
     logger.error("something due could not be done; it is tried again", extra=facts, exc_info=error)
 
 
 def lateness_began(applications: Sequence[str], count: int, oldest_seconds: float) -> None:
-    """A task, a lease, a deadline or a plan is past its time and nothing happened; once, by one node."""
+    """A task, a lease, a deadline or a plan is past its time and nothing happened. Logged once, by one node."""
     facts = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
     logger.error("what is due does not happen", extra=facts)
 
@@ -152,7 +152,7 @@ def lateness_ended() -> None:
 
 def starvation(*, began: bool, **facts: Any) -> None:
     """The oldest due task of a priority has waited longer than `ORBIT_STARVATION_ALERT_MS`, or no longer does (then
-    `oldest_seconds` is what was last seen); once, by one node."""
+    `oldest_seconds` is what was last seen). Logged once, by one node."""
     if began:
         logger.warning("a priority starves", extra=facts)
     else:

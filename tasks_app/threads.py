@@ -67,7 +67,7 @@ class _Line:
         return free > 0 if self.key is None else may_take(held, free)
 
 
-# What a thread is to do next; None: nothing any more.
+# A thread's next unit; None tells it to exit.
 _Inbox: TypeAlias = "SimpleQueue[tuple[_Unit, _Line] | None]"
 
 
@@ -100,9 +100,9 @@ class BoundedPool:
         self._closed = False
 
     def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
-        """Have one thread do `work` for `key`. Raises PoolSaturated instead of queueing without a bound.
+        """Queues `work` for `key`. Raises PoolSaturated instead of queueing without a bound.
 
-        Cancelling the future takes a waiting unit back and gives its place to another.
+        Cancelling the future removes a waiting unit from the queue.
         """
         unit = _Unit(work, Future())
         with self._lock:
@@ -118,10 +118,9 @@ class BoundedPool:
         return unit.future
 
     async def run(self, work: Callable[[], T], *, key: Hashable = None) -> T:
-        """Await `work` done by one thread for `key`. Raises PoolSaturated, or what `work` raised.
+        """Runs `work` in a thread and awaits its result. Raises PoolSaturated, or what `work` raised.
 
-        Cancelling the await takes back a unit that waits; one that runs is not interrupted, it ends whole and its
-        result is dropped.
+        Cancelling removes a waiting unit; a running one is not interrupted, and its result is dropped.
         """
         return await asyncio.wrap_future(self.submit(work, key=key))
 
@@ -136,7 +135,7 @@ class BoundedPool:
             return PoolFigures(self.name, self.threads, self._running, self._waiting, self.waiting_max)
 
     def close(self, *, wait_seconds: float) -> bool:
-        """Take nothing more; let what was taken end. True if every thread left within `wait_seconds`."""
+        """Refuses new work and finishes the queued work. True if all threads ended within `wait_seconds`."""
         with self._lock:
             self._closed = True
             workers = list(self._workers)
@@ -177,7 +176,7 @@ class BoundedPool:
             self._free.pop().put(None)
 
     def _fill_threads(self) -> None:
-        """Give free threads to those whose turn it is. What waits afterwards waits for a thread or for its share."""
+        """Assigns waiting units to free threads, until none is free or every waiting key has its share."""
         while (line := self._whose_turn()) is not None:
             self._lines[line.key] = self._lines.pop(line.key)  # to the end
             unit = line.waiting.popleft()

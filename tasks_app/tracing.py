@@ -35,7 +35,7 @@ def request(method: str, traceparent: str | None) -> Iterator[Any]:
 
 
 def answered(span: Any, *, route: str, status: int, request_id: str) -> None:
-    """What became of the request; `route` is the pattern of its path, without ids."""
+    """Records the response; `route` is the pattern of its path, without ids."""
     if span is not None:
         span.update_name(f"orbit {route}")
         span.set_attributes({"http.route": route, "http.response.status_code": status, "orbit.request_id": request_id})

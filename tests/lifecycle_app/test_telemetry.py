@@ -16,7 +16,7 @@ from tasks_app import telemetry as news
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now = [1000.0]
     monkeypatch.setattr(news, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    monkeypatch.setattr(news, "_told", {})
+    monkeypatch.setattr(news, "_logged_at", {})
     return now
 
 

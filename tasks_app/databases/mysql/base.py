@@ -97,7 +97,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
         return self._call(self.cursor.executemany, query, args)
 
     def nextset(self) -> Any:
-        """The answer to the next statement of the packet; None behind the last one."""
+        """Advances to the result of the packet's next statement; None after the last one."""
         return self._call(self._nextset)
 
     def _nextset(self) -> Any:
@@ -131,8 +131,8 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
     SchemaEditorClass = DatabaseSchemaEditor
     _used_at = 0.0
     is_lost = False  # not to be used again, once the transaction in which that was found out has ended
-    _begin_pending = False  # a transaction of which the server has not heard
-    _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as the session was told, and for the next transaction
+    _begin_pending = False  # a transaction has begun, and has sent no statement yet
+    _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as set in the session; for the next transaction
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = MYSQL_LOCK_SECONDS
@@ -146,13 +146,13 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, usual=MYSQL_LOCK_SECONDS)
 
     def _set_autocommit(self, autocommit: bool) -> None:
-        """Nothing: the session is told with its next statement."""
+        """Deferred to the next statement; see `take_preamble`."""
 
     def _start_transaction_under_autocommit(self) -> None:
         self._begin_pending = True
 
     def take_preamble(self) -> list[str]:
-        """What the session must be told before its next statement; the caller sends it now."""
+        """Pending session settings, which the caller must send ahead of its statement."""
         ahead = []
         # The driver knows the server's flag from the last answer.
         if bool(self.connection.get_autocommit()) != self.autocommit:
@@ -176,7 +176,7 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
             super()._rollback()  # type: ignore[misc]
 
     def _never_began(self) -> bool:
-        """Whether the transaction that ends had no statement: the server never heard of it."""
+        """Whether the ending transaction had no statement, and so never reached the server."""
         pending, self._begin_pending = self._begin_pending, False
         return pending
 

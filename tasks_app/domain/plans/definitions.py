@@ -24,7 +24,7 @@ TASK_MEMBERS_UNKNOWN: Final = ("available_at", "parent_task_id", "parent_fencing
 
 @dataclass(frozen=True, slots=True)
 class PlanDefinition:
-    """A definition as it was asked for. `raw` is its JSON text exactly as sent; None means omitted."""
+    """A parsed definition, not yet validated. `raw` is its JSON text exactly as sent; None means omitted."""
 
     raw: str
     path: str

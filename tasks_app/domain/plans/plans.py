@@ -108,7 +108,7 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
-    """Lets a version fire from now on; its intervals count from now. The active one stays as it is.
+    """Activates a version; its intervals count from now. Does nothing if it is active already.
 
     Raises NotFound (plan or version), PermissionDenied, RevisionConflict.
     """

@@ -43,11 +43,11 @@ class _Line:
 
 
 _lock = threading.Lock()
-_lines: dict[str, _Line] = {}  # by credential, while there is anything
+_lines: dict[str, _Line] = {}  # by credential; removed when idle
 
 
 def accept_with_others(principal: Principal, submission: Submission) -> Accepted:
-    """What `accept` does, in one transaction with what else the credential submits at the moment."""
+    """Like `accept`, in one transaction with the credential's concurrent submits."""
     mine = _Request(submission)
     with _lock:
         line = _lines.setdefault(principal.credential_id, _Line())

@@ -35,7 +35,7 @@ _NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_unt
 
 
 class IllegalMove(Exception):
-    """A move outside the table of states: a fault of the calling code, never of a request."""
+    """A move outside the table of states: a bug in the caller, never an error in a request."""
 
 
 class StaleGuard(Exception):

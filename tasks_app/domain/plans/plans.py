@@ -21,7 +21,7 @@ from tasks_app.domain.plans.definitions import PlanDefinition, check_definition,
 from tasks_app.domain.plans.schedule import BadSchedule, Overlap, next_fire_times
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import first_or_not_found
+from tasks_app.errors import FailedPrecondition, PermissionDenied, first_or_not_found
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
@@ -155,9 +155,8 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
             if not paused:
                 _require_room(plan.namespace_id)
                 # Intervals keep their even steps; what passed meanwhile is neither fired nor missed.
-                changes["next_fire_at"] = _next_fire_at(
-                    _readable(definition), tx.now_us, from_datetime(plan.activated_at)
-                )
+                anchor = from_datetime(plan.activated_at)
+                changes["next_fire_at"] = _next_fire_at(_readable(definition), tx.now_us, anchor)
         elif note is not None and note != plan.note:
             changes = {"note": note}
         if changes:
@@ -179,7 +178,7 @@ def _require_room(namespace_id: str) -> None:
     most = Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False).count()
     if most is not None and count >= most:
-        raise errors.FailedPrecondition(
+        raise FailedPrecondition(
             f"the namespace has {count} plans that are not paused, and may have {most}; pause one, or have the operator"
             " raise max_plans",
             details=[{"field": "max_plans", "reason": "is reached", "maximum": most, "current": count}],
@@ -192,7 +191,7 @@ def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datet
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
         message = "the schedule of this version means nothing on this node"
-        raise errors.FailedPrecondition.about("definition.schedule", str(error), message) from None
+        raise FailedPrecondition.about("definition.schedule", str(error), message) from None
     return None if at is None else to_datetime(at)
 
 
@@ -219,9 +218,7 @@ def _find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Pl
     if definition is not None:
         principal.require_queue(definition.task.queue_id)
     elif principal.queue_scope is not None:
-        raise errors.PermissionDenied(
-            "the queue of the plan cannot be read, and the credential is for a list of queues"
-        )
+        raise PermissionDenied("the queue of the plan cannot be read, and the credential is for a list of queues")
     return plan, definition
 
 
@@ -240,9 +237,7 @@ def _read(raw: str) -> PlanDefinition | None:
 
 def _readable(definition: PlanDefinition | None) -> PlanDefinition:
     if definition is None:
-        raise errors.FailedPrecondition(
-            "the definition of this version cannot be read; make and activate another version"
-        )
+        raise FailedPrecondition("the definition of this version cannot be read; make and activate another version")
     return definition
 
 

@@ -32,7 +32,6 @@ class HeldAttempt:
     deadline_at: int | None = None
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None
-    order: int = 0  # of its claim: what was claimed last is given back first
     is_delivered: bool = True  # its offer was sent, or is being sent
     early_renewals: int = 0  # less those that came in time
     cancels_sent: frozenset[CancelReason] = frozenset()
@@ -62,7 +61,7 @@ class HeldAttempts:
     def __init__(self) -> None:
         self.running = 0
         self.urgent = 0  # those with a priority above 0
-        self._attempts: dict[str, HeldAttempt] = {}
+        self._attempts: dict[str, HeldAttempt] = {}  # in the order of their claims
         self._by_task: dict[str, str] = {}
         self._dues: list[tuple[int, int, str, Due]] = []  # a heap
         self._numbers = count(1)
@@ -85,9 +84,8 @@ class HeldAttempts:
         return self._attempts.get(self._by_task.get(task_id, ""))
 
     def add(self, attempt: HeldAttempt) -> None:
-        """One that is held already is replaced."""
+        """Replaces an attempt with the same id."""
         self.drop(attempt.attempt_id)
-        attempt.order = next(self._numbers)
         self._attempts[attempt.attempt_id] = attempt
         if attempt.task_id:
             self._by_task[attempt.task_id] = attempt.attempt_id
@@ -107,7 +105,7 @@ class HeldAttempts:
         return attempt
 
     def started(self, attempt: HeldAttempt, *, lease_until: int, started_at: int) -> None:
-        """It runs. `started_at` may be a little late, never early."""
+        """Marks the attempt as running. `started_at` may be a little late, never early."""
         self.extended(attempt, lease_until=lease_until)
         if not attempt.is_running:
             attempt.is_running = True
@@ -124,10 +122,7 @@ class HeldAttempts:
 
     def unstarted_newest_first(self) -> list[HeldAttempt]:
         """What can go back: reservations, and running attempts whose offer was never sent."""
-        unstarted = [
-            attempt for attempt in self._attempts.values() if not (attempt.is_running and attempt.is_delivered)
-        ]
-        return sorted(unstarted, key=lambda attempt: -attempt.order)
+        return [one for one in reversed(self._attempts.values()) if not (one.is_running and one.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, Due]]:
         """The attempts whose lease, deadline or time-out has passed, each once, with the reason to tell the worker."""

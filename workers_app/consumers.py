@@ -10,7 +10,7 @@ from channels.consumer import AsyncConsumer
 from django.conf import settings
 
 from tasks_app import handshakes, limits
-from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import Unauthenticated
 from tasks_app.states import Action
 from tasks_app.threads import PoolSaturated
@@ -46,7 +46,7 @@ class WorkerConsumer(AsyncConsumer):
         await send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # who is refused at once would be back at once
+            await asyncio.sleep(limits.REFUSAL_SECONDS)  # a client that is refused at once is back at once
         connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], outlet=self)
         try:
             if has_room:
@@ -72,7 +72,7 @@ class WorkerConsumer(AsyncConsumer):
         if not (token := handshakes.bearer_token(self.scope)):
             raise _Refused(REFUSED_TOKEN, "a bearer token is required")
         try:
-            principal = await self._hub.authenticate(token)
+            principal = await self._hub.watch_pool.run(lambda: authenticate(token), key=token)
         except Unauthenticated:
             raise _Refused(REFUSED_TOKEN, "the token is not valid") from None
         except (*AWAY, PoolSaturated):

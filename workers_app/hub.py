@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.domain.tenants.credentials import Principal, authenticate
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import process_now_us
 from tasks_app.overload import Use
@@ -145,12 +145,7 @@ class WorkersHub:
         closing.end(CloseCode.NODE_FULL, "the node is full and made room for another application; try another one")
         return True
 
-    async def authenticate(self, token: str) -> Principal:
-        """Who opens a handshake. Raises Unauthenticated, PoolSaturated, or an error of `transactions.AWAY`."""
-        return await self.watch_pool.run(lambda: authenticate(token), key=token)
-
     def connect(self, *, principal: Principal, address: str, outlet: Outlet) -> WorkerConnection:
-        """A handshake was accepted."""
         connection = WorkerConnection(
             connection_id=ids.new_id(process_now_us()), principal=principal, address=address, outlet=outlet, node=self
         )
@@ -206,7 +201,7 @@ class WorkersHub:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
     def _holders(self, hint: Hint) -> list[tuple[WorkerConnection, str]]:
-        """Who holds the attempt of a hint. Hints from other nodes name only the task, not session and attempt."""
+        """The connections that hold the hint's attempt. Hints from other nodes name only the task."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
             candidates = [] if connection is None else [connection]

@@ -63,7 +63,7 @@ class Yields:
             self._background.spawn(self._check_in_turn(connection))
 
     async def _check_in_turn(self, connection: WorkerConnection) -> None:
-        # After an error the next scan checks again. What yielded without our knowing ends by its lease here.
+        # After an error the next scan checks again. A reservation that yielded unnoticed ends by its lease.
         await logging_errors(self._make_room(connection), "yield")
         self._checking.remove(connection)
         if connection in self._check_again:
@@ -77,9 +77,8 @@ class Yields:
         held = [one.as_held(claimant.namespace_id) for one in reversed(unstarted)]
         slots = connection.free_urgent_slots
         limit = min(len(held), settings.ORBIT.claim_batch)
-        order = ClaimOrder(
-            claimant, claimant.queue_ids, limit, urgent_limit(slots, [one.priority for one in unstarted])
-        )
+        urgent = urgent_limit(slots, [one.priority for one in unstarted])
+        order = ClaimOrder(claimant, claimant.queue_ids, limit, urgent)
         yielded = await self._pool.run(
             lambda: yields.give_way(order, held, free_urgent_slots=slots), key=claimant.application_id
         )

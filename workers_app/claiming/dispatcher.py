@@ -86,7 +86,6 @@ class Dispatcher:
     # -- Connections
 
     def register(self, connection: Claiming, claimant: Claimant) -> None:
-        """A connection has been welcomed. It wants nothing yet."""
         self._connections[connection.connection_id] = connection, claimant
         self._scheduler.register(connection.connection_id, claimant)
 
@@ -106,7 +105,7 @@ class Dispatcher:
     # -- Hints
 
     def hint(self, hint: Hint) -> None:
-        """Something changed, here or on another node."""
+        """Clears the empty answers that a change, on this node or another, makes out of date."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:

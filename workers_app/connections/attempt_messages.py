@@ -8,25 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from django.conf import settings
 
-from tasks_app import overload
-from tasks_app.attempt_items import (
-    NO_TOKEN,
-    UNKNOWN_TASK,
-    Answer,
-    FinishItem,
-    Held,
-    Item,
-    RenewItem,
-    Result,
-    Starter,
-    StartItem,
-    StepItem,
-)
+from tasks_app import attempt_items, overload
+from tasks_app.attempt_items import Answer, FinishItem, Held, Item, RenewItem, Result, Starter, StartItem, StepItem
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
 from workers_app import telemetry
@@ -41,30 +29,21 @@ AnyItem = TypeVar("AnyItem", bound=Item)
 EARLY_RENEWALS_MAX = 5
 
 
+@dataclass(kw_only=True)
 class AttemptMessages:
     """Serves the attempt messages of one session. Each method returns one result per item, after the commit."""
 
-    def __init__(
-        self,
-        *,
-        held: HeldAttempts,
-        queues: CommitQueues,
-        clock: DatabaseClock,
-        principal: Principal,
-        starter: Starter,
-        connection_id: str,
-    ) -> None:
-        self.starter = starter
-        self._held = held
-        self._queues = queues
-        self._clock = clock
-        self._principal = principal
-        self._connection_id = connection_id
-        self._delayed_answers = 0
+    held: HeldAttempts
+    queues: CommitQueues
+    clock: DatabaseClock
+    principal: Principal
+    starter: Starter
+    connection_id: str
+    _delayed_answers: int = 0
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
         starts = [StartItem(item.held, self.starter) for item in items]
-        results = await self._commit(self._queues.start, starts, malformed=Answer.LEASE_LOST)
+        results = await self._commit(self.queues.start, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.STARTED and result.lease_until is not None:
                 self._started(item.held, result.lease_until)
@@ -73,18 +52,19 @@ class AttemptMessages:
         return results
 
     def _started(self, held: Held, lease_until: int) -> None:
-        attempt = self._held.get(held.attempt_id)
+        attempt = self.held.get(held.attempt_id)
         if attempt is None:
             # Another connection started it before, or it was revoked here while the start was under way and won.
-            attempt = HeldAttempt(held.attempt_id, UNKNOWN_TASK, held.fencing_token, "", 0, True, lease_until)
-            self._held.add(attempt)
-        self._held.started(attempt, lease_until=lease_until, started_at=self._clock.now_us())
+            task_id = attempt_items.UNKNOWN_TASK
+            attempt = HeldAttempt(held.attempt_id, task_id, held.fencing_token, "", 0, True, lease_until)
+            self.held.add(attempt)
+        self.held.started(attempt, lease_until=lease_until, started_at=self.clock.now_us())
         telemetry.attempt_started(self.starter.session_id, attempt.attempt_id, attempt.task_id)
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         for item in items:
-            item.with_event = self._principal.application_id not in overload.flooding
-        results = await self._commit(self._queues.renew, items)
+            item.with_event = self.principal.application_id not in overload.flooding
+        results = await self._commit(self.queues.renew, items)
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # more than any answer is delayed
         is_flood = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
@@ -93,11 +73,11 @@ class AttemptMessages:
                 continue
             if item.progress_fault is not None:
                 results[index] = replace(result, message=item.progress_fault)
-            if (attempt := self._held.get(item.attempt_id)) is not None:
+            if (attempt := self.held.get(item.attempt_id)) is not None:
                 is_early = result.lease_until - attempt.lease_until < early_us
                 attempt.early_renewals = max(0, attempt.early_renewals + (1 if is_early else -1))
                 is_flood |= attempt.early_renewals > EARLY_RENEWALS_MAX
-                self._held.extended(attempt, lease_until=result.lease_until)
+                self.held.extended(attempt, lease_until=result.lease_until)
         if is_flood:
             await self._delay_answer()
         return results
@@ -108,7 +88,7 @@ class AttemptMessages:
         Only one answer waits longer: many would take the connection's room for other messages. A worker counts its
         lease from when it asked, so two delays in a row must fit into one lease with time to spare.
         """
-        is_longer = self._principal.application_id in overload.flooding and not self._delayed_answers
+        is_longer = self.principal.application_id in overload.flooding and not self._delayed_answers
         self._delayed_answers += 1
         try:
             await asyncio.sleep(settings.ORBIT.lease_ms / 1000 / (4 if is_longer else 10))
@@ -116,7 +96,7 @@ class AttemptMessages:
             self._delayed_answers -= 1
 
     async def step(self, items: Sequence[StepItem]) -> list[Result]:
-        results = await self._commit(self._queues.step, items)
+        results = await self._commit(self.queues.step, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.held, running=True)
@@ -124,33 +104,33 @@ class AttemptMessages:
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
         for item in items:
-            if self._held.get(item.attempt_id) is not None:
-                item.connection_id = self._connection_id
-        results = await self._commit(self._queues.finish, items)
+            if self.held.get(item.attempt_id) is not None:
+                item.connection_id = self.connection_id
+        results = await self._commit(self.queues.finish, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
                 self._forget(item.held, running=True)
             elif result.state is not None:
-                attempt = self._held.drop(item.attempt_id)
-                task_id = UNKNOWN_TASK if attempt is None else attempt.task_id
+                attempt = self.held.drop(item.attempt_id)
+                task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
-        results = await self._commit(self._queues.release, items)
+        results = await self._commit(self.queues.release, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.RELEASED:
-                self._held.drop(item.attempt_id)
+                self.held.drop(item.attempt_id)
             else:
                 self._forget(item.held, running=False)
         return results
 
     async def give_back(self, attempts: Sequence[HeldAttempt]) -> list[str]:
         """Releases unstarted attempts without the worker asking for it. Returns the ids of those that went back."""
-        items = [Item(attempt.as_held(self._principal.namespace_id)) for attempt in attempts]
+        items = [Item(attempt.as_held(self.principal.namespace_id)) for attempt in attempts]
         for attempt in attempts:
             if attempt.is_running:
-                self._held.drop(attempt.attempt_id)  # at once: from here on its offer must not be sent
+                self.held.drop(attempt.attempt_id)  # at once: from here on its offer must not be sent
         return [result.attempt_id for result in await self.release(items) if result.answer is Answer.RELEASED]
 
     async def _commit(
@@ -160,10 +140,10 @@ class AttemptMessages:
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
         for item in valid:
-            item.held.namespace_id = self._principal.namespace_id
-            if (attempt := self._held.get(item.attempt_id)) is not None:
+            item.held.namespace_id = self.principal.namespace_id
+            if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.held.task_id = attempt.task_id
-        results = iter(await queue.run(valid, application_id=self._principal.application_id) if valid else ())
+        results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())
         return [refusal or next(results) for refusal in refusals]
 
     def _forget(self, held: Held, *, running: bool | None = None) -> None:
@@ -172,12 +152,12 @@ class AttemptMessages:
         A message with another token says nothing about the attempt that is held here. Neither does a message for a
         `running` attempt while it is only reserved, or the other way round: the right message may still come.
         """
-        if (attempt := self._held.find(held)) and running in (None, attempt.is_running):
-            self._held.drop(held.attempt_id)
+        if (attempt := self.held.find(held)) and running in (None, attempt.is_running):
+            self.held.drop(held.attempt_id)
 
 
 def _refusal(item: Item, malformed: Answer) -> Result | None:
-    if item.held.fencing_token == NO_TOKEN:
+    if item.held.fencing_token == attempt_items.NO_TOKEN:
         return Result(item.attempt_id, malformed)
     if item.fault is not None:
         return Result(item.attempt_id, Answer.INVALID, code=item.fault.code, message=item.fault.message)

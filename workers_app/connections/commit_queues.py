@@ -81,7 +81,9 @@ class CommitQueues:
         )
         self.step: CommitQueue[StepItem] = CommitQueue(_located(partial(steps.record, wait=False)), self.pool)
         self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool)
-        self.release: CommitQueue[Item] = CommitQueue(in_thread(_release), self.pool)
+        self.release: CommitQueue[Item] = CommitQueue(
+            in_thread(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool
+        )
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
         beside = self._claim_beside(Counter(item.connection_id for item in items))
@@ -116,12 +118,8 @@ def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     for item in items:
         if item.held.task_id == UNKNOWN_TASK:
             unknown[item.held.namespace_id].append(item.held)
-    for namespace_id, strangers in unknown.items():
-        tasks = attempts.locate(namespace_id, [held.attempt_id for held in strangers])
-        for held in strangers:
+    for namespace_id, missing in unknown.items():
+        tasks = attempts.locate(namespace_id, [held.attempt_id for held in missing])
+        for held in missing:
             held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
     return items
-
-
-def _release(items: Sequence[Item]) -> Sequence[Result]:
-    return attempts.release([item.held for item in items], wait=False)

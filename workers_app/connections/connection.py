@@ -59,12 +59,11 @@ class Node(Protocol):
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
         """Gives the session to `connection`, and closes the connection that had it before."""
 
-    def forget(self, connection: WorkerConnection) -> None:
-        """The connection is gone."""
+    def forget(self, connection: WorkerConnection) -> None: ...
 
 
 class WorkerConnection:
-    """`principal` is who opened the handshake."""
+    """One socket of a worker. `principal` is the credential of its handshake."""
 
     _attempts: AttemptMessages  # from `hello` on, like `claimant`
 
@@ -268,7 +267,11 @@ class WorkerConnection:
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
             case client_messages.Log():
-                await self._log(message.items)
+                # A worker may only write to the logs of attempts that this connection holds.
+                own = [item for item in message.items if self.held.find(item.held)]
+                if own and settings.ORBIT.retain_task_logs_days:
+                    lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
+                    await self._run(lambda: logs.append(lines))
                 return server_messages.logged(re=seq)
             case client_messages.Resize():
                 self.capacity = message.capacity
@@ -283,12 +286,6 @@ class WorkerConnection:
                 self._store_capacity()
                 return server_messages.draining(re=seq, running=self.held.running)
 
-    async def _log(self, items: Sequence[client_messages.LogItem]) -> None:
-        """A worker may only write to the logs of attempts that this connection holds."""
-        lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in items if self.held.find(item.held)]
-        if lines and settings.ORBIT.retain_task_logs_days:
-            await self._run(lambda: logs.append(lines))
-
     async def _shrink(self) -> None:
         """Revokes unstarted reservations beyond the capacity, newest first."""
         surplus = self.held.unstarted_newest_first()[: max(0, len(self.held) - self.capacity)]
@@ -296,7 +293,7 @@ class WorkerConnection:
             await self._revoke(attempt_id, RevokeReason.CAPACITY)
 
     def _store_capacity(self) -> None:
-        """Only operators read it, so nobody waits for it."""
+        """Stores it in the background: only operators read it."""
         session_id, capacity, draining = self._attempts.starter.session_id, self.capacity, self._is_draining
         self._background.spawn(
             self._run(lambda: sessions.announce(session_id, self.connection_id, capacity=capacity, draining=draining))

@@ -84,7 +84,7 @@ class WorkersHub:
         self._background = Background()
         self._watches = 0
         for pool in (self.claim_pool, self.watch_pool, self.commit_queues.pool, self.commit_queues.renewal_pool):
-            telemetry.POOLS.add(pool.figures)
+            telemetry.register_pool(pool)
 
     # -- A part of the node
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 
 import structlog
 from prometheus_client import Counter, Gauge
 
 from tasks_app.telemetry import database_failed
-from tasks_app.threads import PoolFigures, PoolSaturated
+from tasks_app.threads import BoundedPool, PoolSaturated
 from tasks_app.transactions import is_away
 from workers_app.protocol.server_messages import RevokeReason
 
@@ -24,10 +23,7 @@ OFFERS_UNDELIVERED = Counter("orbit_offers_undelivered_total", "Reservations who
 REVOKES = Counter("orbit_revokes_total", "Reservations revoked, by reason", ["reason"])
 CANCEL_NOTICES = Counter("orbit_cancel_notices_total", "Running attempts asked to stop, by reason", ["reason"])
 RUNNING = Gauge(
-    "orbit_node_attempts",
-    "Attempts held by connections of this node, by state",
-    ["state"],
-    multiprocess_mode="livesum",
+    "orbit_node_attempts", "Attempts held by connections of this node, by state", ["state"], multiprocess_mode="livesum"
 )
 CLAIM_REQUESTS = Gauge(
     "orbit_claim_requests", "Claim requests of this node, by standing", ["standing"], multiprocess_mode="livesum"
@@ -42,10 +38,7 @@ POOL_THREADS = Gauge("orbit_pool_threads", "Threads of a pool", ["pool"], multip
 POOL_RUNNING = Gauge("orbit_pool_running", "Units in the database now", ["pool"], multiprocess_mode="livesum")
 POOL_WAITING = Gauge("orbit_pool_waiting", "Units that wait for a thread", ["pool"], multiprocess_mode="livesum")
 POOL_SATURATION = Gauge(
-    "orbit_pool_saturation",
-    "0 idle, 1 every thread busy, 2 the queue full too",
-    ["pool"],
-    multiprocess_mode="livemax",
+    "orbit_pool_saturation", "0 idle, 1 every thread busy, 2 the queue full too", ["pool"], multiprocess_mode="livemax"
 )
 
 for _reason in RevokeReason:
@@ -92,23 +85,19 @@ def is_busy(error: BaseException) -> bool:
     return isinstance(error, PoolSaturated) or is_away(error)
 
 
-class Pools:
-    """The pools of this process, measured with every tick of the server."""
-
-    def __init__(self) -> None:
-        self._sources: list[Callable[[], PoolFigures]] = []
-
-    def add(self, source: Callable[[], PoolFigures]) -> None:
-        self._sources.append(source)
-        self.measure()
-
-    def measure(self) -> None:
-        for source in self._sources:
-            figures = source()
-            POOL_THREADS.labels(figures.name).set(figures.threads)
-            POOL_RUNNING.labels(figures.name).set(figures.running)
-            POOL_WAITING.labels(figures.name).set(figures.waiting)
-            POOL_SATURATION.labels(figures.name).set(figures.saturation)
+_pools: list[BoundedPool] = []
 
 
-POOLS = Pools()
+def register_pool(pool: BoundedPool) -> None:
+    _pools.append(pool)
+    measure_pools()
+
+
+def measure_pools() -> None:
+    """Called with every tick of the server."""
+    for pool in _pools:
+        figures = pool.figures()
+        POOL_THREADS.labels(figures.name).set(figures.threads)
+        POOL_RUNNING.labels(figures.name).set(figures.running)
+        POOL_WAITING.labels(figures.name).set(figures.waiting)
+        POOL_SATURATION.labels(figures.name).set(figures.saturation)

@@ -32,7 +32,7 @@ from orbit_project.stop_signals import on_stop_signal
 from tasks_app.overload import Use
 from tasks_app.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
-from workers_app.telemetry import POOLS
+from workers_app.telemetry import measure_pools, register_pool
 
 FLUSH_SECONDS = 0.5  # for the last close frames and refusals to leave
 POOL_CLOSE_SECONDS = 1.0
@@ -104,7 +104,7 @@ class Node:
             message_bytes_max=websocket_paths,
         )
         relay.subscribe(self._long_polls.hint)
-        self._server.each_tick.append(POOLS.measure)
+        self._server.each_tick.append(measure_pools)
         self._stop_wanted = asyncio.Event()
         self._must_hurry = False
 
@@ -177,7 +177,7 @@ class Node:
 
 def _pool(name: str, threads: int, *, billed_as: Use | None) -> BoundedPool:
     pool = BoundedPool(name, threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=billed_as)
-    POOLS.add(pool.figures)
+    register_pool(pool)
     return pool
 
 

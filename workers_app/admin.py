@@ -17,9 +17,8 @@ from tasks_app.domain.operations.operators import Operator
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED
 from workers_app.connected_workers import silent_workers, stranded
-from workers_app.lost_leases import STARTS_LOOKED_AT, lost_leases
 from workers_app.models import WorkerSession
-from workers_app.operators import Right, drain_session
+from workers_app.operators import STARTS_LOOKED_AT, Right, drain_session, lost_leases
 
 HELD_SHOWN_MAX = 200
 
@@ -46,7 +45,7 @@ credentials.know_users_by(_workers_with)
 
 
 class SilentSessionFilter(filters.SilentFilter):
-    """As the start page counts them."""
+    """The sessions that the start page counts as silent."""
 
     def silent(self, queryset: Any, before: Any) -> Any:
         return queryset.filter(connection_id__isnull=False, seen_at__lt=before)
@@ -77,11 +76,7 @@ class SessionList(KeysetChangeList):
 
 def _drain(operator: Operator, session: WorkerSession, form: dict[str, Any]) -> Outcome:
     is_new = drain_session(
-        operator,
-        session.namespace_id,
-        session.session_id,
-        connection_id=session.connection_id,
-        reason=form["reason"],
+        operator, session.namespace_id, session.session_id, connection_id=session.connection_id, reason=form["reason"]
     )
     return Outcome(_("The worker is told to drain.") if is_new else _("It was told to drain before."))
 

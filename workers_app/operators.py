@@ -1,20 +1,20 @@
-"""Lets operators drain a worker session from the admin site.
-
-As in `tasks_app.domain.operations.operators`: the operation checks its own right and leaves an audit entry with the
-user's name.
-"""
+"""Drains worker sessions and counts their lost leases, for operators on the admin site."""
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from enum import Enum
 
+from tasks_app import dialect
 from tasks_app.domain import audit
 from tasks_app.domain.operations.operators import Operator, given_reason, require_own_namespace
 from tasks_app.errors import NotFound, RevisionConflict
-from tasks_app.transactions import Tx, unit
+from tasks_app.states import AttemptState
+from tasks_app.transactions import Tx, reading, unit
 from workers_app.models import WorkerSession
 
 ABSENT = "no such worker session"
+STARTS_LOOKED_AT = 10_000
 
 
 class Right(Enum):
@@ -35,9 +35,7 @@ def drain_session(
     require_own_namespace(operator, namespace_id, ABSENT)
 
     def run(tx: Tx) -> bool:
-        session = (
-            WorkerSession.objects.select_for_update().filter(session_id=session_id, namespace_id=namespace_id).first()
-        )
+        session = WorkerSession.objects.select_for_update().filter(pk=session_id, namespace_id=namespace_id).first()
         if session is None:
             raise NotFound(ABSENT)
         if session.connection_id is None or session.connection_id != connection_id:
@@ -53,3 +51,22 @@ def drain_session(
         return True
 
     return unit(run, on_unknown=lambda: unit(run))
+
+
+def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
+    """Attempts of each session that ended by a lost lease; sessions without one are left out.
+
+    No index leads from a session to its attempts, and every start would pay for one. The newest `STARTS_LOOKED_AT`
+    starts of all workers are searched instead, so only recent losses are counted.
+    """
+    if not session_ids:
+        return {}
+    wanted = sorted(session_ids)
+    with reading() as tx:
+        rows = tx.rows(
+            "SELECT session_id, COUNT(*) FROM (SELECT session_id, state FROM orbit_attempt"  # noqa: S608
+            f" ORDER BY attempt_id DESC LIMIT {STARTS_LOOKED_AT}) newest"
+            f" WHERE state = %s AND session_id IN ({dialect.placeholders(wanted)}) GROUP BY session_id",
+            [AttemptState.LOST.value, *wanted],
+        )
+    return {session_id: int(count) for session_id, count in rows}

@@ -15,19 +15,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from tasks_app import limits
-from tasks_app.attempt_items import (
-    NO_TOKEN,
-    UNKNOWN_TASK,
-    ErrorReport,
-    FinishItem,
-    Held,
-    Item,
-    RenewItem,
-    StepEvent,
-    StepItem,
-    Wait,
-)
+from tasks_app import attempt_items, limits
+from tasks_app.attempt_items import NO_TOKEN, UNKNOWN_TASK, ErrorReport, FinishItem, Held, Item, RenewItem, StepItem
 from tasks_app.endings import Report
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge, require_range
 from tasks_app.ids import is_id
@@ -307,7 +296,7 @@ def _renew_item(node: Node) -> RenewItem:
 
 
 def _log_item(node: Node) -> LogItem:
-    """Too much text is no fault: the end of it is kept."""
+    """Text that is too long is accepted: the log keeps its end."""
     fields = read_object(node, required=(*_HELD, "text"), optional=("dropped",))
     held, dropped = _held(fields), _integer(fields, "dropped", 0, LOG_LINES_DROPPED_MAX)
     text = _text(fields.required_node("text")).replace("\0", "\ufffd")
@@ -317,12 +306,12 @@ def _log_item(node: Node) -> LogItem:
 def _step_item(node: Node) -> StepItem:
     fields = read_object(node, required=(*_HELD, "name", "event"), optional=("result",))
     held, name = _held(fields), _text(fields.required_node("name"))
-    item = StepItem(held, name, _choice(fields, "event", StepEvent.__members__), _raw(fields, "result"))
+    item = StepItem(held, name, _choice(fields, "event", attempt_items.StepEvent.__members__), _raw(fields, "result"))
     if reason := printable_fault(name, length_max=limits.NAME_LENGTH_MAX):
         item.fault = InvalidArgument.field("name", reason)
     elif name.startswith(limits.SIGNAL_PREFIX):
         item.fault = InvalidArgument.field("name", f"must not begin with {limits.SIGNAL_PREFIX}")
-    elif item.result is not None and item.event is not StepEvent.DONE:
+    elif item.result is not None and item.event is not attempt_items.StepEvent.DONE:
         item.fault = InvalidArgument.field("result", f"does not go with event {item.event.value}")
     return item
 
@@ -344,7 +333,7 @@ def _finish_item(node: Node) -> FinishItem:
     return item
 
 
-def _wait(wait: Fields) -> tuple[Wait | None, OrbitError | None]:
+def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     if not wait.names():
         return None, InvalidArgument.field("wait", "must name what is waited for")
     until, signals = wait.instant("until"), wait.node_of("signals")
@@ -359,7 +348,7 @@ def _wait(wait: Fields) -> tuple[Wait | None, OrbitError | None]:
     children = wait.boolean("children")
     if children is False:
         return None, InvalidArgument.field("wait.children", "must be true")
-    return Wait(until, names, children is True), None
+    return attempt_items.Wait(until, names, children is True), None
 
 
 def _combination_fault(outcome: Report, fields: Fields) -> OrbitError | None:

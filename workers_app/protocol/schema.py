@@ -3,9 +3,8 @@
 `worker_schema()` is what `/v1/worker-schema.json` serves, `worker_asyncapi()` what `/v1/worker-asyncapi.json` serves.
 Both are made from the limits and enums that the codec uses; the tests validate every message of the suite against them.
 
-The schema of a client message says what is right. Where an item breaks a length, a size or a combination, the message
-still reaches its items and that item alone is refused; everything else that does not validate ends the connection with
-4400.
+An item that breaks a limit on length or size, or combines members wrongly, is refused alone. Any other client message
+that does not validate ends the connection with 4400.
 """
 
 from __future__ import annotations
@@ -24,8 +23,6 @@ from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL
 from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
-SCHEMA_URI: Final = "https://json-schema.org/draft/2020-12/schema"
-SCHEMA_ID: Final = "urn:orbit:worker:v1"
 CHANNEL_ADDRESS: Final = "/v1/workers/connect"
 
 # Each message of a worker and its answer. `drained` comes later and carries no `re`.
@@ -48,8 +45,8 @@ SERVER_MESSAGES: Final = (*ANSWERS.values(), *UNASKED)
 def worker_schema() -> Schema:
     """The JSON Schema of every message, both directions; one message is one of `$defs`."""
     return {
-        "$schema": SCHEMA_URI,
-        "$id": SCHEMA_ID,
+        "$schema": "https://json-schema.org/draft/2020-12/schema",
+        "$id": "urn:orbit:worker:v1",
         "title": "orbit.worker.v1",
         "description": (
             f"Messages of the WebSocket subprotocol orbit.worker.v1 at {CHANNEL_ADDRESS}: text frames of one JSON "
@@ -134,6 +131,8 @@ def _client_messages() -> dict[str, Schema]:
     held = _items(ref("held_item"))
     flag = {"type": "boolean", "default": False}
     progress = exact_object({"percent": integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
+    text = {"type": "string", "description": "Whole lines. Of an attempt, the newest 64 KiB are kept."}
+    dropped = integer(0, LOG_LINES_DROPPED_MAX, default=0, description="Lines left out before them.")
     handler = exact_object({"handler": ref("name"), "handler_version": ref("name")})
     hello = exact_object(
         {
@@ -169,7 +168,7 @@ def _client_messages() -> dict[str, Schema]:
         "drain": _asked("drain"),
         "start": _asked("start", {"items": held}),
         "release": _asked("release", {"items": held}),
-        "log": _asked("log", {"items": _items(_log_item())}),
+        "log": _asked("log", {"items": _items(_attempt({"text": text}, {"dropped": dropped}))}),
         "renew": _asked("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
         "step": _asked("step", {"items": _items({"oneOf": _step_items()})}),
         "finish": _asked("finish", {"items": _items({"oneOf": _finish_items()})}),
@@ -178,12 +177,6 @@ def _client_messages() -> dict[str, Schema]:
 
 def _attempt(required: Schema | None = None, optional: Schema | None = None) -> Schema:
     return exact_object({"attempt_id": ref("id"), "fencing_token": ref("decimal"), **(required or {})}, optional)
-
-
-def _log_item() -> Schema:
-    text = {"type": "string", "description": "Whole lines. Of an attempt, the newest 64 KiB are kept."}
-    dropped = integer(0, LOG_LINES_DROPPED_MAX, default=0, description="Lines left out before them.")
-    return _attempt({"text": text}, {"dropped": dropped})
 
 
 def _step_items() -> list[Schema]:

@@ -177,7 +177,7 @@ def cancel(*, attempt_id: str, reason: CancelReason) -> str:
 
 
 def drain() -> str:
-    """The node shuts down: the worker finishes or releases its attempts and reconnects elsewhere."""
+    """Asks the worker to finish or release its attempts and to reconnect elsewhere."""
     return _text({"type": "drain"})
 
 

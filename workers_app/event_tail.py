@@ -1,6 +1,6 @@
 """Reads what other nodes committed, every 100 ms, and passes it on as hints.
 
-A hint never authorises anything, so this read may be cheap and a little blind: an event whose transaction commits after
+A hint never authorises anything, so this read may be cheap and incomplete: an event whose transaction commits after
 younger ones were read may be missed, which costs a scan cycle at most. Events of this process's own commits had their
 hints already; they are recognised by task and state. The task alone would not do: a task accepted here often ends on
 another node a moment later, and a worker here may wait for its permit.
@@ -45,7 +45,7 @@ class EventTail:
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def own(self, hint: Hint) -> None:
-        """A commit of this process touched a task."""
+        """Remembers a commit of this process, so that its event is not passed on a second time."""
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
         if hint.task_id and hint.kind in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
             now = self._own[hint.task_id, state] = time.monotonic()

@@ -36,4 +36,4 @@ def counting() -> Loop:
 
 
 def _observe() -> None:
-    observation.observe_if_due()
+    observation.observe_if_due()  # its True does not mean that there is more to do

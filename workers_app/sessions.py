@@ -99,7 +99,7 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
     known = set(queues.values_list("pk", flat=True))
     for queue_id in queue_ids:
         if queue_id not in known:
-            raise NotFound("no such queue")  # the same words for a queue of another namespace
+            raise NotFound("no such queue")  # the same error for a queue of another namespace
         principal.require_queue(queue_id)
 
 
@@ -115,8 +115,6 @@ def _held_by(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """One connection as its node knows it."""
-
     connection_id: str
     credential_id: str
     claimant: Claimant
@@ -124,8 +122,6 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class WatchReport:
-    """What a node must act on."""
-
     now_us: int
     taken_over: frozenset[str]  # connections that no longer own their session
     unauthorised: frozenset[str]  # connections whose credential was revoked, expired or narrowed

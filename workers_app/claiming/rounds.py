@@ -108,7 +108,7 @@ class Line:
 
 @dataclass(eq=False, slots=True)
 class Queue:
-    """What takes turns inside an application."""
+    """A queue, or the queue set of a STRICT session. Queues take turns inside their application."""
 
     key: QueueKey
     application: Application
@@ -121,7 +121,7 @@ class Queue:
 
 @dataclass(eq=False, slots=True)
 class Application:
-    """Who is served in rounds."""
+    """An application with connections. Applications are served in rounds."""
 
     name: str
     round: int
@@ -178,7 +178,7 @@ class Turns:
         return application.queues[key]
 
     def first(self, running_attempts: Mapping[str, int]) -> tuple[Line, Connection]:
-        """Whose turn it is. There must be somebody (`any_open`)."""
+        """The line and connection whose turn it is. Requires `any_open`."""
         application = min(
             self._open, key=lambda each: (each.round, running_attempts.get(each.name, 0), each.last_served)
         )
@@ -187,7 +187,7 @@ class Turns:
         return line, connection
 
     def take(self, line: Line) -> None:
-        """The first one takes its turn; the caller takes the connection out of its lines."""
+        """Uses up the turn that `first` returned. The caller takes the connection out of its lines."""
         application = line.queue.application
         application.take_turn()
         self._round = application.round
@@ -197,13 +197,13 @@ class Turns:
         self.refresh_application(application)
 
     def ended(self, application: Application) -> None:
-        """Its claim has ended."""
+        """The application's claim has ended."""
         application.running = False
         self.refresh_application(application)
         self.drop_if_unused(application)
 
     def refresh(self, lines: Iterable[Line]) -> None:
-        """Bring turns up to date with what these lines can serve now."""
+        """Opens or closes these lines, their queues and their applications, by what they can serve now."""
         for line in lines:
             queue, application = line.queue, line.queue.application
             opens = line.first() is not None

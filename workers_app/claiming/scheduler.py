@@ -29,22 +29,17 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import count
-from types import MappingProxyType
-from typing import Final
 
 from tasks_app.attempt_items import Claimant
 from tasks_app.limits import EMPTY_ANSWERS_MAX
 from tasks_app.states import Policy
 from workers_app.claiming.rounds import Application, Connection, Line, LineKey, Pacing, Standing, Turns
 
-_NOBODY_RUNS: Final[Mapping[str, int]] = MappingProxyType({})
 _Scope = tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
 class SchedulerLimits:
-    """The scheduler's bounds."""
-
     claims_at_once: int = 4
     requests_max: int = 128  # waiting and running together
     claims_per_cycle: int = 4  # of one connection
@@ -155,7 +150,7 @@ class ClaimScheduler:
 
     # -- Claims
 
-    def next(self, now: float, running_attempts: Mapping[str, int] = _NOBODY_RUNS) -> list[ClaimTurn]:
+    def next(self, now: float, running_attempts: Mapping[str, int] | None = None) -> list[ClaimTurn]:
         """The claims to be run now, in order; each is to be reported by `finished`, whatever becomes of it.
 
         `running_attempts` by application decides where turns coincide.
@@ -167,7 +162,7 @@ class ClaimScheduler:
         return turns
 
     def next_of(
-        self, connection_id: Hashable, capacity: int, now: float, running_attempts: Mapping[str, int] = _NOBODY_RUNS
+        self, connection_id: Hashable, capacity: int, now: float, running_attempts: Mapping[str, int] | None = None
     ) -> ClaimTurn | None:
         """The next claim, if it is this connection's once it can take `capacity` tasks: slots that get free in the very
         transaction that claims for them. None: it is not, and nothing has changed.
@@ -183,11 +178,11 @@ class ClaimScheduler:
         self.request(connection_id, before, now, urgent_capacity=connection.urgent_capacity)
         return None
 
-    def _first(self, running_attempts: Mapping[str, int]) -> tuple[Line, Connection] | None:
-        """Whose claim may be run now."""
+    def _first(self, running_attempts: Mapping[str, int] | None) -> tuple[Line, Connection] | None:
+        """The line and connection of the next claim, if one may run now."""
         if not self._turns.any_open or len(self._running) >= self.limits.claims_at_once:
             return None
-        return self._turns.first(running_attempts)
+        return self._turns.first(running_attempts or {})
 
     def finished(self, turn: ClaimTurn, claimed: int | None, now: float, *, dry: bool = False) -> None:
         """The claim has ended: `claimed` tasks were reserved; None if it failed or was not run.

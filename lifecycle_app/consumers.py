@@ -17,7 +17,7 @@ from tasks_app.errors import PermissionDenied, Unauthenticated
 from tasks_app.threads import PoolSaturated
 from tasks_app.transactions import AWAY
 
-CLOSE_LEFT = 1000
+CLOSE_NORMAL = 1000
 _REASON_BYTES_MAX = 123
 
 
@@ -32,19 +32,15 @@ class WebSocketTransport:
         # A peer that does not read is cut by the server's own limits (4 MiB or 5 s unsent).
         await self._send({"type": "websocket.send", "bytes": data})
 
-    async def close(self, reason: CloseReason | None, detail: str) -> None:
+    async def close(self, reason: CloseReason | None, detail: str = "") -> None:
         if not self.is_closed:
             self.is_closed = True
-            code = CLOSE_LEFT if reason is None else reason.value
+            code = CLOSE_NORMAL if reason is None else reason.value
             await self._send({"type": "websocket.close", "code": code, "reason": detail[:_REASON_BYTES_MAX]})
 
 
 class _Refused(Exception):
-    """The handshake is refused; before the accept a close code becomes a status."""
-
-    def __init__(self, reason: CloseReason, detail: str = "") -> None:
-        super().__init__(detail)
-        self.reason = reason
+    """The handshake is refused. The arguments are those of `close`; before the accept a close code becomes a status."""
 
 
 async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) -> None:
@@ -61,7 +57,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
             await asyncio.sleep(limits.REFUSAL_SECONDS)  # a client that is refused at once is back at once
             raise _Refused(CloseReason.TRY_LATER, TOO_MANY)
     except _Refused as refused:
-        await transport.close(refused.reason, str(refused))
+        await transport.close(*refused.args)
         return
 
     async def serve() -> None:

@@ -31,13 +31,13 @@ _owner: Owner | None = None
 
 
 def set_owner(owner: Owner) -> None:
-    """This process is that node from now on; the caller keeps its heartbeat."""
+    """Sets the identity of this process. The caller keeps its heartbeat."""
     global _owner
     _owner = owner
 
 
 def current_owner() -> Owner:
-    """Who makes calls in this process. Under a server that composed no node, a heartbeat begins with the first call."""
+    """The identity of this process. Under a plain WSGI server the first call makes one and starts its heartbeat."""
     global _owner
     with _lock:
         if _owner is None:

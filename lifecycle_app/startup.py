@@ -22,7 +22,7 @@ class Step(IntEnum):
 
 
 class StartOrder:
-    """Where one process stands. Every step asks this object, so that none can be taken early."""
+    """How far the start of a process has got. Every step goes through it, so that none can be taken early."""
 
     def __init__(self) -> None:
         self._step = Step.NEW
@@ -53,7 +53,7 @@ class StartOrder:
         return self.may_connect and self.is_recovered
 
     def problem(self) -> str | None:
-        """For `/readyz`: what is not as it should be, in one sentence."""
+        """Why the process is not ready, for `/readyz`."""
         if self.is_recovered:
             return None
         if self._recovery_error is None:

@@ -39,10 +39,6 @@ def node_name(intent: OperationIntent) -> str:
     return "–" if intent.task is None or intent.task.storage_node is None else intent.task.storage_node.name
 
 
-def _seen(intent: OperationIntent) -> str:
-    return f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}"
-
-
 def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> Verb:
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
@@ -66,7 +62,7 @@ def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous:
         run=run,
         form=type("DecisionForm", (DecisionForm,), {"decision": decision, "check": check}),
         fits=lambda intent: decision in DECISIONS[IntentState(intent.state)],
-        seen=_seen,
+        seen=lambda intent: f"{IntentState(intent.state).label} · {node_name(intent)} · {intent.operation_id}",
         is_dangerous=is_dangerous,
     )
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from lifecycle_app.admin.pages import status_shown
@@ -24,7 +23,7 @@ _KINDS: dict[str, Words] = {
     Kind.REPORT: _("a storage node reported"),
     Kind.NODE_ERROR: _("a storage node failed"),
 }
-# In the order in which they are shown; what is not named here is shown behind, under its own name.
+# In the order in which they are shown; other facts follow under their own names.
 _FACTS: dict[str, Words] = {
     "request": _("Request"),
     "result": _("What it means"),
@@ -67,17 +66,14 @@ class Line(NamedTuple):
 def line(entry: Entry) -> Line:
     kind: str = entry["kind"]
     facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry]
-    if "status" in entry:
-        facts.insert(1 if "request" in entry else 0, _status(kind, entry["status"]))
+    place = 1 if "request" in entry else 0
+    if "status" in entry and kind == Kind.REPORT:
+        facts.insert(place, (_("Reported status"), status_shown(SHOWN[NodeStatus(entry["status"])])))
+    elif "status" in entry:
+        facts.insert(place, (_("HTTP status"), str(entry["status"])))
     facts += [(name, str(value)) for name, value in entry.items() if name not in (*_FACTS, "kind", "at", "status")]
     at = to_datetime(parse_rfc3339(entry["at"]))
     return Line(f"{at:%Y-%m-%d %H:%M:%S}", _KINDS.get(kind, kind), facts)
-
-
-def _status(kind: str, value: int) -> tuple[Words, Words]:
-    if kind == Kind.REPORT:
-        return gettext("Reported status"), status_shown(SHOWN[NodeStatus(value)])
-    return gettext("HTTP status"), str(value)
 
 
 def _value(name: str, value: Any) -> Words:

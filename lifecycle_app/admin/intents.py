@@ -61,7 +61,7 @@ class NodeFilter(admin.SimpleListFilter):
     parameter_name = "node"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Only the one that was asked for; there may be many."""
+        """Offers only the selected node: there may be many."""
         own = only_own(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
         return [(node.pk, node.name) for node in own]
 

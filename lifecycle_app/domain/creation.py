@@ -106,9 +106,9 @@ class Generation:
     def _insert(self, tx: Tx) -> bool:
         tombstone = transitions.lock_intent(self.namespace_id, self.gid)
         if tombstone is not None and tombstone.state != IntentState.DELETED:
-            raise _taken(state=tombstone.state, operation_id=tombstone.operation_id)
+            raise _already_exists(state=tombstone.state, operation_id=tombstone.operation_id)
         if tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists():
-            raise _taken(state=IntentState.SUBMITTED.value)  # a row older than intents
+            raise _already_exists(state=IntentState.SUBMITTED.value)  # a row older than intents
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
             task_id=ids.new_id(tx.now_us),
@@ -182,7 +182,7 @@ class Generation:
                 self._record_refused(outcome)
                 raise refusal(outcome)
         except DATABASE_ERRORS:
-            # The upstream has answered and the answer could not be written down, metering included.
+            # The upstream has answered and the answer could not be stored, nor metered.
             logger.exception("an outcome could not be recorded", extra={"operation_id": self.operation_id})
         return self._record_unknown(outcome)
 
@@ -235,7 +235,7 @@ class Generation:
         try:
             state = unit(run)
         except DATABASE_ERRORS:
-            # SUBMITTING stands in the database; the sweep of this process makes it UNKNOWN when the database is back.
+            # The intent stays SUBMITTING; the sweep of this process makes it UNKNOWN when the database is back.
             logger.warning("UNKNOWN could not be recorded yet", extra={"operation_id": self.operation_id})
             return IntentState.UNKNOWN
         faults.point("lifecycle.create.unknown")
@@ -249,7 +249,7 @@ class Generation:
         action = "operation.late_answer"
         audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)
 
-    # -- In all of them
+    # -- Shared by the units
 
     def _release(self, *states: IntentState) -> None:
         def run(tx: Tx) -> None:
@@ -266,6 +266,6 @@ class Generation:
         return unit(lambda tx: self._locked(state) is not None)
 
 
-def _taken(**facts: str) -> AlreadyExists:
+def _already_exists(**facts: str) -> AlreadyExists:
     detail = {"field": "gid", "reason": "has a live generation", **facts}
     return AlreadyExists("the gid has a live generation already", details=[detail])

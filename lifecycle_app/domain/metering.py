@@ -12,16 +12,14 @@ from tasks_app.instants import to_datetime
 from tasks_app.models import Namespace
 from tasks_app.transactions import Tx, unit
 
-_KEY = ("namespace_id", "requester", "week")
-
 
 class WeekRowMissing(Exception):
-    """The requester's row of this week is not there yet: make it (`ensure_week`), then come again."""
+    """The requester's row of this week is not there yet: call `ensure_week`, then try again."""
 
 
 def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
     """Meters a generation. Doing it again changes nothing."""
-    # The intent is locked, so nobody else meters this generation meanwhile; the UNIQUE is the last word all the same.
+    # The intent is locked, so nobody else meters this generation meanwhile; the UNIQUE constraint backs that up.
     if UsageEntry.objects.filter(operation_id=intent.operation_id).exists():
         return
     week = iso_week(tx.now_us)
@@ -67,7 +65,8 @@ def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
 
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:
-    tx.execute(*dialect.insert_or_add(tx.connection, "orbit_weekly_usage", _KEY, ["quantity"], [[*key, quantity]]))
+    unique = ("namespace_id", "requester", "week")
+    tx.execute(*dialect.insert_or_add(tx.connection, "orbit_weekly_usage", unique, ["quantity"], [[*key, quantity]]))
 
 
 def iso_week(at_us: int) -> str:

@@ -34,7 +34,7 @@ _in_flight: set[str] = set()  # an intent of this process that is not among them
 
 
 def new_process_owner() -> Owner:
-    """An identity for a process that nobody gave one to."""
+    """An identity for a process that was not started as a node."""
     suffix = f"~{os.getpid()}"
     node_id: str = settings.ORBIT.node_id
     return Owner(node_id[: _NODE_ID_LENGTH_MAX - len(suffix)] + suffix)

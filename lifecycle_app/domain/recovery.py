@@ -42,11 +42,11 @@ def sweep(owner: Owner) -> Counter[str]:
 
 
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
-    """Nobody will ever write the outcome of this intent down.
+    """Whether nobody will ever record the outcome of this intent.
 
     - Its process is superseded: the node of that name is another incarnation now, ours or somebody else's, or is gone.
       (A superseded process that still runs judges nobody but itself by this rule, so it cannot harm its successor.)
-    - It belongs to this very process, which is not working on it: a fault came between.
+    - It belongs to this very process, which stopped working on it after an error.
     - Its process has had no heartbeat for 30 s by the database's clock.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()

@@ -89,10 +89,10 @@ def disconnected(connected: Connected) -> None:
 
 
 def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
-    """Ends the connections that stand in the database as this process's and are not among those that it has.
+    """Marks connections as ended that the database records for this process and that it does not have.
 
-    Their end could not be written down because the database was away, or the answer to the commit of their beginning
-    was lost. While they stood there, new rows would be given to nodes that are not there.
+    The database was away when they ended, or the answer to the commit of their start was lost. As long as they are
+    recorded, new rows would be assigned to absent nodes.
     """
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:

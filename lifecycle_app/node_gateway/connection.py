@@ -47,7 +47,7 @@ class Transport(Protocol):
         """Raises OSError when the other side does not take it in time, or is gone."""
 
     async def close(self, reason: CloseReason | None, detail: str) -> None:
-        """Repeatable."""
+        """May be called more than once."""
 
 
 class NodeConnection:
@@ -68,7 +68,7 @@ class NodeConnection:
         self._inbox: asyncio.Queue[bytes | None] = asyncio.Queue(_INBOX_MAX)
         self._loop = asyncio.get_running_loop()
         self._sending = asyncio.Lock()
-        self._unsent_commands = False
+        self.has_unsent_commands = False
         self._closed: Closed | None = None
         self._is_over = False
         self.is_ending = False
@@ -85,21 +85,15 @@ class NodeConnection:
     # -- From other threads
 
     @property
-    def takes_commands(self) -> bool:
-        """Negotiated, and the commands before have left."""
-        return self.protocol is not None and not self._unsent_commands
-
-    @property
     def protocol(self) -> StorageProtocol | None:
         return self._session.protocol
 
     def deliver(self, commands: Sequence[Command]) -> None:
         """Sends commands that were marked as sent on this very connection."""
-        self._unsent_commands = True
+        self.has_unsent_commands = True
         self._soon(lambda: self._send_commands(commands))
 
     def close(self, reason: CloseReason, detail: str) -> None:
-        """Ends the connection from this side."""
         self.is_ending = True
         self._soon(lambda: self._end(reason, detail))
 
@@ -115,7 +109,7 @@ class NodeConnection:
     # -- The connection's own task
 
     async def run(self) -> None:
-        """Until the connection ends, from whichever side."""
+        """Serves the connection until either side ends it."""
         try:
             await self._flush()
             while self._session.state is not SessionState.CLOSED:
@@ -129,7 +123,7 @@ class NodeConnection:
         except OSError:
             self._closed = self._closed or Closed(*_NOT_READING)
         except Exception as error:
-            # A fault of ours: nothing of it was committed or acknowledged, and the node may come again.
+            # A bug on this side. Nothing was committed or acknowledged, and the node may reconnect.
             telemetry.loop_failed("connection", error)
             self._closed = Closed(CloseReason.TRY_LATER, "internal error")
         finally:
@@ -195,7 +189,7 @@ class NodeConnection:
         return []
 
     async def _reported(self, connected: Connected, report: TaskReport) -> None:
-        """Applied, and only then acknowledged; what was not committed is not answered, and the node sends it again."""
+        """Applies a report, then acknowledges it. One that was not committed gets no answer and is sent again."""
         result = await self._run(lambda: reporting.apply_report(connected, report))
         telemetry.REPORTS.labels(result=result or "NOT_COMMITTED").inc()
         if result is not None and report.report_id is not None:
@@ -210,7 +204,7 @@ class NodeConnection:
                 await self._flush()
             except OSError:
                 await self._end(*_NOT_READING)
-        self._unsent_commands = False
+        self.has_unsent_commands = False
         if len(commands) >= DELIVERY_BATCH:
             wakeups.DELIVER.set()  # there may be more
 
@@ -219,7 +213,7 @@ class NodeConnection:
             self._closed = Closed(reason, detail)
         await self._transport.close(reason, detail)
         if self._inbox.empty():
-            self._inbox.put_nowait(None)  # whoever waits for bytes need not wait any more
+            self._inbox.put_nowait(None)  # wakes `_next_events`
 
     async def _flush(self) -> None:
         async with self._sending:
@@ -230,7 +224,7 @@ class NodeConnection:
         self._is_over = True
         self._gateway.holds(self, 0)
         while not self._inbox.empty():
-            self._inbox.get_nowait()  # lets go of whoever waits to put more in; nobody reads it any more
+            self._inbox.get_nowait()  # unblocks `feed`: nobody reads the inbox any more
         closed = self._closed
         reason, detail = (None, "the node left") if closed is None else (closed.reason, closed.detail)
         self._session.close(reason or CloseReason.PROTOCOL, detail)

@@ -159,7 +159,7 @@ class NodeGateway:
 
     def deliver_once(self) -> None:
         """Sends what waits for the nodes connected here. Nothing before recovery succeeded."""
-        ready = {connected: one for connected, one in self.identified().items() if one.takes_commands}
+        ready = {who: one for who, one in self.identified().items() if one.protocol and not one.has_unsent_commands}
         if not ready or not self.order.may_dispatch:
             return
         delivery.assign_waiting({connected.namespace_id for connected in ready})

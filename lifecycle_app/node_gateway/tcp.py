@@ -16,9 +16,6 @@ READ_BYTES = 64 * 1024
 # asyncio takes so many connections in each round of its loop, and a few rounds pass before `admit` judges the first: a
 # burst must not take the file descriptors that the database needs.
 ACCEPTED_AT_ONCE = 32
-# A node that vanished silently is noticed within 10 + 3 x 5 s, although the protocol has no heartbeat of its own.
-_KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
-_USER_TIMEOUT_MS = 25_000
 
 
 class TcpTransport:
@@ -109,9 +106,11 @@ async def _serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, con
 
 
 def _set_keepalive(writer: asyncio.StreamWriter) -> None:
+    """The protocol has no heartbeat: TCP notices within 10 + 3 x 5 s that a node has vanished."""
     sock = writer.get_extra_info("socket")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    for option, value in _KEEPALIVE:
-        sock.setsockopt(socket.IPPROTO_TCP, option, value)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT_MS)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 3)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 25_000)

@@ -73,8 +73,6 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
 
 
 class FrameDecoder:
-    """Bytes in, whole frames out."""
-
     def __init__(self) -> None:
         self._buffer = bytearray()
         self._at = 0  # where the next frame begins

@@ -60,8 +60,6 @@ class TaskReport:
 
 @dataclass(frozen=True)
 class Command:
-    """One thing that a storage node is to do."""
-
     action: CommandAction
     gid: int
     name: str
@@ -93,7 +91,7 @@ def _frame(frame_type: FrameType, **members: Any) -> bytes:
 
 
 def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
-    """What a node's frame of type 0, 3, 10 or 12 says; of a hello, the protocol that it speaks. Raises FrameRefused."""
+    """Parses a node's frame of type 0, 3, 10 or 12. A hello becomes the negotiated protocol. Raises FrameRefused."""
     try:
         document = parse_document(frame.body, depth_max=limits.FRAME_JSON_DEPTH_MAX)
         if document.kind != "object":

@@ -97,7 +97,7 @@ class NodeSession:
         return self._read()
 
     def accept(self, *, now: float) -> list[Event]:
-        """The node is who it says: reads on, frames that were held first."""
+        """The identity was authenticated: reading goes on, with the frames that were held meanwhile."""
         if self.state is not SessionState.IDENTIFYING:
             return []
         self.state, self.deadline = SessionState.NEGOTIATING, now + limits.HELLO_SECONDS
@@ -133,7 +133,6 @@ class NodeSession:
         return [Closed(reason, detail)]
 
     def take_output(self) -> bytes:
-        """The bytes to send since the last call."""
         output, self._output = bytes(self._output), bytearray()
         return output
 

@@ -62,8 +62,6 @@ class LookedUp:
 
 
 class Upstream(Protocol):
-    """Where operations are submitted to."""
-
     def prepare(self, gid: int) -> Prepared:
         """Read-only. Raises UpstreamFailed with the upstream's answer in `details`."""
 
@@ -127,8 +125,8 @@ def configured_upstream() -> Upstream | None:
 
 
 def judge_submit(answer: Answer) -> SubmitResult:
-    """The table above."""
-    if answer.status is not None and 400 <= answer.status <= 499:
+    """Applies the table in the module's docstring."""
+    if answer.status in range(400, 500):
         return SubmitResult.REFUSED  # the status line is the refusal, whatever happened to the body behind it
     if answer.status in (200, 201) and _object_of(answer) is not None:
         return SubmitResult.ACCEPTED

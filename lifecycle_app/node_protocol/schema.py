@@ -9,8 +9,7 @@ makes put more of their own state in an entry; their members are ignored.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from lifecycle_app import limits
 from lifecycle_app.node_protocol import messages as codec
@@ -25,58 +24,47 @@ CHANNEL_ADDRESS: Final = "/v1/nodes/connect"
 _STATUSES: Final = ", ".join(f"{status.value} {TEXTS[SHOWN[status]]['en']}" for status in NodeStatus)
 
 
-class _Message(NamedTuple):
-    """One message as its frame type carries it; its schema has its name."""
+# The name of each message and of its schema -> its frame type and summary.
+_Messages = dict[str, tuple[FrameType, str]]
 
-    name: str
-    frame_type: FrameType
-    summary: str
-
-
-FROM_NODE: Final[Sequence[_Message]] = (
-    _Message(
-        "node_identity",
+FROM_NODE: Final[_Messages] = {
+    "node_identity": (
         FrameType.IDENTITY,
         f"The first frame, within {limits.IDENTITY_SECONDS} s, at most {limits.UNAUTHENTICATED_FRAME_BYTES_MAX} bytes; "
         "nothing else is taken before it.",
     ),
-    _Message(
-        "node_hello",
+    "node_hello": (
         FrameType.PROTOCOL_HELLO,
         f"Within {limits.HELLO_SECONDS} s of the identity; without it, or without the feature, the node is legacy.",
     ),
-    _Message(
-        "report",
+    "report": (
         FrameType.TASK_REPORT,
         "After the hello. Kept by the node until it is acknowledged, and sent again at the next connection.",
     ),
-    _Message(
-        "legacy_status",
+    "legacy_status": (
         FrameType.GALLERY_STATUS,
         "What a legacy node says instead of a report; it is never acknowledged.",
     ),
-)
-FROM_SITE: Final[Sequence[_Message]] = (
-    _Message("site_identity", FrameType.IDENTITY, "The first frame of every connection."),
-    _Message("site_hello", FrameType.PROTOCOL_HELLO, "Right behind the site's identity."),
-    _Message(
-        "command",
+}
+FROM_SITE: Final[_Messages] = {
+    "site_identity": (FrameType.IDENTITY, "The first frame of every connection."),
+    "site_hello": (FrameType.PROTOCOL_HELLO, "Right behind the site's identity."),
+    "command": (
         FrameType.TASK_COMMAND,
         "Once per connection until the first applied report about it, always with the same operationId.",
     ),
-    _Message(
-        "report_ack",
+    "report_ack": (
         FrameType.TASK_REPORT_ACK,
         "After the commit and never before; what could not be committed is not answered.",
     ),
-    _Message("legacy_download", FrameType.DOWNLOAD_POST, "To a legacy node only."),
-    _Message("legacy_delete", FrameType.DELETE_GALLERY, "To a legacy node only."),
-)
+    "legacy_download": (FrameType.DOWNLOAD_POST, "To a legacy node only."),
+    "legacy_delete": (FrameType.DELETE_GALLERY, "To a legacy node only."),
+}
 
 
 def node_asyncapi() -> Schema:
     """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
-    unasked = [message.name for message in FROM_SITE if message.name != "report_ack"]
+    unasked = [name for name in FROM_SITE if name != "report_ack"]
     report_id = asyncapi.correlation_id("reportId", "The node's own id of a report, the same each time it is sent.")
     return asyncapi.document(
         {"title": "Orbit storage node protocol", "version": "2.0.0", "description": _description()},
@@ -85,12 +73,12 @@ def node_asyncapi() -> Schema:
             "site": _channel("What the site sends.", FROM_SITE),
         },
         operations={
-            **{f"receive_{message.name}": _receive(message.name) for message in FROM_NODE},
+            **{f"receive_{name}": _receive(name) for name in FROM_NODE},
             **{f"send_{name}": {"action": "send", **asyncapi.on("site", name)} for name in unasked},
         },
         credential="A credential with `nodes:connect`: over WebSocket in the handshake, over TCP as the token of the "
         "identity.",
-        messages={message.name: _message(message) for message in (*FROM_NODE, *FROM_SITE)},
+        messages={name: _message(name, *message) for name, message in (FROM_NODE | FROM_SITE).items()},
         schemas={**_values(), **_from_node(), **_from_site()},
         correlationIds={"report_id": report_id},
     )
@@ -186,10 +174,9 @@ def _entries(name: str) -> Schema:
     return {"type": "array", "items": ref(name), "maxItems": limits.REPORT_TASKS_MAX}
 
 
-def _channel(description: str, messages: Sequence[_Message]) -> Schema:
+def _channel(description: str, messages: _Messages) -> Schema:
     description += " Over TCP (`ORBIT_NODE_ADDR`) the same frames without an address."
-    names = [message.name for message in messages]
-    return asyncapi.channel(CHANNEL_ADDRESS, description, names, open_object({"Authorization": STRING}))
+    return asyncapi.channel(CHANNEL_ADDRESS, description, messages, open_object({"Authorization": STRING}))
 
 
 def _receive(name: str) -> Schema:
@@ -197,14 +184,14 @@ def _receive(name: str) -> Schema:
     return {**operation, "reply": asyncapi.on("site", "report_ack")} if name == "report" else operation
 
 
-def _message(message: _Message) -> Schema:
+def _message(name: str, frame_type: FrameType, summary: str) -> Schema:
     described: Schema = {
-        "name": message.name,
-        "title": f"frame type {message.frame_type.value}",
-        "summary": message.summary,
-        "headers": _closed(type={"const": message.frame_type.value}, length=integer(0, limits.FRAME_BYTES_MAX)),
-        "payload": ref(message.name),
+        "name": name,
+        "title": f"frame type {frame_type.value}",
+        "summary": summary,
+        "headers": _closed(type={"const": frame_type.value}, length=integer(0, limits.FRAME_BYTES_MAX)),
+        "payload": ref(name),
     }
-    if message.name in ("report", "report_ack"):
+    if name in ("report", "report_ack"):
         described["correlationId"] = {"$ref": "#/components/correlationIds/report_id"}
     return described

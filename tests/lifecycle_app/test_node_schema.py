@@ -18,7 +18,7 @@ from tests.orbit_project.test_protocol_documents import resolve
 
 DOCUMENT = node_asyncapi()
 
-READ = {message.name: message.frame_type for message in FROM_NODE}
+READ = {name: frame_type for name, (frame_type, _) in FROM_NODE.items()}
 
 
 def fits(name: str, body: Any) -> bool:
@@ -44,8 +44,8 @@ def test_both_directions_of_the_one_address_and_every_frame_type_are_there():
     assert set(DOCUMENT["channels"]["node"]["messages"]) == {"node_identity", "node_hello", "report", "legacy_status"}
     assert set(DOCUMENT["channels"]["site"]["messages"]) == set(BUILT)
     accepted = {frame_type for allowed in ALLOWED.values() for frame_type in allowed} - RESERVED_TYPES
-    assert {message.frame_type for message in FROM_NODE} == accepted
-    assert {message.frame_type for message in (*FROM_NODE, *FROM_SITE)} == set(FrameType) - RESERVED_TYPES
+    assert set(READ.values()) == accepted
+    assert {frame_type for frame_type, _ in (FROM_NODE | FROM_SITE).values()} == set(FrameType) - RESERVED_TYPES
 
 
 def test_every_close_code_is_named():

@@ -111,7 +111,7 @@ class FakeStorageNode:
     # -- Connection
 
     def connect(self) -> None:
-        """Connects, says who it is, and reads in a thread until the connection ends."""
+        """Connects, sends its identity, and reads in a thread until the connection ends."""
         transport = _Tcp(self.host, self.port) if self.url is None else _WebSocket(self.url, self.token)
         self._transport = transport
         transport.send(frame(IDENTITY, {"name": self.name, "token": "" if self.url else self.token}))
@@ -172,9 +172,8 @@ class FakeStorageNode:
         self._deletes_to_fail = count
 
     def _operation_id_of(self, task: dict[str, Any]) -> str | None:
-        gid = task["gid"]
-        deletes = task.get("deleted") or task.get("error") is not None
-        return self.deleting.get(gid) if deletes else self.holdings.get(gid)
+        is_about_delete = task.get("deleted") or task.get("error") is not None
+        return (self.deleting if is_about_delete else self.holdings).get(task["gid"])
 
     # -- Receiving
 

@@ -150,8 +150,10 @@ class _Handler(BaseHTTPRequestHandler):
         elif word == "not_http":
             self.wfile.write(b"SSH-2.0-surprise\r\n\r\n")
             self.close_connection = True
-        elif word == "drip":
-            self._drip()
+        elif word == "drip":  # one header byte at a time, for as long as the other side listens
+            for byte in b"HTTP/1.1 201 Created\r\nX-Drip: " + b"x" * 1000:
+                self.wfile.write(bytes([byte]))
+                time.sleep(0.05)
         else:
             accepted = {"gid": int(gid), "operation_id": operation_id}
             answers: dict[str, tuple[int, Any]] = {
@@ -191,12 +193,6 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def _drip(self) -> None:
-        """One header byte at a time, for as long as the other side listens."""
-        for byte in b"HTTP/1.1 201 Created\r\nX-Drip: " + b"x" * 1000:
-            self.wfile.write(bytes([byte]))
-            time.sleep(0.05)
-
     def _reset(self) -> None:
         self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self.close_connection = True
@@ -211,12 +207,12 @@ class _Server(ThreadingHTTPServer):
         """Callers that go away, and sockets that were reset on purpose, are no errors."""
 
 
-def start(upstream: FakeUpstream, *, host: str = "127.0.0.1", port: int = 0) -> tuple[_Server, str]:
+def start(upstream: FakeUpstream, *, port: int = 0) -> tuple[_Server, str]:
     """Serves in a thread; returns the server (`shutdown()` ends it) and its URL."""
     handler = type("Handler", (_Handler,), {"upstream": upstream})
-    server = _Server((host, port), handler)
+    server = _Server(("127.0.0.1", port), handler)
     threading.Thread(target=server.serve_forever, args=(0.02,), name="fake-upstream", daemon=True).start()
-    return server, f"http://{host}:{server.server_address[1]}"
+    return server, f"http://127.0.0.1:{server.server_address[1]}"
 
 
 def main() -> None:
@@ -227,7 +223,7 @@ def main() -> None:
     options = parser.parse_args()
     _, url = start(FakeUpstream(token=options.token, journal_file=options.journal), port=options.port)
     print(json.dumps({"event": "listening", "url": url}), flush=True)
-    sys.stdin.read()  # until whoever started it lets go
+    sys.stdin.read()  # until the parent closes it
 
 
 if __name__ == "__main__":

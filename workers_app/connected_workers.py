@@ -56,30 +56,19 @@ def silent_workers(tenants: Tenants = None) -> Need:
 def stranded(tenants: Tenants = None) -> Need:
     """The pairs of queue and handler with due tasks that no connected worker can run."""
     busy = only_of(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
-    queues = list(
-        busy.order_by("application__name", "name").values_list("queue_id", "namespace_id", "application__name", "name")
-    )
-    lines = ", ".join(str(lane.value) for lane in (Lane.OPEN, Lane.KEYED))
+    queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:
-        index = dialect.force_index(tx.connection, "task_to_claim")
-        waiting = tx.queries(*(
-            (
-                f"SELECT DISTINCT handler_ref FROM orbit_task{index}"
-                f" WHERE queue_id = %s AND state = 'READY' AND lane IN ({lines})",
-                [queue_id],
-            )
-            for queue_id, *_ in queues
-        )) if queues else []  # fmt: skip
-    refs = {ref for rows in waiting for (ref,) in rows}
-    handlers = Handler.objects.in_bulk(refs)
-    workers = {namespace_id: connected_workers(namespace_id) for _, namespace_id, *_ in queues}
-    found = [
-        f"{application} / {queue}: {handlers[ref].handler}"
-        for (queue_id, namespace_id, application, queue), rows in zip(queues, waiting, strict=True)
-        for (ref,) in rows
-        if not any(
-            queue_id in one.queue_ids and (handlers[ref].handler, handlers[ref].handler_version) in one.handlers
-            for one in workers[namespace_id]
+        sql = (
+            f"SELECT DISTINCT handler_ref FROM orbit_task{dialect.force_index(tx.connection, 'task_to_claim')}"  # noqa: S608
+            f" WHERE queue_id = %s AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
         )
-    ]
+        waiting = tx.queries(*((sql, [queue.pk]) for queue in queues)) if queues else []
+    handlers = Handler.objects.in_bulk({ref for rows in waiting for (ref,) in rows})
+    workers = {one: connected_workers(one) for one in {queue.namespace_id for queue in queues}}
+    found = []
+    for queue, rows in zip(queues, waiting, strict=True):
+        can_run = {pair for one in workers[queue.namespace_id] if queue.pk in one.queue_ids for pair in one.handlers}
+        for handler in (handlers[ref] for (ref,) in rows):
+            if (handler.handler, handler.handler_version) not in can_run:
+                found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
     return Need(len(found), None, tuple(found))

@@ -103,9 +103,3 @@ class Config:
         """`priority` if it is None or in range. Raises ConfigError; nothing is clamped."""
         lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
         return None if priority is None else checked_integer(priority, what, lowest, highest)
-
-    def resolve_priority(self, *, call: int | None, task: int | None, queue: str) -> int | None:
-        """The first priority that is given: of the call, the task, the queue, the configuration."""
-        configured = self.queues.get(queue)
-        layers = (call, task, configured.default_priority if configured else None, self.default_priority)
-        return next((priority for priority in layers if priority is not None), None)

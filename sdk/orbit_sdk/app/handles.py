@@ -45,13 +45,6 @@ class TaskOutcomeUnknown(TaskNotSucceeded):
     """Nobody knows whether it took effect. Once an operator has reconciled it, `get` gives the result."""
 
 
-_ENDS = {
-    TaskState.CANCELED: (TaskCanceled, "was cancelled"),
-    TaskState.EXPIRED: (TaskExpired, "passed its deadline"),
-    TaskState.UNKNOWN: (TaskOutcomeUnknown, "has an unknown outcome and waits for a reconciliation"),
-}
-
-
 class TaskHandle(Generic[R]):
     """One accepted task."""
 
@@ -87,9 +80,12 @@ class TaskHandle(Generic[R]):
         task = self._app.client.wait_task(self.task_id, timeout=timeout)
         if task.state is TaskState.SUCCEEDED:
             return cast(R, task.result)
-        if task.state in _ENDS:
-            kind, outcome = _ENDS[task.state]
-            raise kind(task, outcome)
+        if task.state is TaskState.CANCELED:
+            raise TaskCanceled(task, "was cancelled")
+        if task.state is TaskState.EXPIRED:
+            raise TaskExpired(task, "passed its deadline")
+        if task.state is TaskState.UNKNOWN:
+            raise TaskOutcomeUnknown(task, "has an unknown outcome and waits for a reconciliation")
         raise TaskFailed(task)
 
     def cancel(self, reason: str | None = None) -> Task:

@@ -128,12 +128,14 @@ class AppTask(Generic[P, R]):
         config, queue = self.app.config, queue or self.queue
         payload = self.payload(args, kwargs)
         config.checked_priority(priority, "priority")
+        queue_priority = config.queues[queue].default_priority if queue in config.queues else None
+        priorities = (priority, self.priority, queue_priority, config.default_priority)
         return SubmitTask(
             queue=queue,
             handler=self.name,
             handler_version=self.version,
             payload=payload,
-            priority=config.resolve_priority(call=priority, task=self.priority, queue=queue),
+            priority=next((one for one in priorities if one is not None), None),
             delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
             expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
             retry=self.retry,
@@ -147,16 +149,12 @@ class AppTask(Generic[P, R]):
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function as a worker's handler."""
 
-        def run(ctx: Context, payload: Any) -> Any:
-            args, kwargs = self._read(ctx, payload)
-            return self.function(*args, **kwargs)
-
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
-            return await run(ctx, payload)
+            return await self._run(ctx, payload)
 
-        return run_coroutine if inspect.iscoroutinefunction(self.function) else run
+        return run_coroutine if inspect.iscoroutinefunction(self.function) else self._run
 
-    def _read(self, ctx: Context, payload: Any) -> tuple[Any, Any]:
+    def _run(self, ctx: Context, payload: Any) -> Any:
         shaped = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
         if not shaped or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
@@ -165,7 +163,7 @@ class AppTask(Generic[P, R]):
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not take these arguments: {error}") from None
         args = [ctx, *payload["args"]] if self._takes_context else payload["args"]
-        return args, payload["kwargs"]
+        return self.function(*args, **payload["kwargs"])
 
 
 def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | None:

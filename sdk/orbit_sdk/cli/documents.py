@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from typer import BadParameter
 
@@ -87,10 +87,9 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
     if "payload" in literal:
         members["payload"] = literal["payload"]
     try:
-        task: SubmitTask = read(SubmitTask, members, place)
+        return cast(SubmitTask, read(SubmitTask, members, place))
     except Misfit as error:
         raise BadParameter(str(error)) from None
-    return task
 
 
 def _check_object(value: Any, place: str) -> None:

@@ -59,7 +59,7 @@ def run(arguments: Sequence[str]) -> int:
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
     except OrbitError as error:
-        print(_error_object(error) if session.json else _error_lines(error), file=sys.stderr)
+        print(_error_text(error), file=sys.stderr)
         if isinstance(error, ConfigError | InvalidRequest):
             return ExitCode.USAGE
         return ExitCode.UNKNOWN if error.outcome_unknown or isinstance(error, WaitTimeout) else ExitCode.REFUSED
@@ -77,12 +77,10 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
     return [*flag, *before, *arguments[end:]]
 
 
-def _error_lines(error: OrbitError) -> str:
-    details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
-    return f"orbit: {error}" + "".join(f"\n  {detail.get('field')}: {detail.get('reason')}" for detail in details)
-
-
-def _error_object(error: OrbitError) -> str:
+def _error_text(error: OrbitError) -> str:
+    if not session.json:
+        details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
+        return f"orbit: {error}" + "".join(f"\n  {detail.get('field')}: {detail.get('reason')}" for detail in details)
     body: dict[str, Any] = {"code": type(error).__name__, "message": str(error)}
     if isinstance(error, _Refusal):
         body = {"code": error.code, "message": error.message, "details": list(error.details)}

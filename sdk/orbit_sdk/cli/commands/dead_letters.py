@@ -25,9 +25,8 @@ ROUND = 100  # tasks per request: each is a transaction of its own on the server
 def list_(queue: Queue = None, handler: str | None = None, limit: Limit = 50, cursor: Cursor = None) -> None:
     """One page of dead letters, newest first."""
     tasks = session.one_page.list_tasks(queue=queue, handler=handler, dead=True, page_size=limit, cursor=cursor)
-    session.show_page(
-        (*LIST_HEADERS, "error"), [(*summary_row(task), task.error and task.error.code) for task in tasks]
-    )
+    rows = [(*summary_row(task), task.error and task.error.code) for task in tasks]
+    session.show_page((*LIST_HEADERS, "error"), rows)
 
 
 @app.command()

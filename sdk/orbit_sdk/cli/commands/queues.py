@@ -84,12 +84,11 @@ def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
 @app.command("list")
 def list_(limit: Limit = 200) -> None:
     """One page of queues."""
-    headers = ("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority")
     rows = [
         (q.name, q.queue_id, "yes" if q.paused else "no", q.max_unfinished, q.max_running, q.weight, q.default_priority)
         for q in session.one_page.list_queues(page_size=limit)
     ]
-    session.show_table(headers, rows)
+    session.show_table(("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority"), rows)
 
 
 @app.command()

@@ -34,7 +34,10 @@ def worker(
         command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     found = load_worker_target(target)
-    _show_logs()
+    if not logging.getLogger().handlers:  # unless the loaded program has set up logging itself
+        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+        for noisy in ("httpx2", "orbit_sdk.worker"):  # they log each request and each connection
+            logging.getLogger(noisy).setLevel(logging.WARNING)
     if isinstance(found, App):
         left = found.run_worker(
             queues=queue,
@@ -44,17 +47,8 @@ def worker(
             name=name,
             json=session.json,
         )
+    elif queue or concurrency or prefetch or normal_reserved_slots or name:
+        raise BadParameter(f"{target} is a Worker: what it does stands in its own code")
     else:
-        if queue or concurrency or prefetch or normal_reserved_slots or name:
-            raise BadParameter(f"{target} is a Worker: what it does stands in its own code")
         left = found.run(json=session.json)
     raise Exit(ExitCode.REFUSED if left else ExitCode.OK)
-
-
-def _show_logs() -> None:
-    """What handlers log, on standard error, unless the program that was loaded has set up logging itself."""
-    if logging.getLogger().handlers:
-        return
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-    for noisy in ("httpx2", "orbit_sdk.worker"):  # each request of a child's submit; each connection
-        logging.getLogger(noisy).setLevel(logging.WARNING)

@@ -7,6 +7,7 @@ Orbit has, would take half of the time that a submit costs its caller.
 from __future__ import annotations
 
 import ssl
+from contextlib import aclosing, closing
 from typing import Protocol
 from urllib.request import getproxies, proxy_bypass
 
@@ -94,11 +95,8 @@ class HttpTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
-            answer = self._connections.handle_request(self._address.request(request, timeout=timeout))
-            try:
+            with closing(self._connections.handle_request(self._address.request(request, timeout=timeout))) as answer:
                 answer.read()
-            finally:
-                answer.close()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
         return _received(answer)
@@ -117,10 +115,8 @@ class AsyncHttpTransport:
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:
             answer = await self._connections.handle_async_request(self._address.request(request, timeout=timeout))
-            try:
+            async with aclosing(answer):
                 await answer.aread()
-            finally:
-                await answer.aclose()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
         return _received(answer)

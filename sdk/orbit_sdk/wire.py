@@ -85,12 +85,10 @@ class Call(Generic[T]):
 
     def read(self, response: Response, numbers: Numbers) -> T:
         """The value of a verified success. Raises ApiError (Orbit refused) or UnverifiableResponse."""
-        answer = _open_envelope(response, numbers)
+        request, answer = self.request, _open_envelope(response, numbers)
         try:
             if answer.status not in self.statuses:
-                raise UnverifiableResponse(
-                    f"{self.request.method} {self.request.path} does not answer with this status"
-                )
+                raise UnverifiableResponse(f"{request.method} {request.path} does not answer with this status")
             return self.verify(answer)
         except UnverifiableResponse as error:
             raise UnverifiableResponse(error.reason, status=answer.status, request_id=answer.request_id) from None

@@ -24,6 +24,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.stop_signals import STOP_SIGNALS
 from orbit_sdk.worker.attempts import Attempt
 from orbit_sdk.worker.context import Context, OfferedTask
 from orbit_sdk.worker.django_connections import fresh_connections
@@ -35,7 +36,6 @@ from orbit_sdk.worker.publishing import ChildPublisher
 
 _POLL_SECONDS = 0.05
 START_SECONDS_MAX = 60.0  # for a child to import the program
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)  # often sent to the whole process group; children ignore them
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 
 
@@ -71,7 +71,7 @@ def _stop_signals_blocked() -> Iterator[None]:
         yield
         return
     resource_tracker.ensure_running()  # whoever starts it has these signals unblocked afterwards
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
     finally:
@@ -207,10 +207,10 @@ def _supervise(child: _Child, job: _Job, context: Context, attempt: Attempt) -> 
 
 
 def _serve(pipe: Connection, credentials: Credentials) -> None:
-    for number in _STOP_SIGNALS:
+    for number in STOP_SIGNALS:  # they are often sent to the whole process group
         signal.signal(number, signal.SIG_IGN)
     if sys.platform != "win32":
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     _JobRunner(pipe, credentials).run()
 
 

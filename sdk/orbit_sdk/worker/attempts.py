@@ -66,8 +66,6 @@ class Attempt:
 class StepReport:
     """The report of one step. `answer` is resolved once Orbit has committed it."""
 
-    __slots__ = ("answer", "attempt", "attempt_id", "item")
-
     def __init__(self, attempt: Attempt, name: str, event: str, result: str | None) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id

@@ -9,8 +9,6 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-Job = Callable[[], None]
-
 
 class ThreadPool:
     """At most `size` daemon threads, started on demand. Jobs must not raise.
@@ -21,10 +19,10 @@ class ThreadPool:
     def __init__(self, size: int, *, name: str) -> None:
         self._size = size
         self._name = name
-        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
 
-    def submit(self, job: Job, *, busy: int) -> None:
+    def submit(self, job: Callable[[], None], *, busy: int) -> None:
         """Run `job` in a thread; `busy` jobs, this one included, are not done yet. Called by one thread only."""
         if busy > len(self._threads) and len(self._threads) < self._size:
             thread = threading.Thread(target=self._work, name=f"{self._name}-{len(self._threads) + 1}", daemon=True)

@@ -18,8 +18,6 @@ from orbit_sdk.worker.outcomes import Fail
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"
 
-Part = Mapping[str, Any]
-
 
 def run_flow(ctx: Context, payload: Any) -> Any:
     part, given = payload["flow"], payload.get("given", [])
@@ -35,7 +33,7 @@ def run_flow(ctx: Context, payload: Any) -> Any:
     raise Fail("INVALID_PAYLOAD", "the flow must be a chain, a group or a chord")
 
 
-def _child(ctx: Context, part: Part, given: Sequence[Any]) -> SubmitTask:
+def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:
     if "handler" not in part:
         return ctx.child(FLOW_HANDLER, {"flow": part, "given": given}, version=FLOW_VERSION, retry=RetryPolicy.safe())
     args = part["args"] if part.get("immutable") else [*given, *part["args"]]

@@ -107,7 +107,6 @@ class Cancelled(HandlerExit):
 
 
 def checked_code(code: str) -> str:
-    """A code that Orbit takes: 1 to 128 printable characters, no blank at either end. Raises ConfigError."""
     return checked_name(code, "an error code", length_max=limits.ERROR_CODE_LENGTH_MAX)
 
 

@@ -20,7 +20,6 @@ from orbit_sdk.repeating import Repetition
 T = TypeVar("T")
 
 REPEAT_SECONDS = 30.0  # how long a request without a definite answer is repeated; keys make that safe for submits
-_PAGE = 200
 
 
 @dataclass(frozen=True)
@@ -93,7 +92,7 @@ class ChildPublisher:
         found: dict[str, TaskSummary] = {first.task_id: first}
         missing = set(task_ids[1:])
         if missing and first.parent_task_id is not None:
-            for task in self.client.list_tasks(parent_task_id=first.parent_task_id, results=True, page_size=_PAGE):
+            for task in self.client.list_tasks(parent_task_id=first.parent_task_id, results=True, page_size=200):
                 found[task.task_id] = task
                 missing.discard(task.task_id)
                 if not missing:

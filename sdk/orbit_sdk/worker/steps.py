@@ -41,7 +41,7 @@ ReportStep = Callable[[str, str, str | None], Future[None]]
 
 
 def _packed(task_ids: Sequence[str]) -> str:
-    """Ten thousand ids in a third of the room that a task has for results."""
+    """Ids as base64, so that ten thousand fit into the step results of a task."""
     return b64encode(bytes.fromhex("".join(task_ids))).decode("ascii")
 
 

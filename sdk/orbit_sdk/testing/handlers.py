@@ -21,9 +21,6 @@ from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.publishing import ChildPublisher
 from orbit_sdk.worker.steps import Steps
 
-_QUEUE_ID = "0" * 32
-_TASK_ID = "1" * 32  # unless another one is named, runs are attempts of one task
-
 
 @dataclass(frozen=True)
 class HandlerRun:
@@ -149,8 +146,8 @@ def run_handler(
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
     offer = {
-        "task_id": task_id or _TASK_ID,
-        "queue_id": _QUEUE_ID,
+        "task_id": task_id or "1" * 32,  # unless another one is named, all runs are attempts of one task
+        "queue_id": "0" * 32,
         "handler": handler.name,
         "handler_version": handler.version,
         "payload_version": "v1",

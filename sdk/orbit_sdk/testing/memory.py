@@ -205,9 +205,8 @@ class _MemoryTransport:
 
     def send(self, request: Request, *, timeout: float) -> Response:
         with self._store.lock:
-            took_effect = self._faults.lost_answers.pop(0) if self._faults.lost_answers else None
-            if took_effect is not None:
-                if took_effect:
+            if self._faults.lost_answers:
+                if self._faults.lost_answers.pop(0):  # it took effect
                     self._serve(request)
                 raise ConnectionLost(f"no answer to {request.method} {request.path}: lost on demand")
             status, members = self._serve(request)

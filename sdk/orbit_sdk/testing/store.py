@@ -24,7 +24,6 @@ from orbit_sdk.worker.outcomes import Report
 _KEY_REUSED = "the idempotency key was used with other content"
 _NEVER = timedelta(days=10_000)
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
-_REPLAYABLE = (TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED)
 
 
 def as_json(row: object, model: type[Model]) -> dict[str, Any]:
@@ -83,7 +82,7 @@ class TaskRow:
 class Store:
     """The data and its operations, with one lock and a clock that tests can advance. Methods raise Refused."""
 
-    def __init__(self, *, policy: Policy, default_priority: int = 0) -> None:
+    def __init__(self, *, policy: Policy, default_priority: int) -> None:
         self.policy = policy
         self.default_priority = default_priority
         self.lock = threading.RLock()
@@ -306,9 +305,9 @@ class Store:
             task.open_step = None
             task.max_attempts += 1
             self.move(task, TaskState.CANCELED if task.cancel_requested else TaskState.READY, "RECONCILED")
-            return task
-        task.result, task.error = document.get("result"), document.get("error")
-        self.move(task, TaskState(document["decision"]), "RECONCILED")
+        else:
+            task.result, task.error = document.get("result"), document.get("error")
+            self.move(task, TaskState(document["decision"]), "RECONCILED")
         return task
 
     def dismiss(self, task_id: str, document: dict[str, Any]) -> TaskRow:
@@ -326,7 +325,7 @@ class Store:
     def replay(self, key: str, task_id: str, document: dict[str, Any]) -> dict[str, Any]:
         source = self.task(task_id)
         if ("task.replay", key) not in self.records:
-            if source.state not in _REPLAYABLE:
+            if source.state not in (TaskState.FAILED, TaskState.EXPIRED, TaskState.CANCELED):
                 raise Refused("FAILED_PRECONDITION", f"the task is {source.state}")
             if source.replayed_as is not None:
                 raise Refused("ALREADY_EXISTS", "it was replayed already", task_id=source.replayed_as)

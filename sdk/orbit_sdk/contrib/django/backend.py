@@ -58,7 +58,6 @@ _STATUS = {
     TaskState.CANCELED: TaskResultStatus.FAILED,
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
-_EXCEPTIONS = {TaskState.CANCELED: tasks.OrbitTaskCanceled, TaskState.EXPIRED: tasks.OrbitTaskExpired}
 
 
 class OrbitBackend(compat.BaseTaskBackend):
@@ -263,5 +262,6 @@ def _error(row: Task) -> Any:
     known = details if isinstance(details, dict) else {}
     path = known.get("exception_class")
     if not isinstance(path, str):
-        path = class_path(_EXCEPTIONS.get(row.state, tasks.OrbitTaskFailed))
+        kinds = {TaskState.CANCELED: tasks.OrbitTaskCanceled, TaskState.EXPIRED: tasks.OrbitTaskExpired}
+        path = class_path(kinds.get(row.state, tasks.OrbitTaskFailed))
     return compat.TaskError(exception_class_path=path, traceback=str(known.get("traceback", text)))

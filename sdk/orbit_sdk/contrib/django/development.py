@@ -163,9 +163,3 @@ def _is_ready(url: str) -> bool:
         connection.request("GET", "/readyz")
         return connection.getresponse().status == 200
     return False
-
-
-def end_in_order() -> None:
-    """Make SIGTERM and a closed terminal unwind this process: node and worker have sessions of their own."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))

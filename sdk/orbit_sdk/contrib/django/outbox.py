@@ -26,7 +26,6 @@ from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.typed_json import read
 from orbit_sdk.wire import check_key
 
-REFERENCE_DIGITS = 32
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 
 
@@ -76,7 +75,7 @@ def add(key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = 
 
 def reference_of(key: str) -> str:
     """The project's id of a submission, derived from its key: it exists before Orbit has given the task an id."""
-    return _digest(key)[:REFERENCE_DIGITS]
+    return _digest(key)[:32]  # as long as an id of Orbit
 
 
 def find(reference: str) -> OutboxEntry | None:

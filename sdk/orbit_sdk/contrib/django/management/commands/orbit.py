@@ -5,6 +5,7 @@ In development it also starts a node of Orbit, and restarts the worker when the 
 
 from __future__ import annotations
 
+import signal
 import sys
 import threading
 import time
@@ -19,7 +20,7 @@ from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django import connection
-from orbit_sdk.contrib.django.development import USER, DevelopmentNode, end_in_order
+from orbit_sdk.contrib.django.development import USER, DevelopmentNode
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks, orbit_backend
@@ -59,7 +60,9 @@ class Command(BaseCommand):
     def _develop(self) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
         folder, credentials = connection.development_folder(), connection.development_credentials()
-        end_in_order()
+        # Node and worker have sessions of their own: SIGTERM and a closed terminal must unwind this process.
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+        signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
             self.stdout.write(f"orbit: making a node for development in {folder}, in a minute or two")
         with DevelopmentNode(folder.parent.name) as node:

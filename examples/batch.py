@@ -27,7 +27,7 @@ def main() -> None:
     handler = f"file.convert.{run}"
     with OrbitClient.from_env() as orbit:
         queue = orbit.create_queue(f"batch-{run}", max_unfinished=ROOM)
-        # In a real program these stand in your own database before they are sent.
+        # In a real program these are stored in your own database before they are sent.
         tasks = [SubmitTask(queue.queue_id, handler, {"source_ref": f"objects/{n}"}) for n in range(ITEMS)]
         items = [BatchItem(key=f"conversion-{run}-{n:03}", task=task) for n, task in enumerate(tasks)]
         first = orbit.submit_tasks(items)

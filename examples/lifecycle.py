@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-sys.path.insert(0, str(ROOT))  # the stand-ins stand in the repository, not in the SDK
+sys.path.insert(0, str(ROOT))  # the fakes are in the repository, not in the SDK
 
 from orbit_sdk import OrbitClient  # noqa: E402
 from orbit_sdk.errors import ApiError  # noqa: E402

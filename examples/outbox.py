@@ -12,7 +12,6 @@ from __future__ import annotations
 import secrets
 import signal
 import tempfile
-from pathlib import Path
 from typing import Any
 
 import django
@@ -27,21 +26,14 @@ SCENE_SECONDS = 25
 ORDERS = 3
 
 
-def set_up_django(folder: str) -> None:
-    """What stands in the settings of a real project."""
-    settings.configure(
-        INSTALLED_APPS=["orbit_sdk.contrib.django"],
-        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(Path(folder) / "business.sqlite3")}},
-        USE_TZ=True,
-    )
-    django.setup()
-    call_command("migrate", verbosity=0)
-
-
 def main() -> None:
     signal.alarm(SCENE_SECONDS)
     with tempfile.TemporaryDirectory() as folder:
-        set_up_django(folder)
+        # A real project has these in its settings.
+        database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{folder}/business.sqlite3"}
+        settings.configure(INSTALLED_APPS=["orbit_sdk.contrib.django"], DATABASES={"default": database}, USE_TZ=True)
+        django.setup()
+        call_command("migrate", verbosity=0)
         play()
 
 
@@ -89,7 +81,7 @@ class PaymentRefused(Exception):
 
 
 class LosesOneAnswer:
-    """A client between which and Orbit the line breaks after the request."""
+    """A client whose connection breaks after it has sent the request."""
 
     def __init__(self, orbit: Any) -> None:
         self._orbit = orbit

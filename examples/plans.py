@@ -95,7 +95,7 @@ def say(line: str) -> None:
 
 
 def until(look: Callable[[], T | None]) -> T:
-    """What `look` finds, as soon as there is something; the alarm ends it otherwise."""
+    """Poll `look` until it returns something. The alarm is the time-out."""
     while not (found := look()):
         time.sleep(0.1)
     return found

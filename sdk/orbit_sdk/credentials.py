@@ -39,7 +39,7 @@ class QueueNames(dict[str, str]):
         return dict(self)[name]
 
     def __reduce__(self) -> Any:
-        """A handler's own process gets what is known."""
+        """Pickled for a handler's process as a plain dict, without `ask`."""
         return dict, (dict(self),)
 
 

@@ -11,9 +11,9 @@ from orbit_sdk.errors import AlreadyExists, PermissionDenied
 
 
 def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
-    """The same credential; a name that it does not know is looked for among the queues that Orbit shows it.
+    """A copy of `credentials` that looks up unknown queue names in Orbit.
 
-    Without the right `queues:read` it knows what it knew. `timeout` is in seconds, for one request.
+    Without `queues:read` the lookup finds nothing. `timeout` is in seconds, for one request.
     """
 
     def ask(name: str) -> dict[str, str]:
@@ -24,7 +24,7 @@ def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEO
 
 
 def make_missing_queues(client: OrbitClient) -> None:
-    """Let this client do the same, and make a queue that does not exist, if it has the right `queues:manage`."""
+    """Let `client` look up unknown queue names, and create missing queues if it has `queues:manage`."""
 
     def ask(name: str) -> dict[str, str]:
         found = _visible_queues(client)

@@ -61,7 +61,7 @@ class App:
 
     @property
     def client(self) -> OrbitClient:
-        """The client of this app, made with the first use; in a test that of `orbit_in_memory`."""
+        """The client of this app, created on first use; in a test, that of `orbit_in_memory`."""
         if in_memory.orbit is not None:
             return in_memory.orbit
         with self._lock:

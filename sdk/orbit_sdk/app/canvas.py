@@ -70,7 +70,7 @@ class Flow:
         return self.apply_async()
 
     def apply_async(self, *, key: str | None = None) -> TaskHandle[Any]:
-        """Send the flow. `key` is the identity of this piece of business, as with a task."""
+        """Send the flow. `key` is the idempotency key, as with a task."""
         first = next(self.tasks, None)
         if first is None:
             raise ConfigError(f"there is no task in this {self.kind}")

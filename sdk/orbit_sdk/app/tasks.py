@@ -73,17 +73,17 @@ class AppTask(Generic[P, R]):
     def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
         """Send the task with these arguments, under a key of its own.
 
-        Twice called is twice accepted: where the same piece of business may be sent again (after a crash, by a retry),
+        Two calls make two tasks. Where the same work may be sent again (after a crash, by a retry),
         use `apply_async` with a `key` that you stored before.
         """
         return self.apply_async(args, kwargs, priority=priority)
 
     def s(self, *args: Any, **kwargs: Any) -> Signature:
-        """The task with these arguments, for `chain`, `group` and `chord`: the result before it comes in front."""
+        """The task with these arguments, for `chain`, `group` and `chord`: the previous result is passed first."""
         return Signature(self, args, kwargs)
 
     def si(self, *args: Any, **kwargs: Any) -> Signature:
-        """The same with just these arguments."""
+        """Like `s`, but the previous result is not passed."""
         return Signature(self, args, kwargs, immutable=True)
 
     def apply_async(
@@ -99,7 +99,7 @@ class AppTask(Generic[P, R]):
     ) -> TaskHandle[R]:
         """Send the task. `delay` and `expires_in` are seconds; of `priority` the larger is the more urgent.
 
-        `key` is the identity of this piece of business: the same key and content is the same task. A submit whose
+        `key` is the idempotency key: the same key and content is the same task. A submit whose
         outcome is not known is repeated for `Config.submit_seconds`. Raises TypeError for arguments that the function
         does not take, ConfigError for a priority out of range, ApiError when Orbit refuses, ConnectionLost when it does
         not answer.
@@ -176,7 +176,7 @@ def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | 
 
 
 def default_name(function: Callable[..., Any]) -> str:
-    """`module.qualname`; of a program that was started as a file, the file's name stands for the module."""
+    """`module.qualname`. For a script, the file's name takes the place of `__main__`."""
     module = function.__module__
     if module == "__main__":
         main = sys.modules["__main__"]

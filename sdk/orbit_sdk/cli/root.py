@@ -53,7 +53,7 @@ def root(
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Run one command line; its exit code."""
+    """Run one command line and return its exit code."""
     try:
         app(args=_with_json_first(arguments), prog_name="orbit")
     except SystemExit as ended:

@@ -133,7 +133,7 @@ class Context:
         return self._cancel_reason
 
     def check_cancelled(self) -> bool:
-        """Whether the attempt should stop; the same as `cancelled`, for loops that call."""
+        """Whether the attempt should stop; `cancelled` as a method."""
         return self._cancel_reason is not None
 
     def raise_if_cancelled(self) -> None:

@@ -218,7 +218,7 @@ class WorkerProtocol:
             if item["state"] == "RESERVED":
                 self._to_release.append(Attempt(attempt_id, item["fencing_token"], {}).holding)
             else:
-                # Started by somebody who forgot it. Only its lease can tell whether it still runs.
+                # Started in this session, but not known here. It is left to its lease, since it may still be running.
                 self._host.note("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
 
     # -- Answers

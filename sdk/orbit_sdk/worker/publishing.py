@@ -100,7 +100,7 @@ class ChildPublisher:
         return found
 
     def use(self, credentials: Credentials) -> None:
-        """Go on with a rotated token."""
+        """Switch to a rotated token."""
         with self._lock:
             client, self._client, self._credentials = self._client, None, credentials
         if client is not None:

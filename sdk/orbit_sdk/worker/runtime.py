@@ -46,7 +46,7 @@ OPEN_SECONDS = 10.0  # for the handshake, and again for `welcome`
 CLOSE_SECONDS = 2.0
 STUCK_SECONDS_MAX = 10.0  # a send that the peer does not take for so long is a dead connection
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
-VIOLATIONS_MAX = 3  # in a row: then it is no accident, and coming back only repeats it
+VIOLATIONS_MAX = 3  # protocol errors in a row, after which reconnecting would only repeat them
 JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
 GATHER_SECONDS = 0.001  # handlers that began together end together: their reports share a message and a commit
@@ -394,7 +394,7 @@ class Runtime:
         self._wake()
 
     def _now(self) -> datetime:
-        """By the server's clock."""
+        """The current time by the server's clock."""
         return datetime.fromtimestamp(self.protocol.leases.server_time(elapsed()), UTC)
 
     def _report_step(self, attempt: Attempt, name: str, event: str, result: str | None) -> Future[None]:

@@ -221,7 +221,7 @@ class Steps:
             known = [ChildOutcome(**outcome) for outcome in self.done[over]]
             if not is_replay or all(outcome.succeeded for outcome in known):
                 return known
-        # A replay looks anew at children that did not succeed: they may have been replayed since, too.
+        # A replay reads unsuccessful children again: they may have been replayed too.
         found = yield Call(outcomes, (task_ids,), blocks=True)
         if found is None:
             raise self._suspended(until=self._now() + REPLAY_POLL) if is_replay else self._suspended(children=True)
@@ -229,7 +229,7 @@ class Steps:
             try:
                 yield from self.record(over, [asdict(outcome) for outcome in found])
             except Fail as refusal:
-                if refusal.code != _LIMIT:  # too much to keep: it is read again where it is needed again
+                if refusal.code != _LIMIT:  # outcomes that are too large to record are read again by later attempts
                     raise
         return found
 

@@ -67,7 +67,7 @@ def _examine() -> Iterator[Finding]:
     yield _credentials(credentials)
     found = list(_node(credentials))
     yield from found
-    if not found[0].fix:  # a node that does not answer says nothing of the credential
+    if not found[0].fix:  # the credential can be checked only if the node answers
         yield _rights()
 
 

@@ -103,7 +103,7 @@ class OrbitBackend(compat.BaseTaskBackend):
             yield from self.check_connection()
 
     def check_connection(self) -> Iterable[checks.CheckMessage]:
-        """A warning: a web process that only enqueues does without."""
+        """Missing credentials are only a warning: a web process that just enqueues needs none."""
         try:
             self.client  # noqa: B018 (created on first use)
         except ConfigError as error:
@@ -160,7 +160,7 @@ class OrbitBackend(compat.BaseTaskBackend):
     # -- Results
 
     def get_result(self, result_id: str) -> Any:
-        """Raises TaskResultDoesNotExist for an id that is none, or that neither the outbox nor Orbit keeps any more."""
+        """Raises TaskResultDoesNotExist for a malformed id, or one that the outbox or Orbit no longer keeps."""
         entry = self._entry(result_id)
         request = decode(entry.request)
         payload = request["payload"]
@@ -203,7 +203,7 @@ class OrbitBackend(compat.BaseTaskBackend):
             result.errors.append(_error(row))
 
     def wait_for(self, result_id: str, timeout: float | None) -> None:
-        """Until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
+        """Block until the task has ended or its outcome is unknown; see `OrbitTaskResult.wait`."""
         from orbit_sdk.contrib.django import outbox
 
         self._entry(result_id)
@@ -228,7 +228,7 @@ class OrbitBackend(compat.BaseTaskBackend):
 
 
 def is_payload(payload: Any) -> bool:
-    """Whether it is what `enqueue` writes."""
+    """Whether `payload` has the shape that `enqueue` writes."""
     return isinstance(payload, dict) and payload.keys() == {"id", "args", "kwargs", "priority"}
 
 

@@ -27,7 +27,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
 
 @register(deploy=True)
 def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """That there are credentials. Only for deployments: development and a project's tests do without."""
+    """Check that there are credentials. Only for deployments: development and tests need none."""
     for backend in _backends():
         yield from backend.check_connection()
 

@@ -10,7 +10,7 @@ from orbit_sdk.worker.handlers import Handlers
 
 
 def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:
-    """Do what `manage.py orbit` does, until nothing is left to do: how many attempts ran."""
+    """Do what `manage.py orbit` does, until nothing is left to do. Returns how many attempts ran."""
     handlers = Handlers()
     ProjectTasks().register(handlers)
     relay, settled = Relay(orbit), SettledTasks(orbit)

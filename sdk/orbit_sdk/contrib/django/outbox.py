@@ -1,6 +1,6 @@
 """The transactional outbox: a task exists if and only if the business transaction commits.
 
-`enqueue()` of the `TASKS` backend writes here. What has no function in this project is submitted by hand:
+`enqueue()` of the `TASKS` backend writes here. A task without a function in this project is submitted by hand:
 
     with transaction.atomic():
         order.save()
@@ -79,7 +79,7 @@ def reference_of(key: str) -> str:
 
 
 def find(reference: str) -> OutboxEntry | None:
-    """The entry of a `reference_of` its key."""
+    """The entry whose key has this reference (see `reference_of`)."""
     # A range and no LIKE, which MariaDB would answer without the index.
     entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))  # a replica may not have it yet
     return entries.filter(key_digest__gte=reference, key_digest__lt=f"{reference}g").first()
@@ -106,7 +106,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def retry(entry: OutboxEntry) -> bool:
-    """Send a REFUSED entry again, with its key and content as they are; whether it was still refused.
+    """Send a REFUSED entry again, with its key and content unchanged. Returns whether it was still refused.
 
     For refusals whose cause was fixed elsewhere (a queue created, a right granted).
     """

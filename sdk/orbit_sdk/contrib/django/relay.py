@@ -64,7 +64,7 @@ class Relay:
         self._batch = batch
 
     def run(self, stopping: threading.Event) -> None:
-        """Send what is due until `stopping` is set. Whatever goes wrong is logged, and tried again."""
+        """Send what is due until `stopping` is set. Errors are logged, and the batch is retried."""
         pause, prune_at = 0.0, 0.0
         while not stopping.wait(pause):
             try:
@@ -74,7 +74,7 @@ class Relay:
                     prune_at = time.monotonic() + PRUNE_SECONDS
                     self.prune_sent(timezone.now() - KEPT)
             except (OrbitError, DatabaseError) as error:
-                # The entries wait with their keys, and go once that is fixed.
+                # The entries stay PENDING, and are sent once that is fixed.
                 _log.error("the outbox cannot be sent: %s", error)
                 close_old_connections()
                 pause = FAILURE_SECONDS

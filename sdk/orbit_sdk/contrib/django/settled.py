@@ -34,7 +34,7 @@ class SettledTasks:
         self._client = client
 
     def run(self, stopping: threading.Event) -> None:
-        """Until `stopping` is set. Whatever goes wrong is logged, and tried again."""
+        """Read events until `stopping` is set. Errors are logged, and the read is retried."""
         pause = 0.0
         while not stopping.wait(pause):
             try:
@@ -55,7 +55,7 @@ class SettledTasks:
                 for follower, args, kwargs in followers:
                     try:
                         follower.enqueue(*args, **kwargs)
-                    except InvalidRequest as error:  # too large, and so it stays: the others must not wait for it
+                    except InvalidRequest as error:  # too large, which no retry would change: skip it
                         _log.error("%s cannot be told: %s (%s)", follower.module_path, error, follower.key)
                 position.cursor = page.next_cursor
                 position.save()

@@ -37,7 +37,7 @@ class ProjectTasks:
 
     @property
     def queues(self) -> list[str]:
-        """Of the backend, of its tasks and of the Apps."""
+        """The queues of the backend, of its tasks and of the Apps."""
         found = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
         return sorted(found.union(*(app.queue_names for app in self._apps.values())))
 

@@ -41,7 +41,7 @@ class OrbitTask(Task):
     def using(
         self, *, key: str | None = None, retry: int | None = None, resource_key: str | None = None, **changes: Any
     ) -> Any:
-        """A copy with other values; those of Orbit beside those of every backend."""
+        """A copy with other options, Orbit's as well as Django's."""
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         changed = Task.using(self, **changes)
         own = {"key": key, "retry": retry, "resource_key": resource_key}

@@ -10,45 +10,33 @@ from django.db.models import Q, QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app import models
 from tasks_app.admin import filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.admin.verbs import Verbs
 from tasks_app.domain.operations.operators import Operator
-from tasks_app.models import (
-    CredentialQueue,
-    EventHead,
-    Handler,
-    Namespace,
-    Node,
-    NodeState,
-    OperatorTenant,
-    PlanFiring,
-    PlanVersion,
-    ResourceKey,
-    Task,
-)
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
 NAMESPACE_VERBS = Verbs()  # the pages of credentials and webhooks add theirs
 
 
-@admin.register(Namespace)
+@admin.register(models.Namespace)
 class NamespaceAdmin(OrbitModelAdmin):
     list_display = ("name", "application", "environment", "policy", "resource_limit", "created_at")
     search_fields = ("=name", "=namespace_id")
     verbs = NAMESPACE_VERBS
 
 
-@admin.register(CredentialQueue)
+@admin.register(models.CredentialQueue)
 class CredentialQueueAdmin(OrbitModelAdmin):
     tenant_path = "credential__namespace_id"
     list_display = ("credential", "queue")
     list_select_related = ("credential", "queue__namespace__application")
 
 
-@admin.register(Handler)
+@admin.register(models.Handler)
 class HandlerAdmin(OrbitModelAdmin):
     list_display = ("handler", "handler_version", "namespace")
     search_fields = ("^handler",)
@@ -60,31 +48,31 @@ class HeldFilter(filters.OnlyFilter):
     condition = Q(held__gt=0)
 
 
-@admin.register(ResourceKey)
+@admin.register(models.ResourceKey)
 class ResourceKeyAdmin(OrbitModelAdmin):
     list_display = ("resource_key", "namespace", "held", "recheck_at")
     list_filter = (HeldFilter,)
     search_fields = ("=resource_key",)
     panel_template = "orbit/resource_key.html"
 
-    def panel(self, target: ResourceKey, operator: Operator) -> dict[str, Any]:
-        holders = Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
+    def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
+        holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
         return {"holders": holders.select_related("queue__namespace__application", "handler")[:HOLDERS_SHOWN_MAX]}
 
 
-@admin.register(EventHead)
+@admin.register(models.EventHead)
 class EventHeadAdmin(OrbitModelAdmin):
     list_display = ("namespace", "position")
 
 
-@admin.register(PlanVersion)
+@admin.register(models.PlanVersion)
 class PlanVersionAdmin(OrbitModelAdmin):
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "version", "created_at")
     payload_fields = ("definition",)
 
 
-@admin.register(PlanFiring)
+@admin.register(models.PlanFiring)
 class PlanFiringAdmin(OrbitModelAdmin):
     tenant_path = "plan__namespace_id"
     list_display = ("plan", "fire_time", "status", "version", "task_id")
@@ -92,25 +80,27 @@ class PlanFiringAdmin(OrbitModelAdmin):
 
 
 class SilentNodeFilter(filters.SilentFilter):
-    def silent(self, queryset: QuerySet[Node], before: datetime) -> QuerySet[Node]:
-        return queryset.exclude(state=NodeState.STOPPED).filter(heartbeat_at__lt=before)
+    def silent(self, queryset: QuerySet[models.Node], before: datetime) -> QuerySet[models.Node]:
+        return queryset.exclude(state=models.NodeState.STOPPED).filter(heartbeat_at__lt=before)
 
 
-@admin.register(Node)
+@admin.register(models.Node)
 class NodeAdmin(OrbitModelAdmin):
     tenant_path = NOBODYS
     list_display = ("node_id", "last_sign", "state", "roles", "version", "connections", "started_at")
     list_filter = (SilentNodeFilter,)
 
-    def get_queryset(self, request: HttpRequest) -> QuerySet[Node]:
+    def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
         return filters.looked_at(super().get_queryset(request))
 
     @admin.display(description=_("last sign"))
     def last_sign(self, node: Any) -> str:
-        return filters.last_sign(node.heartbeat_at, node.looked_at_us, is_expected=node.state != NodeState.STOPPED)
+        return filters.last_sign(
+            node.heartbeat_at, node.looked_at_us, is_expected=node.state != models.NodeState.STOPPED
+        )
 
 
-@admin.register(OperatorTenant)
+@admin.register(models.OperatorTenant)
 class OperatorTenantAdmin(OrbitModelAdmin):
     tenant_path = "application_id"
     list_display = ("user_id", "application")

@@ -17,6 +17,7 @@ from django.utils.http import parse_etags
 from rest_framework.request import Request
 from rest_framework.views import APIView
 
+from tasks_app import errors
 from tasks_app.api import envelope
 from tasks_app.api.authentication import authenticate, cached_principal
 from tasks_app.api.context import RequestContext, context_of, header_values
@@ -27,14 +28,6 @@ from tasks_app.api.query import Query, parse_query, require_id
 from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import (
-    InvalidArgument,
-    MethodNotAllowed,
-    OrbitError,
-    PayloadTooLarge,
-    UnsupportedMediaType,
-    require_length,
-)
 from tasks_app.json_fields import Fields, read_object
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind
@@ -77,7 +70,9 @@ class Endpoint(APIView):
         self.http = http = request._request
         declared = operation_of(type(self), str(http.method))
         if declared is None:
-            raise MethodNotAllowed(details=[{"field": "", "reason": "unknown method", "allowed": self.allowed_methods}])
+            raise errors.MethodNotAllowed(
+                details=[{"field": "", "reason": "unknown method", "allowed": self.allowed_methods}]
+            )
         self.operation = declared
         length = _announced_length(http, declared.body_bytes_max)
         cached = cached_principal(http) if declared.reads_credential else None
@@ -93,9 +88,9 @@ class Endpoint(APIView):
                 require_id(name, value)
         self.query = parse_query(http.META.get("QUERY_STRING", ""), declared.query_parameters)
         if length <= 0 and declared.body:
-            raise InvalidArgument.field("", "the body is required and must not be empty")
+            raise errors.InvalidArgument.field("", "the body is required and must not be empty")
         if length > 0 and not declared.body_schema:
-            raise InvalidArgument.field("", "this method takes no body")
+            raise errors.InvalidArgument.field("", "this method takes no body")
         self.document = parse_document(http.body) if length > 0 else _NO_BODY
 
     def fields(self) -> Fields:
@@ -142,13 +137,13 @@ class Endpoint(APIView):
         return HttpResponse(body, status=status, content_type=JSON, headers=headers)
 
     def handle_exception(self, exc: Exception) -> Any:
-        if self._principal_is_cached and isinstance(exc, OrbitError):
+        if self._principal_is_cached and isinstance(exc, errors.OrbitError):
             try:
                 authenticate(self.http)  # 401 comes before any other refusal
             except Exception as error:
                 exc = error
         response = refuse(self.http, exc)
-        if isinstance(exc, MethodNotAllowed):
+        if isinstance(exc, errors.MethodNotAllowed):
             response["Allow"] = ", ".join(self.allowed_methods)
         return response
 
@@ -161,13 +156,13 @@ def revision_of(fields: Fields) -> int:
     """The required member `revision`: a decimal number as a string."""
     text = fields.required_string("revision")
     if _REVISION.fullmatch(text) is None:
-        raise InvalidArgument.field("revision", 'must be a revision: a decimal number such as "7"')
+        raise errors.InvalidArgument.field("revision", 'must be a revision: a decimal number such as "7"')
     return int(text)
 
 
 def reason_of(fields: Fields) -> str | None:
     reason = fields.string("reason")
-    require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
 
 
@@ -175,7 +170,7 @@ def _announced_length(request: HttpRequest, bytes_max: int) -> int:
     """Raises PayloadTooLarge before anything is read. A node has cut the connection at this limit already."""
     length = int(request.META.get("CONTENT_LENGTH") or 0)
     if length > bytes_max:
-        raise PayloadTooLarge(
+        raise errors.PayloadTooLarge(
             f"the body is larger than {bytes_max} bytes",
             details=[{"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}],
         )
@@ -184,6 +179,6 @@ def _announced_length(request: HttpRequest, bytes_max: int) -> int:
 
 def _check_media_type(request: HttpRequest) -> None:
     if "HTTP_CONTENT_ENCODING" in request.META:
-        raise UnsupportedMediaType(details=[{"field": "Content-Encoding", "reason": "must not be sent"}])
+        raise errors.UnsupportedMediaType(details=[{"field": "Content-Encoding", "reason": "must not be sent"}])
     if _MEDIA_TYPE.fullmatch(request.META.get("CONTENT_TYPE") or "") is None:
-        raise UnsupportedMediaType(details=[{"field": "Content-Type", "reason": "must be application/json"}])
+        raise errors.UnsupportedMediaType(details=[{"field": "Content-Type", "reason": "must be application/json"}])

@@ -13,19 +13,9 @@ from django.http.request import UnreadablePostError
 from django.views import defaults
 from django.views.decorators.csrf import csrf_exempt
 
-from tasks_app import telemetry
+from tasks_app import errors, telemetry
 from tasks_app.api.context import context_of
 from tasks_app.api.envelope import failure
-from tasks_app.errors import (
-    Internal,
-    InvalidArgument,
-    MethodNotAllowed,
-    NotFound,
-    OrbitError,
-    PayloadTooLarge,
-    PermissionDenied,
-    Unavailable,
-)
 from tasks_app.transactions import CommitOutcomeUnknown, is_away
 
 logger = logging.getLogger("orbit.api")
@@ -58,7 +48,7 @@ STATUS: Final[Mapping[str, int]] = {
 def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
     """The response to a request that ended in any exception. Only INTERNAL is logged with a traceback."""
     error = _translated(exception)
-    if isinstance(error, Internal):
+    if isinstance(error, errors.Internal):
         logger.error("a request failed", exc_info=exception, extra={"request_id": context_of(request).request_id})
     if is_away(exception):
         telemetry.database_failed("request", exception)
@@ -66,7 +56,7 @@ def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
     return refusal_response(request, error)
 
 
-def refusal_response(request: HttpRequest, error: OrbitError) -> HttpResponse:
+def refusal_response(request: HttpRequest, error: errors.OrbitError) -> HttpResponse:
     status = STATUS[error.code]
     response = HttpResponse(failure(context_of(request).request_id, error), status=status, content_type=JSON)
     response["Cache-Control"] = "no-store"
@@ -81,22 +71,22 @@ def refusal_response(request: HttpRequest, error: OrbitError) -> HttpResponse:
     return response
 
 
-def _translated(exception: Exception) -> OrbitError:
-    if isinstance(exception, OrbitError):
+def _translated(exception: Exception) -> errors.OrbitError:
+    if isinstance(exception, errors.OrbitError):
         return exception
     if isinstance(exception, CommitOutcomeUnknown):
-        return Unavailable()
+        return errors.Unavailable()
     if is_away(exception):
-        return Unavailable("the database did not answer; repeat the same request")
+        return errors.Unavailable("the database did not answer; repeat the same request")
     if isinstance(exception, RequestDataTooBig):
-        return PayloadTooLarge()
+        return errors.PayloadTooLarge()
     if isinstance(exception, UnreadablePostError):
-        return InvalidArgument("the body ended before its length")
+        return errors.InvalidArgument("the body ended before its length")
     if isinstance(exception, Http404):
-        return NotFound()
+        return errors.NotFound()
     if isinstance(exception, SuspiciousOperation):
-        return InvalidArgument("the request is not acceptable")
-    return Internal()
+        return errors.InvalidArgument("the request is not acceptable")
+    return errors.Internal()
 
 
 def is_api(request: HttpRequest) -> bool:
@@ -110,7 +100,7 @@ def safe_only(view: View) -> View:
     def guarded(request: HttpRequest) -> HttpResponse:
         if request.method in ("GET", "HEAD"):
             return view(request)
-        response = refusal_response(request, MethodNotAllowed())
+        response = refusal_response(request, errors.MethodNotAllowed())
         response["Allow"] = "GET, HEAD"
         return response
 
@@ -119,7 +109,7 @@ def safe_only(view: View) -> View:
 
 @csrf_exempt
 def unknown_path(request: HttpRequest) -> HttpResponse:
-    return refusal_response(request, NotFound("no such path"))
+    return refusal_response(request, errors.NotFound("no such path"))
 
 
 # -- Django's own error pages, for requests that never reach a view: `handler400` … `handler500` of the project
@@ -131,7 +121,7 @@ def bad_request(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 def permission_denied(request: HttpRequest, exception: Exception) -> HttpResponse:
     if is_api(request):
-        return refusal_response(request, PermissionDenied())
+        return refusal_response(request, errors.PermissionDenied())
     return defaults.permission_denied(request, exception)
 
 
@@ -141,4 +131,4 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
 def server_error(request: HttpRequest) -> HttpResponse:
     # Django has logged the exception before it asks for this page.
-    return refusal_response(request, Internal()) if is_api(request) else defaults.server_error(request)
+    return refusal_response(request, errors.Internal()) if is_api(request) else defaults.server_error(request)

@@ -19,16 +19,7 @@ from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.schema_components import PRIORITY, STATE
-from tasks_app.domain.tasks import (
-    batches,
-    cancellation,
-    children,
-    reads,
-    reconciliation,
-    signals,
-    steps,
-    waiting,
-)
+from tasks_app.domain.tasks import batches, cancellation, children, reads, reconciliation, signals, steps, waiting
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision

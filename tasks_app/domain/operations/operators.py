@@ -14,20 +14,12 @@ from typing import Any
 
 from django.db import IntegrityError
 
+from tasks_app import errors
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import set_application_quotas
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
-from tasks_app.errors import (
-    AlreadyExists,
-    FailedPrecondition,
-    InvalidArgument,
-    NotFound,
-    PermissionDenied,
-    RevisionConflict,
-    require_length,
-)
 from tasks_app.ids import is_id
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind, Application, Credential, Namespace, OperatorTenant
@@ -74,7 +66,7 @@ class Operator:
         """Raises PermissionDenied."""
         if not self.may(right):
             details = [{"field": "", "reason": "missing right", "right": right.value}]
-            raise PermissionDenied("your groups do not allow this", details=details)
+            raise errors.PermissionDenied("your groups do not allow this", details=details)
 
 
 def allowed(operator: Operator, right: Right, target: Any) -> Principal:
@@ -88,13 +80,13 @@ def require_own_namespace(operator: Operator, namespace_id: str, absent: str) ->
     """Raises NotFound with the message `absent`, as if another tenant's namespace did not exist."""
     tenants = operator.application_ids
     if tenants is not None and not Namespace.objects.filter(pk=namespace_id, application_id__in=tenants).exists():
-        raise NotFound(absent)
+        raise errors.NotFound(absent)
 
 
 def given_reason(reason: str) -> str:
     """Raises InvalidArgument."""
     reason = reason.strip()
-    require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
 
 
@@ -125,12 +117,12 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
     """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision."""
     operator.require(Right.SET_APPLICATION_QUOTAS)
     if operator.application_ids is not None and seen.pk not in operator.application_ids:
-        raise NotFound("no such application")
+        raise errors.NotFound("no such application")
 
     def run(tx: Tx) -> None:
         now = Application.objects.select_for_update().get(pk=seen.pk)
         if (now.max_unfinished, now.max_running) != (seen.max_unfinished, seen.max_running):
-            raise RevisionConflict
+            raise errors.RevisionConflict
         set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 
     unit(run)
@@ -143,14 +135,14 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) 
     """
     allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
     if not is_id(key):
-        raise InvalidArgument.field("key", "must be 32 lower-case hex digits")
+        raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
     wanted |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
     try:
         return unit(lambda tx: credentials.issue_credential(tx, **wanted))
     except IntegrityError as error:
         if not Credential.objects.filter(credential_id=key).exists():
             raise
-        raise AlreadyExists(
+        raise errors.AlreadyExists(
             f"this page has issued credential {key} already; if nobody saw its token, revoke it and issue another"
         ) from error
 
@@ -162,7 +154,7 @@ def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedC
     def run(tx: Tx) -> IssuedCredential:
         old = Credential.objects.select_for_update().filter(pk=credential.pk).first()
         if old is not None and old.rotated_to is not None:
-            raise FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
+            raise errors.FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
         return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
 
     return unit(run)

@@ -10,15 +10,8 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandParser
 
 from tasks_app.domain import audit
+from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import find_namespace
-from tasks_app.domain.tenants.credentials import (
-    Expiry,
-    file_members,
-    issue_for_file,
-    revoke_credential,
-    rotate_credential,
-    scope_of,
-)
 from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
 from tasks_app.management.credential_files import write_credential_file
@@ -63,11 +56,15 @@ class Command(BaseCommand):
             "--expires-in",
             type=arguments.seconds,
             metavar="S",
-            default=Expiry.KEPT,
+            default=credentials.Expiry.KEPT,
             help="of the new one; when the old one would have ended unless given",
         )
         end.add_argument(
-            "--never-expires", dest="expires_in", action="store_const", const=Expiry.NEVER, help="of the new one"
+            "--never-expires",
+            dest="expires_in",
+            action="store_const",
+            const=credentials.Expiry.NEVER,
+            help="of the new one",
         )
         for verb in (issue, rotate):
             verb.add_argument("--output", required=True, type=Path, metavar="FILE", help="must not exist; mode 0600")
@@ -82,7 +79,9 @@ def _issue(options: dict[str, Any]) -> str:
     def issue(tx: Tx) -> dict[str, Any]:
         namespace = find_namespace(options["application"], options["namespace"])
         actions = options["actions"] or arguments.DEFAULT_ACTIONS
-        return issue_for_file(tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR)
+        return credentials.issue_for_file(
+            tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR
+        )
 
     return _write(options["output"], issue)
 
@@ -99,17 +98,19 @@ def _list(options: dict[str, Any]) -> str:
 
 def _revoke(options: dict[str, Any]) -> str:
     identity = options["credential_id"]
-    done = unit(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
+    done = unit(lambda tx: credentials.revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
     return f"credential {identity} {'is revoked' if done else 'had been revoked before'}"
 
 
 def _rotate(options: dict[str, Any]) -> str:
     identity, overlap, expires_in = options["credential_id"], options["overlap"], options["expires_in"]
-    namespace, queues = scope_of(identity)
+    namespace, queues = credentials.scope_of(identity)
 
     def rotate(tx: Tx) -> dict[str, Any]:
-        issued = rotate_credential(tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR)
-        return file_members(namespace, queues, issued)
+        issued = credentials.rotate_credential(
+            tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR
+        )
+        return credentials.file_members(namespace, queues, issued)
 
     return f"{_write(options['output'], rotate)}\ncredential {identity} ends in {overlap} s"
 

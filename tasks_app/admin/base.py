@@ -22,6 +22,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
@@ -30,7 +31,6 @@ from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, mark_index
 from tasks_app.admin.start_page import forget_needs
 from tasks_app.admin.tenants import only_own
 from tasks_app.admin.verbs import FormData, Verb, VerbForm, Words, operator_of_request
-from tasks_app.admin.words import name_model
 from tasks_app.domain.operations.operators import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
@@ -85,7 +85,7 @@ class OrbitModelAdmin(ModelAdmin):
     evidence_template: str | None = None  # what stands beside the form of a verb; the panel, unless there is one
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
-        name_model(model)
+        _translate_names(model)
         super().__init__(model, admin_site)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
@@ -286,3 +286,20 @@ class OrbitModelAdmin(ModelAdmin):
 
 def _fresh_form(verb: Verb, target: Any, typed: FormData | None = None) -> VerbForm:
     return verb.form(initial={**(typed or {}), "seen": verb.seen(target)}, target=target)
+
+
+def _translate_names(model: type[models.Model]) -> None:
+    """Makes the names of a model, its columns and its choices translatable. Migrations still see the English ones."""
+    meta = model._meta
+    meta.verbose_name = _lazy(meta.verbose_name)
+    # Django's own plural is the singular and an s, in every language.
+    plural = meta.original_attrs.get("verbose_name_plural") or f"{meta.verbose_name_raw}s".replace("entrys", "entries")
+    meta.verbose_name_plural = _lazy(plural)
+    for field in meta.fields:
+        field.verbose_name = _lazy(field.verbose_name)
+        if field.choices and field.remote_field is None:
+            field.choices = [(value, _lazy(label)) for value, label in field.choices]
+
+
+def _lazy(words: object) -> Any:
+    return words if isinstance(words, Promise) else _(str(words))

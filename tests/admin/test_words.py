@@ -29,7 +29,7 @@ THEME = ("Light", "Dark", "System", "Filters", "Apply Filters", "Reset filters",
 
 
 def own_words(model: type[Model]) -> set[str]:
-    """Every English word of a model that `name_model` hands to the catalogue."""
+    """Every English word of a model that the admin site hands to the catalogue."""
     meta = model._meta
     words = {str(meta.verbose_name), str(meta.verbose_name_plural)}
     for field in meta.fields:

@@ -23,7 +23,7 @@ from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.instants import US_PER_MS, duration_text
 from tasks_app.models import Application, Queue
-from tasks_app.states import UNFINISHED, Policy
+from tasks_app.states import LEASED, UNFINISHED, Policy
 
 QUEUE_VERBS = Verbs(seen=lambda queue: str(queue.revision))
 APPLICATION_VERBS = Verbs()
@@ -167,9 +167,7 @@ class QueueAdmin(OrbitModelAdmin):
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
         why = None if found.head_task_id is None else waiting.why(found.head_task_id)
         hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
-        share = None
-        if target.max_running:
-            share = min(100, round(100 * (found.running + found.reserved) / target.max_running))
+        leased = sum(found.counts[state] for state in LEASED)
         return {
             "statistics": found,
             "backlog": [
@@ -177,7 +175,7 @@ class QueueAdmin(OrbitModelAdmin):
                 for priority, count in found.backlog.items()
             ],
             "head_why": None if why is None else reasons.sentence(why),
-            "share": share,
+            "share": min(100, round(100 * leased / target.max_running)) if target.max_running else None,
             "charts": charts(hour),
         }
 

@@ -20,7 +20,7 @@ from tasks_app.domain.tasks.waiting import Waiting
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.retries import RetryPolicy
-from tasks_app.states import Policy, RetryMode, StepState
+from tasks_app.states import Policy, RetryMode, StepState, TaskState
 from tasks_app.strict_json import parse_document
 
 Document = dict[str, Any]
@@ -172,16 +172,17 @@ def firing_document(firing: PlanFiring) -> Document:
 
 def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
     """`head` says why the first task waits; None where none does."""
-    budget = found.start_budget
+    waits, alert_ms = found.oldest_waiting_ms, settings.ORBIT.starvation_alert_ms
+    budget = {"left": found.starts_left, "next_at": _instant(found.next_start_at)}
     return {
         "counts": dict(found.counts),
         "backing_off": found.backing_off,
         "backlog_by_priority": {str(priority): count for priority, count in found.backlog.items()},
-        "oldest_waiting_ms_by_priority": {str(p): waited for p, waited in found.oldest_waiting_ms.items()},
-        "starving_priorities": found.starving(settings.ORBIT.starvation_alert_ms),
-        "running": found.running,
-        "reserved": found.reserved,
-        "start_budget": None if budget is None else {"left": budget.left, "next_at": format_rfc3339(budget.next_at)},
+        "oldest_waiting_ms_by_priority": {str(priority): waited for priority, waited in waits.items()},
+        "starving_priorities": [priority for priority, waited in waits.items() if waited >= alert_ms],
+        "running": found.counts[TaskState.RUNNING],
+        "reserved": found.counts[TaskState.RESERVED],
+        "start_budget": None if found.starts_left is None else budget,
         "head_waiting": None if head is None else {"task_id": found.head_task_id, **waiting_document(head)},
     }
 

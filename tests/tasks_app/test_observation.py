@@ -273,7 +273,7 @@ def test_what_waits_for_a_person_is_counted_by_kind(tenant: Tenant):
     factories.pause(tenant)
     look_again()
     found = by("kind", scrape()["orbit_needs_person"])
-    assert set(found) == set(observation.needs()) >= {"unknown_operations", "silent_workers", "dead_letters"}
+    assert set(found) == set(observation.NEEDS) >= {"unknown_operations", "silent_workers", "dead_letters"}
     assert (found["unknown_tasks"], found["paused_queues"]) == (1, 1)
     assert sum(found.values()) == 2
 

@@ -39,7 +39,7 @@ class CounterDrift:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that does not hold. A note is harmless and goes away by itself; a `drift` can be repaired."""
+    """A violated invariant. A note is harmless and goes away by itself; a `drift` can be repaired."""
 
     check: str
     object_id: str
@@ -62,7 +62,6 @@ def names() -> tuple[str, ...]:
 
 
 def look(name: str) -> Iterator[Finding]:
-    """What the check of that name finds now."""
     return _checks[name]()
 
 

@@ -39,7 +39,7 @@ OTHER: Final = "other"
 _ROW: Final = 1
 
 LATE: Final = "late_applications"
-_needs: dict[str, Callable[[], Need]] = {
+NEEDS: dict[str, Callable[[], Need]] = {
     "unknown_tasks": attention.unknown_tasks,
     "dead_letters": attention.dead_letters,
     "full_queues": attention.full_queues,
@@ -51,12 +51,8 @@ _needs: dict[str, Callable[[], Need]] = {
 
 
 def register_need(kind: str, look: Callable[[], Need]) -> None:
-    """Adds a kind of thing that waits for a person; apps above this one know of their own. Repeatable."""
-    _needs[kind] = look
-
-
-def needs() -> tuple[str, ...]:
-    return tuple(_needs)
+    """Lets another app add a kind of thing that waits for a person."""
+    NEEDS[kind] = look
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,12 +115,11 @@ _NOTHING: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, No
 
 def latest() -> Observation | None:
     """The last observation of any node; None before the first."""
-    return _parsed(models.Observation.objects.filter(pk=_ROW).values_list("data", flat=True).first())
+    text = models.Observation.objects.filter(pk=_ROW).values_list("data", flat=True).first()
+    return None if text is None else _parsed(text)
 
 
-def _parsed(text: str | None) -> Observation | None:
-    if text is None:
-        return None
+def _parsed(text: str) -> Observation:
     members = json.loads(text)
     parts = {name: tuple(part(**one) for one in members.get(name, ())) for name, part in _PARTS.items()}
     return Observation(**members | parts)
@@ -147,7 +142,7 @@ def observe_if_due() -> bool:
     held_until, stored = unit(begin)
     if held_until is None:
         return False
-    before = _parsed(stored) or _NOTHING
+    before = _NOTHING if stored is None else _parsed(stored)
     found = _observe(before)
     rest = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
     data = json.dumps(asdict(found), separators=(",", ":"))
@@ -203,7 +198,7 @@ def _observe(before: Observation) -> Observation:
         tiers=_named_tiers(tiers, {queue.queue_id for queue in queues}),
         starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
         applications=_applications(),
-        needs=tuple(_waits(kind, look(), now_us) for kind, look in _needs.items()),
+        needs=tuple(_waits(kind, look(), now_us) for kind, look in NEEDS.items()),
         drifts=drifts,
         drift_after=drift_after,
         application_drifts=_application_drifts(),
@@ -287,9 +282,7 @@ def _application_drifts() -> tuple[Drift, ...]:
         unfinished_off=F("unfinished") - Sum("queue__unfinished", default=0),
         running_off=F("running") - Sum("queue__running", default=0),
     )
-    return tuple(
-        Drift(one, abs(unfinished), abs(running)) for one, unfinished, running in rows if unfinished or running
-    )
+    return tuple(Drift(pk, abs(unfinished), abs(running)) for pk, unfinished, running in rows if unfinished or running)
 
 
 def _waits(kind: str, need: Need, now_us: int) -> Waits:

@@ -91,23 +91,21 @@ def given_reason(reason: str) -> str:
 
 
 def application_ids_of(user_id: int) -> frozenset[str] | None:
-    """The applications that a user is tied to; None: to none in particular, so to all."""
+    """The applications that a user is restricted to; None: no restriction."""
     found = frozenset(OperatorTenant.objects.filter(user_id=user_id).values_list("application_id", flat=True))
     return found or None
 
 
 def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
-    """From now on the user is tied to exactly these applications; an empty set unties them: they see every tenant."""
+    """Restricts the user to exactly these applications. With an empty set they see every tenant."""
 
     def run(tx: Tx) -> None:
-        before = sorted(application_ids_of(user_id) or ())
-        if before == sorted(application_ids):
+        before, after = sorted(application_ids_of(user_id) or ()), sorted(application_ids)
+        if before == after:
             return
         OperatorTenant.objects.filter(user_id=user_id).delete()
-        OperatorTenant.objects.bulk_create(
-            OperatorTenant(user_id=user_id, application_id=one) for one in sorted(application_ids)
-        )
-        data = {"user": user_name, "before": before, "after": sorted(application_ids)}
+        OperatorTenant.objects.bulk_create(OperatorTenant(user_id=user_id, application_id=one) for one in after)
+        data = {"user": user_name, "before": before, "after": after}
         audit.write(tx, actor, "operator.tie", "operator", str(user_id), data=data)
 
     unit(run)

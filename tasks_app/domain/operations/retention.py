@@ -45,7 +45,7 @@ from tasks_app.transactions import Tx, database_now_us, reading, unit
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
 FIRST_BATCH_ROWS: Final = 100
-FIRST_STATEMENT_ROWS: Final = 5  # nobody knows yet how slow the statements of this batch are
+FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
 BATCH_SECONDS_MAX: Final = 0.025  # no statement begins later than that in a batch; a batch may hold its locks for 0.1 s
 REST_RATIO: Final = 4  # resting time for working time
 REST_SECONDS_MIN, REST_SECONDS_MAX = 0.01, 2.0
@@ -219,9 +219,8 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
             expired, after = kind.find(tx, after, cutoff, size)
         deleted, locked_seconds = len(expired), 0.0
         if expired and not dry_run:
-            deleted, reached, locked_seconds = unit(
-                partial(_delete_while_quick, kind=kind, keys=expired, cutoff=cutoff)
-            )
+            delete = partial(_delete_while_quick, kind=kind, keys=expired, cutoff=cutoff)
+            deleted, reached, locked_seconds = unit(delete)
             if reached < len(expired):
                 after = expired[reached - 1]  # the next batch finds the rest again
             telemetry.PRUNED.labels(kind=kind.name).inc(deleted)

@@ -29,7 +29,7 @@ def attempts() -> Iterator[Finding]:
 
 def _attempt_faults(rows: list[Row]) -> Iterator[str]:
     _, state, starts, token, attempt_id, *_ = rows[0]
-    made = [(row[5], row[6], row[7], row[8]) for row in rows if row[5] is not None]
+    made = [row[5:] for row in rows if row[5] is not None]
     numbers = [number for _, number, _, _ in made]
     if numbers != list(range(1, starts + 1)):
         yield f"was started {starts} times, its attempts are {numbers}"
@@ -128,8 +128,8 @@ def receipts() -> Iterator[Finding]:
 def lanes() -> Iterator[Finding]:
     """Waiters of a key: as many open to claims as it has free permits, the first in order; the others are held.
 
-    A free permit that nobody who waits for it can see is a fault, unless maintenance was told to look again. One that
-    is open without a permit is harmless: its claim finds out at the key's row and holds it back.
+    A free permit without a claimable waiter is a fault, unless a recheck is scheduled. A claimable waiter without a
+    permit is harmless: the claim notices at the key's row and holds the task back.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
@@ -143,9 +143,8 @@ def lanes() -> Iterator[Finding]:
         free = max(0, left)
         name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
         if held and open_ < free and recheck_at is None:
-            yield Finding(
-                "lanes", name, f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
-            )
+            text = f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
+            yield Finding("lanes", name, text)
         if open_ > free:
             yield Finding("lanes", name, f"{open_} tasks can be seen by claims for {free} free permits", is_note=True)
         if open_ and held and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
@@ -172,7 +171,7 @@ def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
 
 
 def feed() -> Iterator[Finding]:
-    """Every namespace has a head of its feed, and no event stands behind it."""
+    """Every namespace has a feed head, and no event's position is beyond it."""
     with reading() as tx:
         rows = tx.rows(
             "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"

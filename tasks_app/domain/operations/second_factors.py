@@ -6,7 +6,6 @@ django-otp keeps the secrets, refuses a code that was used, and slows down guess
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any, Final
 
 from django_otp import verify_token
@@ -19,15 +18,6 @@ from tasks_app.transactions import Tx, unit
 
 SPARE_CODES: Final = 10
 _DIGITS: Final = 6  # of an authenticator's codes; spare codes are longer
-_KINDS: Final = (TOTPDevice, StaticDevice)
-
-
-@dataclass(frozen=True, slots=True)
-class Given:
-    """`url` is what an authenticator reads (otpauth://…); each spare code is good once. Both are secret."""
-
-    url: str
-    spare_codes: tuple[str, ...]
 
 
 def has_one(user: Any) -> bool:
@@ -41,17 +31,17 @@ def is_right(user: Any, code: str) -> bool:
     return device is not None and verify_token(user, device.persistent_id, code) is not None
 
 
-def give(user: Any, *, actor: Actor) -> Given:
-    """Makes a new second factor that replaces any earlier one."""
+def give(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
+    """Replaces the user's second factor. Returns its secrets: the otpauth:// URL and the single-use spare codes."""
 
-    def run(tx: Tx) -> Given:
-        _take(user)
+    def run(tx: Tx) -> tuple[str, list[str]]:
+        _delete_devices(user)
         device = TOTPDevice.objects.create(user=user, name="authenticator", digits=_DIGITS)
         spare = StaticDevice.objects.create(user=user, name="spare codes")
-        codes = tuple(StaticToken.random_token() for _ in range(SPARE_CODES))
+        codes = [StaticToken.random_token() for _ in range(SPARE_CODES)]
         StaticToken.objects.bulk_create(StaticToken(device=spare, token=code) for code in codes)
         audit.write(tx, actor, "operator.second_factor", "operator", str(user.pk), data={"user": user.get_username()})
-        return Given(device.config_url, codes)
+        return device.config_url, codes
 
     return unit(run)
 
@@ -60,7 +50,7 @@ def take(user: Any, *, actor: Actor) -> bool:
     """Removes the second factor; False if there was none."""
 
     def run(tx: Tx) -> bool:
-        if not _take(user):
+        if not _delete_devices(user):
             return False
         data = {"user": user.get_username()}
         audit.write(tx, actor, "operator.no_second_factor", "operator", str(user.pk), data=data)
@@ -69,5 +59,5 @@ def take(user: Any, *, actor: Actor) -> bool:
     return unit(run)
 
 
-def _take(user: Any) -> bool:
-    return bool(sum(kind.objects.filter(user=user).delete()[0] for kind in _KINDS))
+def _delete_devices(user: Any) -> bool:
+    return bool(sum(kind.objects.filter(user=user).delete()[0] for kind in (TOTPDevice, StaticDevice)))

@@ -27,33 +27,16 @@ Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting task
 
 
 @dataclass(frozen=True, slots=True)
-class BudgetView:
-    left: int  # starts
-    next_at: int  # when the next start is possible; now, if one is left
-
-
-@dataclass(frozen=True, slots=True)
 class QueueStatistics:
     """`backlog` and `oldest_waiting_ms` count due tasks that nobody holds, by priority, highest first."""
 
     counts: Mapping[str, int]
     backlog: Mapping[int, int]
     oldest_waiting_ms: Mapping[int, int]
-    start_budget: BudgetView | None
+    starts_left: int | None  # None: the queue has no start rate
+    next_start_at: int | None  # now, if a start is left
     head_task_id: str | None
     backing_off: int  # of counts[SCHEDULED]: tried before, and waiting for the next try
-
-    def starving(self, alert_ms: int) -> list[int]:
-        """Priorities whose oldest task has waited for `alert_ms` or longer, highest first."""
-        return [priority for priority, waited in self.oldest_waiting_ms.items() if waited >= alert_ms]
-
-    @property
-    def running(self) -> int:
-        return self.counts[TaskState.RUNNING]
-
-    @property
-    def reserved(self) -> int:
-        return self.counts[TaskState.RESERVED]
 
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
@@ -67,7 +50,8 @@ def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = T
         counts=count.by_state,
         backlog={priority: waiting for priority, (waiting, _) in count.backlog.items()},
         oldest_waiting_ms={priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in count.backlog.items()},
-        start_budget=None if budget is None else BudgetView(budget.left(now_us), budget.next_at(now_us)),
+        starts_left=None if budget is None else budget.left(now_us),
+        next_start_at=None if budget is None else budget.next_at(now_us),
         head_task_id=head,
         backing_off=count.backing_off,
     )
@@ -100,9 +84,8 @@ def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count
     by_state = {state.value: 0 for state in TaskState}
     for state, _, tasks in rows:
         by_state[state] += tasks
-    found = _Count(
-        by_state, sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF), backlog(tx, queue_id, now_us)
-    )
+    backing_off = sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF)
+    found = _Count(by_state, backing_off, backlog(tx, queue_id, now_us))
     if sum(by_state.values()) > LONG_QUEUE:
         ended_at = time.monotonic()
         found.seconds = ended_at - began_at

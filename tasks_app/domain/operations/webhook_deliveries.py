@@ -16,7 +16,7 @@ import hmac
 import json
 import random
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass
 from datetime import datetime
@@ -47,7 +47,7 @@ PAGE_EVENTS: Final = 500
 RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
 PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600
 RECENT_MAX: Final = 20
-_GONE: Final = "410"  # the receiver wants no more of it
+_GONE: Final = "410"  # the receiver asks for no more deliveries
 _IPV6_INTERNET: Final = ip_network("2000::/3")
 _6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
 
@@ -154,7 +154,7 @@ def deliver(one: Due) -> None:
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
-    """What the webhook's row says after a delivery. One that was not taken is tried again, later and later."""
+    """The webhook's columns after a delivery. A failed one is retried with exponential back-off."""
     recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
@@ -192,7 +192,11 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
     while not is_last:
         page = read_feed(principal, after=position, limit=PAGE_EVENTS)
         wanted = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
-        facts = _facts(wanted)
+        # A message never holds a task's payload, its result or the text of an error.
+        tasks = Task.objects.filter(task_id__in={event.task_id for event in wanted})
+        rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
+        names = ("queue", "handler", "attempts", "error_code")
+        facts = {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}
         for event in wanted:
             data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
             yield event.position or 0, event, data | owner_names(hook) | facts.get(event.task_id, {})
@@ -210,13 +214,6 @@ def _is_wanted(hook: Webhook, event: Event) -> bool:
         and event.state in hook.states.split()
         and (not hook.queue_ids or event.queue_id in hook.queue_ids.split())
     )
-
-
-def _facts(events: Sequence[Event]) -> dict[str, dict[str, Any]]:
-    """What a message says about each task: never its payload, its result or the text of an error."""
-    tasks = Task.objects.filter(task_id__in={event.task_id for event in events})
-    rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
-    return {one: dict(zip(("queue", "handler", "attempts", "error_code"), rest, strict=True)) for one, *rest in rows}
 
 
 class Deliveries:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 from tasks_app import ids, instants
 from tasks_app.domain import audit
-from tasks_app.domain.operations.operators import Operator, Right, require_own_namespace
+from tasks_app.domain.operations.operators import Operator, Right, allowed, require_own_namespace
 from tasks_app.domain.operations.webhook_deliveries import SENT_STATES, Delivery, owner_names, send
 from tasks_app.domain.tasks.event_feed import head_position
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
@@ -26,7 +26,7 @@ OVERLAP_SECONDS: Final = 24 * 3600  # after a rotation both secrets sign
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """Which ends of tasks a webhook is sent, and where to. Empty `queue_ids`: of every queue."""
+    """The URL of a webhook, and the task states that it is notified of. Empty `queue_ids`: every queue."""
 
     name: str
     url: str
@@ -81,9 +81,8 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
             webhook_id=key, namespace_id=namespace_id, secret=secret, position=head_position(namespace_id),
             since=now, next_at=now, changed_at=now, **columns,
         )  # fmt: skip
-        audit.write(
-            tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=_audited(columns)
-        )
+        data = _audited(columns)
+        audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=data)
 
     unit(run)
     return secret
@@ -136,8 +135,7 @@ def _audited(columns: dict[str, str]) -> dict[str, str]:
 
 def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, Any] | None, **more: Any) -> None:
     """Writes columns of a webhook, or removes it (None). Raises PermissionDenied, NotFound."""
-    operator.require(Right.MANAGE_WEBHOOKS)
-    require_own_namespace(operator, hook.namespace_id, "no such webhook")
+    allowed(operator, Right.MANAGE_WEBHOOKS, hook)
 
     def run(tx: Tx) -> None:
         found = Webhook.objects.filter(webhook_id=hook.webhook_id)

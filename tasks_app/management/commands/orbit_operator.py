@@ -52,7 +52,7 @@ def _change(options: dict[str, Any]) -> str:
     if options["verb"] == "second-factor":
         write_secret_file(
             options["output"],
-            lambda: _for_authenticator(second_factors.give(user, actor=ACTOR)),
+            lambda: _for_authenticator(*second_factors.give(user, actor=ACTOR)),
             undo=lambda: second_factors.take(user, actor=ACTOR),
             undone=f"{user.get_username()} has no second factor now",
         )
@@ -67,14 +67,14 @@ def _change(options: dict[str, Any]) -> str:
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 
-def _for_authenticator(given: second_factors.Given) -> str:
+def _for_authenticator(url: str, spare_codes: list[str]) -> str:
     """A QR code for the terminal, the same as text, and the spare codes."""
     drawn = io.StringIO()
     code = qrcode.QRCode()
-    code.add_data(given.url)
+    code.add_data(url)
     code.print_ascii(out=drawn, invert=True)
-    spare = "\n".join(given.spare_codes)
-    return f"{drawn.getvalue()}\n{given.url}\n\nSpare codes, each good once:\n{spare}\n"
+    spare = "\n".join(spare_codes)
+    return f"{drawn.getvalue()}\n{url}\n\nSpare codes, each good once:\n{spare}\n"
 
 
 def _table() -> str:

@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 from django.contrib import admin
+from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import credentials, filters
@@ -45,10 +46,8 @@ credentials.know_users_by(_workers_with)
 
 
 class SilentSessionFilter(filters.SilentFilter):
-    """The sessions that the start page counts as silent."""
-
-    def silent(self, queryset: Any, before: Any) -> Any:
-        return queryset.filter(connection_id__isnull=False, seen_at__lt=before)
+    heartbeat = "seen_at"
+    condition = Q(connection_id__isnull=False)
 
 
 class ConnectedFilter(admin.SimpleListFilter):

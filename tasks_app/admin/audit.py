@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import json
 from collections.abc import Iterator
+from datetime import datetime
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from tasks_app.domain.operations.operators import Right
 from tasks_app.models import ActorKind, AuditEntry
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)
+_CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
 _PAGE: Final = 500
 _SPREADSHEET_FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")
 
@@ -65,21 +67,18 @@ class AuditEntryAdmin(OrbitModelAdmin):
         """Everything that the list shows under the same search and filters, oldest first."""
         if not operator_of_request(request).may(Right.EXPORT_AUDIT):
             raise PermissionDenied
-        formats = {"csv": (_csv_lines, "text/csv; charset=utf-8"), "jsonl": (_json_lines, "application/x-ndjson")}
-        if form not in formats:
+        if form not in _CONTENT_TYPES:
             raise Http404
-        lines, content_type = formats[form]
+        rows = _rows(self.listed(request))
+        lines = _csv_lines(rows) if form == "csv" else map(_json_line, rows)
         headers = {"Content-Disposition": f'attachment; filename="orbit-audit.{form}"'}
-        return StreamingHttpResponse(lines(_rows(self.listed(request))), content_type=content_type, headers=headers)
+        return StreamingHttpResponse(lines, content_type=_CONTENT_TYPES[form], headers=headers)
 
 
 def _rows(listed: QuerySet[AuditEntry]) -> Iterator[dict[str, Any]]:
     last = ""
-    while True:
-        rows = list(listed.filter(audit_id__gt=last).order_by("audit_id").values(*EXPORTED_COLUMNS)[:_PAGE])
+    while rows := list(listed.filter(audit_id__gt=last).order_by("audit_id").values(*EXPORTED_COLUMNS)[:_PAGE]):
         yield from rows
-        if len(rows) < _PAGE:
-            return
         last = rows[-1]["audit_id"]
 
 
@@ -96,6 +95,5 @@ def _safe_cell(value: Any) -> str:
     return f"'{text}" if text.startswith(_SPREADSHEET_FORMULA) else text
 
 
-def _json_lines(rows: Iterator[dict[str, Any]]) -> Iterator[str]:
-    for row in rows:
-        yield json.dumps(row, ensure_ascii=False, default=lambda value: value.isoformat()) + "\n"
+def _json_line(row: dict[str, Any]) -> str:
+    return json.dumps(row, ensure_ascii=False, default=datetime.isoformat) + "\n"

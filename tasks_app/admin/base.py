@@ -76,13 +76,13 @@ class OrbitModelAdmin(ModelAdmin):
     tenant_path = "namespace_id"  # from a row to its namespace's or application's id; NOBODYS: it has none
     hidden_fields: tuple[str, ...] = ()  # columns that nobody needs to see, such as digests
     rare_fields: tuple[str, ...] = ()  # columns that are folded away below the others
-    field_groups: tuple[tuple[Any, tuple[str, ...]], ...] = ()  # titles, and columns that stand under them
+    field_groups: tuple[tuple[Any, tuple[str, ...]], ...] = ()  # titles, and the columns under them
     payload_fields: tuple[str, ...] = ()  # columns that only the right to read payloads shows
     change_form_outer_before_template = "orbit/panel.html"
 
     verbs: ClassVar[Sequence[Verb]] = ()
-    panel_template: str | None = None  # what stands above the columns of one object
-    evidence_template: str | None = None  # what stands beside the form of a verb; the panel, unless there is one
+    panel_template: str | None = None  # shown above the columns of one object
+    evidence_template: str | None = None  # shown beside the form of a verb; by default the panel
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
         _translate_names(model)

@@ -49,18 +49,16 @@ def _time(minute: str, hour: str) -> str:
     if hour == "*":
         if minute == "*":
             return _("each minute")
-        step = _step(minute)
-        if step is not None:
+        if (step := _step(minute)) is not None:
             return ngettext("every minute", "every %(step)s minutes", step) % {"step": step}
         if minute.isdecimal():
             return _("every hour at minute %(minute)s") % {"minute": int(minute)}
-    step = _step(hour)
-    if step is not None and minute.isdecimal():
+    if (step := _step(hour)) is not None and minute.isdecimal():
         return _("every %(step)s hours at minute %(minute)s") % {"step": step, "minute": int(minute)}
     minutes = _("each minute") if minute == "*" else _("at minutes %(minutes)s") % {"minutes": _joined(minute)}
-    return (
-        minutes if hour == "*" else _("%(minutes)s of hours %(hours)s") % {"minutes": minutes, "hours": _joined(hour)}
-    )
+    if hour == "*":
+        return minutes
+    return _("%(minutes)s of hours %(hours)s") % {"minutes": minutes, "hours": _joined(hour)}
 
 
 def _written_out(hour: str) -> str:

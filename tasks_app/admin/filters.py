@@ -1,6 +1,6 @@
 """Filters of the admin lists: needs a person, takes too long, is recent, failed with this code.
 
-Every filter stands in the address, so that a list can be sent to somebody else.
+Every filter is part of the URL, so that a filtered list can be shared.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.tenants import application_ids, namespace_ids
 from tasks_app.domain.operations.attention import LATE_SECONDS, SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor
-from tasks_app.instants import US_PER_SECOND, duration_text, from_datetime, to_datetime
+from tasks_app.instants import US_PER_SECOND, duration_text, from_datetime
 from tasks_app.models import Application, Handler, Queue, Task
 from tasks_app.states import LEASED, TaskState
 from tasks_app.transactions import database_now_us
@@ -196,13 +196,10 @@ class SilentFilter(OnlyFilter):
 
     title = _("silent")
     parameter_name = "silent"
+    heartbeat: str  # its column; `condition` says which rows should send one
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        return self.silent(queryset, to_datetime(seconds_ago(SILENT_NODE_SECONDS)))
-
-    @abstractmethod
-    def silent(self, queryset: QuerySet[Any], before: datetime) -> QuerySet[Any]:
-        """The rows whose last heartbeat came before that moment."""
+        return queryset.filter(self.condition, **{f"{self.heartbeat}__lt": seconds_ago(SILENT_NODE_SECONDS)})
 
 
 def looked_at(rows: QuerySet[Any]) -> QuerySet[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -35,10 +36,10 @@ RATES: Final = {
 
 def overview(request: HttpRequest) -> dict[str, Any]:
     """The context of `orbit/overview.html` for the query string: `period`, `by`, and one `application` or `queue`."""
-    asked = {name: request.GET.get(name) for name in ("period", "by", "application", "queue")}
-    period = next((one for one in throughput.PERIODS if one.name == asked["period"]), throughput.PERIODS[0])
-    by = asked["by"] if asked["by"] in GROUPS else "application"
-    chosen = {name: value for name in ("application", "queue") if (value := asked[name])}
+    asked = request.GET
+    period = next((one for one in throughput.PERIODS if one.name == asked.get("period")), throughput.PERIODS[0])
+    by = asked["by"] if asked.get("by") in GROUPS else "application"
+    chosen = {name: value for name in ("application", "queue") if (value := asked.get(name))}
     found = throughput.overview(
         period,
         by=by,
@@ -50,6 +51,18 @@ def overview(request: HttpRequest) -> dict[str, Any]:
     def address(**changes: str) -> str:
         return "?" + urlencode({"period": period.name, "by": by, **chosen, **changes})
 
+    def row(line: Line) -> dict[str, Any]:
+        """Its link leads from an application to its queues, on to their handlers, and on to their tasks."""
+        if by == "application":
+            link = address(by="queue", application=line.identity)
+        elif by == "queue":
+            link = address(by="handler", queue=line.identity)
+        else:
+            link = f"{reverse('admin:tasks_app_task_changelist')}?{urlencode({'handler_name': line.identity})}"
+        titles = [*RATES.values(), _("Half waited up to"), _("95 of 100 waited up to")]
+        week_before = [] if line.before is None else _cells(line.before)
+        return {"name": line.name, "address": link, "cells": list(zip_longest(titles, _cells(line.now), week_before))}
+
     return {
         "periods": [(title, address(period=name), name == period.name) for name, title in PERIODS.items()],
         "groups": [(title, address(by=name), name == by) for name, title in GROUPS.items()],
@@ -59,10 +72,7 @@ def overview(request: HttpRequest) -> dict[str, Any]:
         "charts": charts(found),
         "titles": RATES.values(),
         "rows": [(to_datetime(at), *_cells(figures)) for at, figures in reversed(found.points)],
-        "lines": [
-            {"name": line.name, "address": _deeper(by, line, address), "cells": _compared(line)}
-            for line in found.lines[:LINES_MAX]
-        ],
+        "lines": [row(line) for line in found.lines[:LINES_MAX]],
         "more_lines": max(0, len(found.lines) - LINES_MAX),
         "is_empty": not any(found.total.now.numbers),
         "latest": found.latest,
@@ -160,22 +170,6 @@ def _wait_chart(found: Overview) -> dict[str, Any]:
 def _cells(figures: Figures) -> list[str]:
     rates = figures.per_minute
     return [*(rate_text(rates[name]) for name in RATES), *(wait_text(figures.waited_ms(part)) for part in (50, 95))]
-
-
-def _compared(line: Line) -> list[tuple[Any, str, str | None]]:
-    """(title, now, a week before) of every column."""
-    before = [None] * (len(RATES) + 2) if line.before is None else _cells(line.before)
-    titles = [*RATES.values(), _("Half waited up to"), _("95 of 100 waited up to")]
-    return list(zip(titles, _cells(line.now), before, strict=True))
-
-
-def _deeper(by: str, line: Line, address: Any) -> str:
-    """From an application to its queues, from a queue to its handlers, from a handler to its tasks."""
-    if by == "application":
-        return str(address(by="queue", application=line.identity))
-    if by == "queue":
-        return str(address(by="handler", queue=line.identity))
-    return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode({'handler_name': line.identity})}"
 
 
 def _name_of(request: HttpRequest, chosen: dict[str, str]) -> str:

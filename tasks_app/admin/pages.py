@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
@@ -80,8 +79,8 @@ class PlanFiringAdmin(OrbitModelAdmin):
 
 
 class SilentNodeFilter(filters.SilentFilter):
-    def silent(self, queryset: QuerySet[models.Node], before: datetime) -> QuerySet[models.Node]:
-        return queryset.exclude(state=models.NodeState.STOPPED).filter(heartbeat_at__lt=before)
+    heartbeat = "heartbeat_at"
+    condition = ~Q(state=models.NodeState.STOPPED)
 
 
 @admin.register(models.Node)

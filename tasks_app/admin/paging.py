@@ -15,7 +15,7 @@ from django.http import HttpRequest
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
-AFTER: Final = "_after"  # goes on behind this key
+AFTER: Final = "_after"  # the page that begins after this key
 BEFORE: Final = "_before"  # the page that ends before this key
 OLDEST: Final = "_oldest"  # "1": oldest first
 LOOKED_MAX: Final = 20_000

@@ -87,14 +87,9 @@ class PlanAdmin(OrbitModelAdmin):
                 (to_datetime(at), None if zone is None else to_datetime(at).astimezone(zone).isoformat(" ", "seconds"))
                 for at in view.next_fire_times
             ],
-            "firings": [(one, _refusal(one)) for one in firings],
+            "firings": [(one, one.error and "{code}: {message}".format_map(json.loads(one.error))) for one in firings],
             "plan_versions": [(one, highlighted(one.definition)) for one in versions] if may_read else [],
         }
-
-
-def _refusal(firing: PlanFiring) -> str | None:
-    """The error that a submit would have got, as people read it."""
-    return None if firing.error is None else "{code}: {message}".format_map(json.loads(firing.error))
 
 
 def _zone(name: str | None) -> ZoneInfo | None:

@@ -13,16 +13,15 @@ from tasks_app.instants import to_datetime
 
 def sentence(waiting: Waiting) -> str:
     """What holds the task back, and when or how that ends."""
-    detail = {name: _shown(name, value) for name, value in waiting.detail.items()}
-    return _texts(waiting.detail)[waiting.reason] % detail
-
-
-def _texts(detail: Mapping[str, Any]) -> dict[Reason, str]:
+    detail = dict(waiting.detail)
+    for name, value in detail.items():
+        if name.endswith("_at") and isinstance(value, int):
+            detail[name] = f"{to_datetime(value):%Y-%m-%d %H:%M:%S} UTC"
     behind = _("%(ahead)s tasks of this queue are ahead of it.")
     if detail.get("more"):
         behind = _("More than %(ahead)s tasks of this queue are ahead of it.")
     paused = _("Its queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("Its queue is paused.")
-    return {
+    texts = {
         Reason.WAITS: _waits(detail),
         Reason.NOT_DUE: _("It is not due before %(available_at)s."),
         Reason.YIELD_DELAY: _("It gave way to a more urgent task and is seen again at %(visible_at)s."),
@@ -35,6 +34,7 @@ def _texts(detail: Mapping[str, Any]) -> dict[Reason, str]:
         Reason.NO_FREE_WORKER: _("All %(capacity)s slots of its %(workers)s workers are taken."),
         Reason.BEHIND_OTHERS: behind,
     }
+    return texts[waiting.reason] % detail
 
 
 def _waits(detail: Mapping[str, Any]) -> str:
@@ -48,9 +48,3 @@ def _waits(detail: Mapping[str, Any]) -> str:
     if detail.get("until"):
         found.append(_("It goes on by itself at %(until)s.") % {"until": detail["until"]})
     return " ".join(found).replace("%", "%%")
-
-
-def _shown(name: str, value: Any) -> Any:
-    if name.endswith("_at") and isinstance(value, int):
-        return f"{to_datetime(value):%Y-%m-%d %H:%M:%S} UTC"
-    return value

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -133,7 +132,7 @@ def _need_of(tile: Tile, request: HttpRequest) -> Need:
     """At most `CACHE_SECONDS` old."""
     tenants = application_ids(request)
     known = cache.get(_CACHED) or {}
-    looked_at, need = known.get((tile.name, tenants), (-math.inf, None))
+    looked_at, need = known.get((tile.name, tenants), (0.0, None))
     if need is None or time.monotonic() - looked_at > CACHE_SECONDS:
         need = tile.look(tenants)
         known[tile.name, tenants] = (time.monotonic(), need)

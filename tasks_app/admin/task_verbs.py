@@ -56,13 +56,9 @@ def check_result(task: Task, name: str, result: str | None) -> None:
     if result is None:
         missing = _("The rest of the task needs this: other tasks got something back here. If there is nothing: null")
         raise forms.ValidationError({"result": missing})
-    if _kind(result) is not _kind(example):
+    if type(json.loads(result, parse_int=float)) is not type(json.loads(example, parse_int=float)):
         other = _("Other tasks got this in another form. Write it like the example, or null if there is nothing.")
         raise forms.ValidationError({"result": other})
-
-
-def _kind(document: str) -> type:
-    return type(json.loads(document, parse_int=float))
 
 
 def awaited_signals(task: Task) -> list[str]:
@@ -183,12 +179,6 @@ def _guarded(operator: Operator, data: FormData) -> dict[str, Any]:
     return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 
-def _replay_as(operator: Operator, task: Task, **more: Any) -> str:
-    """Returns the id of the new task."""
-    principal = allowed(operator, Right.REPLAY, task)
-    return replays.replay(principal, task.pk, actor=operator.actor, **more).task_id
-
-
 @VERBS.add(
     "retry",
     _("Retry"),
@@ -198,14 +188,15 @@ def _replay_as(operator: Operator, task: Task, **more: Any) -> str:
     ),
     right=Right.REPLAY,
     form=VerbForm,
-    # What may have happened is not done again by a single click.
+    # A single click must not repeat a step that may have happened.
     fits=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
     is_at_once=True,
 )
 def _retry(operator: Operator, task: Task, data: FormData) -> Outcome:
-    new_id = _replay_as(operator, task, key=data["key"], delay_ms=UNDO_SECONDS * 1000)
+    principal = allowed(operator, Right.REPLAY, task)
+    receipt = replays.replay(principal, task.pk, key=data["key"], delay_ms=UNDO_SECONDS * 1000, actor=operator.actor)
     words = _("It runs again in %(seconds)s seconds, as task %(task)s. Until it starts, that can be taken back.")
-    return Outcome(words % {"seconds": UNDO_SECONDS, "task": new_id})
+    return Outcome(words % {"seconds": UNDO_SECONDS, "task": receipt.task_id})
 
 
 def _can_be_undone(task: Task) -> bool:
@@ -324,8 +315,9 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     fits=lambda task: task.replayed_as is None and task.state in REPLAYABLE,
 )
 def _replay(operator: Operator, task: Task, data: FormData) -> Outcome:
-    new_id = _replay_as(operator, task, key=data["key"], priority=data["priority"])
-    return Outcome(_("Accepted again as task %(task)s.") % {"task": new_id})
+    principal = allowed(operator, Right.REPLAY, task)
+    receipt = replays.replay(principal, task.pk, key=data["key"], priority=data["priority"], actor=operator.actor)
+    return Outcome(_("Accepted again as task %(task)s.") % {"task": receipt.task_id})
 
 
 @VERBS.add(

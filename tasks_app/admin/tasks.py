@@ -83,7 +83,7 @@ class TaskAdmin(DeadLetterPages):
 
     @admin.display(description=_("state"))
     def shown_state(self, task: Task) -> SafeString:
-        """A failure that somebody has dealt with does not look like one that waits."""
+        """A failed task that was replayed or dismissed looks different from a dead letter."""
         kind, words = task.state.lower(), task.get_state_display()
         if task.state == TaskState.FAILED and not is_dead_letter(task):
             kind, words = "dealt", str(_("Failed, replayed") if task.replayed_as else _("Failed, dismissed"))
@@ -173,7 +173,9 @@ def _contents(task: Task, attempts: list[Attempt], asked: str | None) -> dict[st
     """The part of the panel that needs the right to read payloads. `asked` is the step that waits for a decision."""
     step = asked or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
     documents = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
-    calls = [("curl", _("As curl"), as_curl), ("python", _("As a call of the Python SDK"), as_python)]
+    calls = []
+    if len(task.payload) <= SHOWN_CHARACTERS_MAX:  # a payload that is cut cannot be submitted again from the page
+        calls = [("curl", _("As curl"), as_curl(task)), ("python", _("As a call of the Python SDK"), as_python(task))]
     return {
         "may_read": True,
         "given": _excerpt(task.payload) if asked else None,
@@ -187,10 +189,7 @@ def _contents(task: Task, attempts: list[Attempt], asked: str | None) -> dict[st
         "characters_max": SHOWN_CHARACTERS_MAX,
         "logs": logs.of_task(operator_of(task.namespace_id), task.task_id),
         "late_reports": [_late(one) for one in attempts if one.late_report is not None],
-        # A payload that is cut cannot be submitted again from the page.
-        "calls": [
-            (name, title, call(task)) for name, title, call in calls if len(task.payload) <= SHOWN_CHARACTERS_MAX
-        ],
+        "calls": calls,
     }
 
 

@@ -52,7 +52,7 @@ class VerbForm(forms.Form):
 
 
 class ReasonForm(VerbForm):
-    """For what cannot be undone, or what the next person must understand."""
+    """For actions that need a reason in the audit log."""
 
     reason = fields.reason(rows=3)
 
@@ -63,9 +63,9 @@ class Outcome:
 
     message: Words
     secret: str | None = None
-    document: Mapping[str, Any] | None = None  # the credentials file that the secret stands in
-    is_bad: bool = False  # what was tried did not work
-    is_gone: bool = False  # the object is not there any more
+    document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
+    is_bad: bool = False  # shown as a warning
+    is_gone: bool = False  # the object was deleted
 
 
 Run = Callable[[Operator, Any, FormData], Outcome]

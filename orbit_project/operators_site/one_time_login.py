@@ -12,6 +12,7 @@ from django.conf import settings
 from django.contrib.auth import get_user_model, login
 from django.contrib.auth.models import AbstractUser
 from django.core import signing
+from django.core.management.base import CommandError
 from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.urls import reverse
@@ -26,22 +27,15 @@ SALT: Final = "orbit.one-time-login"
 USER_NAME: Final = "operator"
 
 
-class LoginLinkRefused(Exception):
-    """This is not a place where a link may stand for a password."""
-
-
 def is_allowed() -> bool:
     """Debug, and a node that only this machine can reach."""
     return bool(settings.DEBUG) and bool(settings.ORBIT.http_addr.is_loopback)
 
 
 def make_link(base_url: str) -> str:
-    """A link that logs in as the first superuser, who is made (without a password) where there is none.
-
-    Raises LoginLinkRefused outside debug and loopback.
-    """
+    """A link that logs in as the first superuser, who is made (without a password) where there is none."""
     if not is_allowed():
-        raise LoginLinkRefused("one-time logins exist on loopback and with ORBIT_DEBUG=1 only")
+        raise CommandError("one-time logins exist on loopback and with ORBIT_DEBUG=1 only")
     users: Any = get_user_model()._default_manager
     user = users.filter(is_superuser=True, is_active=True).order_by("pk").first()
     if user is None:
@@ -53,7 +47,7 @@ def make_link(base_url: str) -> str:
 @require_GET
 @never_cache
 def one_time_login(request: HttpRequest) -> HttpResponse:
-    """Log in by a link of `make_link` and go on to the operators' site; 404 for everything that is not quite right."""
+    """Log in by a link of `make_link` and go on to the operators' site; 404 for any invalid link."""
     if not is_allowed() or not Address(request.META.get("REMOTE_ADDR", ""), 0).is_loopback:
         raise Http404
     try:

@@ -73,8 +73,5 @@ class SwaggerPage(SpectacularSwaggerSplitView):
 
 @safe_only
 def errors_page(request: HttpRequest) -> HttpResponse:
-    rows = [
-        {"code": code, "status": STATUS[code], "meaning": meaning, "advice": advice}
-        for code, (meaning, advice) in _GUIDE.items()
-    ]
+    rows = [(code, STATUS[code], meaning, advice) for code, (meaning, advice) in _GUIDE.items()]
     return render(request, "tasks_app/docs/errors.html", {"rows": rows})

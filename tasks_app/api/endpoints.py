@@ -74,7 +74,10 @@ class Endpoint(APIView):
                 details=[{"field": "", "reason": "unknown method", "allowed": self.allowed_methods}]
             )
         self.operation = declared
-        length = _announced_length(http, declared.body_bytes_max)
+        length, bytes_max = int(http.META.get("CONTENT_LENGTH") or 0), declared.body_bytes_max
+        if length > bytes_max:  # nothing is read yet; a node has cut the connection at this limit already
+            detail = {"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}
+            raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
         cached = cached_principal(http) if declared.reads_credential else None
         if cached is not None and cached.may(declared.action):  # if not, it may have been given the right since
             self.principal, self._principal_is_cached = cached, True
@@ -164,17 +167,6 @@ def reason_of(fields: Fields) -> str | None:
     reason = fields.string("reason")
     errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
     return reason
-
-
-def _announced_length(request: HttpRequest, bytes_max: int) -> int:
-    """Raises PayloadTooLarge before anything is read. A node has cut the connection at this limit already."""
-    length = int(request.META.get("CONTENT_LENGTH") or 0)
-    if length > bytes_max:
-        raise errors.PayloadTooLarge(
-            f"the body is larger than {bytes_max} bytes",
-            details=[{"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}],
-        )
-    return length
 
 
 def _check_media_type(request: HttpRequest) -> None:

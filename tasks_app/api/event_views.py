@@ -81,17 +81,14 @@ class Feed(_Events):
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=WAIT_MS_MAX)
-        found = event_feed.read_feed(self.principal, limit=limit, after=self._start())
+        cursor = self.query.text("after")
+        after = 0 if cursor is None else unseal(cursor, self.feed, field="after")
+        if not isinstance(after, int):  # the id of an event that had no position yet
+            after = event_feed.start_after(self.principal, after)
+        found = event_feed.read_feed(self.principal, limit=limit, after=after)
         position, items = found.next_position, [self.shown(event) for event in found.events]
         response = self.answer({"items": items, "next_cursor": seal(self.feed, position)})
         if not items:
             namespace_id = self.principal.namespace_id
             waits.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)
         return response
-
-    def _start(self) -> int:
-        cursor = self.query.text("after")
-        if cursor is None:
-            return 0
-        place: int | str = unseal(cursor, self.feed, field="after")
-        return place if isinstance(place, int) else event_feed.start_after(self.principal, place)

@@ -120,7 +120,7 @@ for _counter, _values in (
     for _value in _values:
         _counter.labels(_value)
 
-# What a scrape shows: the metrics of this process, or of all that keep theirs in one directory.
+# The registry that is scraped: that of this process, or of all processes that share a metrics directory.
 SHOWN = CollectorRegistry() if settings.METRICS_ARE_SHARED else REGISTRY
 if settings.METRICS_ARE_SHARED:
     MultiProcessCollector(SHOWN)  # registers itself

@@ -11,8 +11,7 @@ from tasks_app.api.documents import firing_document, plan_document, plan_version
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
-from tasks_app.domain.plans import firing as plan_firing
-from tasks_app.domain.plans import plans
+from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.json_schema import page, ref, shown
 from tasks_app.states import Action
@@ -173,7 +172,7 @@ class PlanTrigger(TaskEndpoint):
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
         self.fields()
-        accepted = plan_firing.trigger(
+        accepted = firing.trigger(
             self.principal, plan_id, key=key, actor=self.actor, traceparent=self.context.traceparent
         )
         return self.accepted(accepted.receipt, accepted.task)

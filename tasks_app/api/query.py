@@ -45,9 +45,8 @@ class Query:
         if text is None:
             return None
         if _INTEGER.fullmatch(text) is None or not minimum <= int(text) <= maximum:
-            raise InvalidArgument.field(
-                name, f"must be an integer from {minimum} to {maximum}", minimum=minimum, maximum=maximum
-            )
+            reason = f"must be an integer from {minimum} to {maximum}"
+            raise InvalidArgument.field(name, reason, minimum=minimum, maximum=maximum)
         return int(text)
 
     def flag(self, name: str) -> bool | None:

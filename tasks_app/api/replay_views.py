@@ -85,9 +85,8 @@ class TaskDismiss(TaskEndpoint):
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
-        replays.dismiss(
-            self.principal, task_id, revision=revision_of(fields), reason=reason_of(fields) or "", actor=self.actor
-        )
+        revision, reason = revision_of(fields), reason_of(fields) or ""
+        replays.dismiss(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
         return self.shown(task_id)
 
 

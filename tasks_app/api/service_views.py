@@ -18,7 +18,7 @@ from tasks_app.api.metrics import SHOWN
 @safe_only
 def live(request: HttpRequest) -> HttpResponse:
     """The process is up. Never asks the database: a node whose database hangs is slow, not dead."""
-    return _status({"status": "ok"}, 200)
+    return JsonResponse({"status": "ok"}, headers={"Cache-Control": "no-store"})
 
 
 @safe_only
@@ -29,19 +29,17 @@ def ready(request: HttpRequest) -> HttpResponse:
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}
     if "verbose" in request.GET:
         document["checks"] = {name: problem or "ok" for name, problem in found.items()}
-    return _status(document, 503 if reasons else 200)
+    return JsonResponse(document, status=503 if reasons else 200, headers={"Cache-Control": "no-store"})
 
 
 @safe_only
 def metrics(request: HttpRequest) -> HttpResponse:
     """For Prometheus: open on loopback, elsewhere only with the token; without it the page does not exist."""
-    if not _is_loopback(request.META.get("REMOTE_ADDR", "")) and not _has_token(request):
+    token, sent = settings.ORBIT.metrics_token, request.headers.get("Authorization", "")
+    has_token = token is not None and hmac.compare_digest(sent.encode(), f"Bearer {token}".encode())
+    if not has_token and not _is_loopback(request.META.get("REMOTE_ADDR", "")):
         return unknown_path(request)
     return HttpResponse(generate_latest(SHOWN), content_type=CONTENT_TYPE_LATEST)
-
-
-def _status(document: dict[str, Any], status: int) -> HttpResponse:
-    return JsonResponse(document, status=status, headers={"Cache-Control": "no-store"})
 
 
 def _is_loopback(address: str) -> bool:
@@ -49,9 +47,3 @@ def _is_loopback(address: str) -> bool:
         return ip_address(address).is_loopback
     except ValueError:
         return False
-
-
-def _has_token(request: HttpRequest) -> bool:
-    token: str | None = settings.ORBIT.metrics_token
-    sent = request.headers.get("Authorization", "")
-    return token is not None and hmac.compare_digest(sent.encode(), f"Bearer {token}".encode())

@@ -178,9 +178,8 @@ class Task(Endpoint):
         if seen is None:
             seen = waits.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:
-            waits.hold(
-                self.http, response, wait_ms, kind="task", task_id=task_id, revision=task.revision, baseline=seen
-            )
+            watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
+            waits.hold(self.http, response, wait_ms, kind="task", **watched)
         return response
 
 

@@ -51,8 +51,7 @@ def overlap_seconds(text: str) -> int:
 
 def actions(text: str) -> tuple[str, ...]:
     names = tuple(part.strip() for part in text.split(","))
-    unknown = [name for name in names if name not in Action.values]
-    if unknown:
+    if unknown := [name for name in names if name not in Action.values]:
         raise argparse.ArgumentTypeError(f"no such action: {', '.join(unknown)}; known are {', '.join(Action.values)}")
     return names
 
@@ -63,7 +62,7 @@ def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> di
 
 
 def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any]:
-    """The same with None for `none`. Raises CommandError if there is not one."""
+    """Like `given`, with None for `none`. Raises CommandError if no limit is given."""
     limits = {name: None if value == NONE else value for name, value in given(options, names).items()}
     if not limits:
         raise CommandError("name at least one of " + ", ".join("--" + name.replace("_", "-") for name in names))

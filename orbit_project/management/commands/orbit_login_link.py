@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError, CommandParser
+from django.core.management.base import BaseCommand, CommandParser
 
-from orbit_project.operators_site.one_time_login import LoginLinkRefused, make_link
+from orbit_project.operators_site.one_time_login import make_link
 
 
 class Command(BaseCommand):
@@ -16,7 +16,4 @@ class Command(BaseCommand):
         parser.add_argument("--url", required=True, help="where the node is, such as http://127.0.0.1:8080")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        try:
-            self.stdout.write(make_link(options["url"]))
-        except LoginLinkRefused as refused:
-            raise CommandError(str(refused)) from None
+        self.stdout.write(make_link(options["url"]))

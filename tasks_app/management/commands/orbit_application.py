@@ -10,7 +10,6 @@ from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, limit_text
 from tasks_app.management import arguments, tables
-from tasks_app.models import Application
 from tasks_app.transactions import unit
 
 ACTOR = audit.command("orbit_application")
@@ -40,24 +39,19 @@ class Command(BaseCommand):
                 )
             found = applications.find(name)
         namespaces = list(found.namespaces.order_by("name").values_list("name", flat=True))
-        self.stdout.write(_json(found, namespaces) if options["json"] else _text(found, namespaces))
-
-
-def _text(found: Application, namespaces: list[str]) -> str:
-    rows = [
-        ("application_id", found.application_id),
-        ("created_at", tables.moment(found.created_at)),
-        ("namespaces", ", ".join(namespaces) or None),
-        ("max_unfinished", f"{limit_text(found.max_unfinished)} ({found.unfinished} unfinished now)"),
-        ("max_running", f"{limit_text(found.max_running)} ({found.running} reserved or running now)"),
-        ("start_rate", limit_text(found.start_rate)),
-    ]
-    return tables.table((f"application {found.name}", ""), rows)
-
-
-def _json(found: Application, namespaces: list[str]) -> str:
-    names = ("application_id", "name", *APPLICATION_QUOTAS, "unfinished", "running", "created_at")
-    members = {name: getattr(found, name) for name in names}
-    if found.start_rate is not None:
-        members["start_rate"] = {"starts": found.start_rate_starts, "per_ms": found.start_rate_per_ms}
-    return tables.as_json({**members, "namespaces": namespaces})
+        if options["json"]:
+            names = ("application_id", "name", *APPLICATION_QUOTAS, "unfinished", "running", "created_at")
+            members = {column: getattr(found, column) for column in names}
+            if found.start_rate is not None:
+                members["start_rate"] = {"starts": found.start_rate_starts, "per_ms": found.start_rate_per_ms}
+            self.stdout.write(tables.as_json({**members, "namespaces": namespaces}))
+        else:
+            rows = [
+                ("application_id", found.application_id),
+                ("created_at", tables.moment(found.created_at)),
+                ("namespaces", ", ".join(namespaces) or None),
+                ("max_unfinished", f"{limit_text(found.max_unfinished)} ({found.unfinished} unfinished now)"),
+                ("max_running", f"{limit_text(found.max_running)} ({found.running} reserved or running now)"),
+                ("start_rate", limit_text(found.start_rate)),
+            ]
+            self.stdout.write(tables.table((f"application {found.name}", ""), rows))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import time
 from typing import Any, Final
@@ -52,7 +51,8 @@ class Command(BaseCommand):
             if not options["only"]:
                 checks.record_run(faults=len(left), notes=notes, repaired=len(repaired), seconds=seconds, actor=ACTOR)
         if options["json"]:
-            self.stdout.write(_json(found, repaired))
+            shown = {name: [_members(one, repaired) for one in of_check] for name, of_check in found.items()}
+            self.stdout.write(json.dumps(shown, indent=2))
         else:
             for one in repaired:
                 self.stdout.write(f"repaired: {one.object_id}")
@@ -70,10 +70,6 @@ class Command(BaseCommand):
             self.stdout.write(f"  … and {len(findings) - SHOWN_MAX} more")
 
 
-def _json(found: dict[str, list[Finding]], repaired: list[Finding]) -> str:
-    def shown(one: Finding) -> dict[str, Any]:
-        members = dataclasses.asdict(one)
-        del members["drift"]
-        return {**members, "repaired": one in repaired}
-
-    return json.dumps({name: [shown(one) for one in findings] for name, findings in found.items()}, indent=2)
+def _members(finding: Finding, repaired: list[Finding]) -> dict[str, Any]:
+    members = {name: getattr(finding, name) for name in ("check", "object_id", "text", "is_note")}
+    return {**members, "repaired": finding in repaired}

@@ -121,6 +121,7 @@ def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
 
 
 def _members(one: Credential, now: datetime) -> dict[str, Any]:
+    columns = ("created_at", "expires_at", "revoked_at", "last_used_at", "rotated_to")
     has_expired = one.expires_at is not None and one.expires_at <= now
     return {
         "credential_id": one.credential_id,
@@ -130,10 +131,7 @@ def _members(one: Credential, now: datetime) -> dict[str, Any]:
         "actions": one.actions.split(),
         "queues": None if one.all_queues else sorted(scoped.queue.name for scoped in one.queue_scope.all()),
         "status": "revoked" if one.revoked_at is not None else "expired" if has_expired else "active",
-        **{
-            name: getattr(one, name)
-            for name in ("created_at", "expires_at", "revoked_at", "last_used_at", "rotated_to")
-        },
+        **{name: getattr(one, name) for name in columns},
     }
 
 

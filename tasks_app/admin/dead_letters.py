@@ -37,7 +37,7 @@ from tasks_app.models import BulkOperation, BulkVerb, Task
 from tasks_app.states import REPLAYABLE
 from tasks_app.transactions import database_now_us
 
-STEP_SECONDS: Final = 1.0  # one request works for so long, then the page goes on by itself or is stopped
+STEP_SECONDS: Final = 1.0  # one request works this long; the page then sends the next, unless it was stopped
 DRAWN_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
 SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 5
@@ -197,20 +197,17 @@ class BulkOperationAdmin(OrbitModelAdmin):
         total, tried = operation.selected, operation.done + operation.refused
         # Refusals come first: somebody must look at them.
         results = sorted(bulk.results_of(operation).items(), key=lambda row: row[1] is None or row[1].is_done)
+        rows = dict(results[:RESULTS_SHOWN_MAX])
+        for task_id, result in rows.items():
+            if result is not None and not result.is_done:  # refusals are stored in English
+                rows[task_id] = bulk.Result(False, refusals.in_readers_language(result.text))
         context = {
             "is_dismissal": operation.verb == BulkVerb.DISMISS,
             "total": total,
             "tried": tried,
             "share": round(100 * tried / total),
             "goes_on": request.method == "POST" and tried < total,
-            "rows": [(task_id, _translated(result)) for task_id, result in results[:RESULTS_SHOWN_MAX]],
+            "rows": list(rows.items()),
             "shown_max": RESULTS_SHOWN_MAX,
         }
         return self.render(request, "operation.html", _TITLES[BulkVerb(operation.verb)], operation=operation, **context)
-
-
-def _translated(result: bulk.Result | None) -> bulk.Result | None:
-    """Refusals are stored in English."""
-    if result is None or result.is_done:
-        return result
-    return bulk.Result(False, refusals.in_readers_language(result.text))

@@ -94,9 +94,8 @@ class NodeAdmin(OrbitModelAdmin):
 
     @admin.display(description=_("last sign"))
     def last_sign(self, node: Any) -> str:
-        return filters.last_sign(
-            node.heartbeat_at, node.looked_at_us, is_expected=node.state != models.NodeState.STOPPED
-        )
+        is_expected = node.state != models.NodeState.STOPPED
+        return filters.last_sign(node.heartbeat_at, node.looked_at_us, is_expected=is_expected)
 
 
 @admin.register(models.OperatorTenant)

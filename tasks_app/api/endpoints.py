@@ -70,9 +70,8 @@ class Endpoint(APIView):
         self.http = http = request._request
         declared = operation_of(type(self), str(http.method))
         if declared is None:
-            raise errors.MethodNotAllowed(
-                details=[{"field": "", "reason": "unknown method", "allowed": self.allowed_methods}]
-            )
+            detail: dict[str, Any] = {"field": "", "reason": "unknown method", "allowed": self.allowed_methods}
+            raise errors.MethodNotAllowed(details=[detail])
         self.operation = declared
         length, bytes_max = int(http.META.get("CONTENT_LENGTH") or 0), declared.body_bytes_max
         if length > bytes_max:  # nothing is read yet; a node has cut the connection at this limit already

@@ -172,7 +172,6 @@ class PlanTrigger(TaskEndpoint):
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         key = self.idempotency_key()
         self.fields()
-        accepted = firing.trigger(
-            self.principal, plan_id, key=key, actor=self.actor, traceparent=self.context.traceparent
-        )
+        traceparent = self.context.traceparent
+        accepted = firing.trigger(self.principal, plan_id, key=key, actor=self.actor, traceparent=traceparent)
         return self.accepted(accepted.receipt, accepted.task)

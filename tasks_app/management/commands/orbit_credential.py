@@ -12,6 +12,7 @@ from django.core.management.base import BaseCommand, CommandParser
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import find_namespace
+from tasks_app.domain.tenants.credentials import Expiry, issue_for_file, revoke_credential, rotate_credential
 from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
 from tasks_app.management.credential_files import write_credential_file
@@ -56,15 +57,11 @@ class Command(BaseCommand):
             "--expires-in",
             type=arguments.seconds,
             metavar="S",
-            default=credentials.Expiry.KEPT,
+            default=Expiry.KEPT,
             help="of the new one; when the old one would have ended unless given",
         )
         end.add_argument(
-            "--never-expires",
-            dest="expires_in",
-            action="store_const",
-            const=credentials.Expiry.NEVER,
-            help="of the new one",
+            "--never-expires", dest="expires_in", action="store_const", const=Expiry.NEVER, help="of the new one"
         )
         for verb in (issue, rotate):
             verb.add_argument("--output", required=True, type=Path, metavar="FILE", help="must not exist; mode 0600")
@@ -79,9 +76,7 @@ def _issue(options: dict[str, Any]) -> str:
     def issue(tx: Tx) -> dict[str, Any]:
         namespace = find_namespace(options["application"], options["namespace"])
         actions = options["actions"] or arguments.DEFAULT_ACTIONS
-        return credentials.issue_for_file(
-            tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR
-        )
+        return issue_for_file(tx, namespace, actions, options["queue_scope"], options["expires_in"], actor=ACTOR)
 
     return _write(options["output"], issue)
 
@@ -98,7 +93,7 @@ def _list(options: dict[str, Any]) -> str:
 
 def _revoke(options: dict[str, Any]) -> str:
     identity = options["credential_id"]
-    done = unit(lambda tx: credentials.revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
+    done = unit(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
     return f"credential {identity} {'is revoked' if done else 'had been revoked before'}"
 
 
@@ -107,9 +102,7 @@ def _rotate(options: dict[str, Any]) -> str:
     namespace, queues = credentials.scope_of(identity)
 
     def rotate(tx: Tx) -> dict[str, Any]:
-        issued = credentials.rotate_credential(
-            tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR
-        )
+        issued = rotate_credential(tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR)
         return credentials.file_members(namespace, queues, issued)
 
     return f"{_write(options['output'], rotate)}\ncredential {identity} ends in {overlap} s"

@@ -3,8 +3,6 @@
 `python -m bench.claims APPLICATION_ID NAMESPACE_ID QUEUE_ID HANDLER_REF SAMPLES`
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """Starts what a benchmark runs against: a private MariaDB with durable settings, a node and one tenant."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

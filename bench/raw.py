@@ -1,7 +1,5 @@
 """Writes the rows of a task with plain SQL over one connection: the reference that Orbit is measured against."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs all benchmarks, or those that are named, and writes the results as JSON and as a Markdown table."""
 
-from __future__ import annotations
-
 import json
 import platform
 import statistics

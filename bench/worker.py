@@ -1,7 +1,5 @@
 """A worker for the benchmarks: each task appends one line to a file, or has children that do."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,8 +1,6 @@
 """The benchmarks themselves: each returns one `Figure` per line of the report; Orbit and raw SQL take turns, round by
 round."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -7,8 +7,6 @@ Each item ends in one of four answers. A refused one was not stored; sent again 
 attempt at the same identity, never a second task. Anything unexpected ends with a status that is not 0.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 from collections import Counter

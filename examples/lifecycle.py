@@ -7,8 +7,6 @@ idempotent) and one for a storage node, plays the story, and leaves nothing behi
 status that is not 0. `docs/lifecycle.md` says the rules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -7,8 +7,6 @@ The business has an SQLite file of its own. One order is rolled back, one answer
 is one task, the other is none.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import tempfile

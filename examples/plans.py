@@ -7,8 +7,6 @@ The plans are paused at the end, whatever happened: a plan that is left alone fi
 with a status that is not 0.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import time

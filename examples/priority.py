@@ -8,8 +8,6 @@ run makes a queue and a handler of its own; the tasks stay as history. Anything 
 not 0.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 from typing import Any

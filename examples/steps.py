@@ -8,8 +8,6 @@ provider's books and says so, and another worker goes on behind the charge. The 
 tasks:submit, tasks:read, tasks:reconcile, tasks:signal, workers:connect and workers:consume on all queues.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

@@ -10,8 +10,6 @@ A worker runs one task of priority 0 and holds three more. A task of priority 9 
 back, the urgent one runs as soon as the slot is free, and the one that gave way runs later, in its one attempt.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 import threading

@@ -8,8 +8,6 @@
 A message that Slack or PagerDuty did not take is answered with 502, and Orbit sends it again.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """The WebSocket endpoint of storage nodes, `/v1/nodes/connect`: each binary message holds whole frames."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from functools import partial

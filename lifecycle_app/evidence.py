@@ -7,8 +7,6 @@ REPORT       a storage node reported about it while it was not certain
 NODE_ERROR   a storage node could not do what it was told
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from enum import StrEnum

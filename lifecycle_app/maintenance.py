@@ -4,8 +4,6 @@ Heartbeat and recovery belong to every process that may own an intent; notificat
 `maintenance`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Collection
 

@@ -3,8 +3,6 @@
 It starts in the order that `startup.py` enforces. Everything here is called in the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

@@ -5,8 +5,6 @@
 If recovery fails, nodes may connect, but nothing is dispatched until it succeeds; `/readyz` says so.
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 

@@ -3,8 +3,6 @@
 Only `domain/transitions.py` changes an intent's state; nobody else spells a state as a string.
 """
 
-from __future__ import annotations
-
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 

@@ -1,7 +1,5 @@
 """Display statuses of objects, with their Chinese and English texts."""
 
-from __future__ import annotations
-
 from enum import IntEnum, StrEnum
 from typing import Final
 

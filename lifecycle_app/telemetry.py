@@ -1,7 +1,5 @@
 """Log events and metrics of the lifecycle. Labels come from closed sets; nothing that a storage node sent is logged."""
 
-from __future__ import annotations
-
 import logging
 
 from prometheus_client import Counter, Gauge

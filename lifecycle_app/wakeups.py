@@ -1,7 +1,5 @@
 """Events within a process that wake a periodic loop early. Each loop also looks by itself."""
 
-from __future__ import annotations
-
 import threading
 
 DELIVER = threading.Event()  # a row waits for delivery

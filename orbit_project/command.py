@@ -1,7 +1,5 @@
 """Orbit's command line: `manage.py …` in a checkout, `orbit-server …` where the package is installed."""
 
-from __future__ import annotations
-
 import os
 import sys
 

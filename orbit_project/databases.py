@@ -1,7 +1,5 @@
 """Builds Django's DATABASES from `ORBIT_DATABASE_URL`, with the session settings of every connection."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 Every library logs through `logging`, Orbit's own code through `tasks_app.telemetry`; both end in the same renderer.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import sys

@@ -5,8 +5,6 @@ own relay: an entry leaves PENDING only by an answer that is certain, and its ke
 sent.
 """
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final

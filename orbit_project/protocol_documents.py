@@ -1,7 +1,5 @@
 """Serves the schemas of the worker and storage node protocols."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

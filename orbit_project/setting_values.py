@@ -3,8 +3,6 @@
 A parser raises ValueError; the text of what was expected belongs to the kind, so that every message reads alike.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable

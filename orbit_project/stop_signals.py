@@ -1,7 +1,5 @@
 """Handles SIGTERM and SIGINT, by which a process is asked to end in order."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

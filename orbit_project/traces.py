@@ -3,8 +3,6 @@
 OpenTelemetry's library reads them. It is imported only if one of them says where spans go.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """Builds the parts of an AsyncAPI 3.1 document that the worker and storage node protocols share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ One object goes the whole way: the protocol parses an item, its connection adds 
 (`domain/tasks/attempts.py`) returns a `Result`, and the protocol writes that.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import dataclass, field

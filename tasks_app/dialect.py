@@ -1,7 +1,5 @@
 """The few places where the SQL of the database engines differs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from typing import Any
 

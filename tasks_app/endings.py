@@ -4,8 +4,6 @@ docs/task-lifecycle.md as one function.
 Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempts.py` acts on the answer.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, StrEnum
 

@@ -3,8 +3,6 @@
 `api/errors.py` maps codes to HTTP statuses, `workers_app/protocol/closing.py` to close codes; the SDK mirrors the tree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, ClassVar, Self, TypeVar
 
@@ -51,7 +49,7 @@ class InvalidArgument(OrbitError):
     default_message = "the request is not valid"
 
     @classmethod
-    def field(cls, field: str, reason: str, **variables: Any) -> InvalidArgument:
+    def field(cls, field: str, reason: str, **variables: Any) -> Self:
         """Like `about`, with a message made of field and reason."""
         return cls.about(field, reason, f"{field}: {reason}" if field else reason, **variables)
 

@@ -5,8 +5,6 @@ Nothing happens unless ORBIT_TEST_FAULT_POINT names a point before this module i
 (`sleep`, 2 s) or raises (`raise`). Without the variable `point` is an empty function.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

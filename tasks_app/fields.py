@@ -1,7 +1,5 @@
 """Model fields that behave the same on every database engine: exact times, exact text, ids."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, TypeVar
 

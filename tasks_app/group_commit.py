@@ -8,8 +8,6 @@ Only requests with the same key (their application) share a unit, so one applica
 state belongs to one event loop; the units run in pools.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

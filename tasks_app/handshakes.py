@@ -1,7 +1,5 @@
 """Reads the headers of a WebSocket handshake, for the endpoints of workers and storage nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

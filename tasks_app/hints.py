@@ -3,8 +3,6 @@
 Hints wake the claim dispatcher and long polls. A lost hint costs at most a scan cycle.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

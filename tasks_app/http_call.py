@@ -6,8 +6,6 @@ done on the socket share one deadline. The connection is made for this request a
 anything again; there are no retries, no redirects, no proxies of the environment, no cookies and no decompression.
 """
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping

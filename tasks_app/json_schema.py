@@ -1,7 +1,5 @@
 """Builds JSON Schemas (2020-12) for the published descriptions of the API and the protocols."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

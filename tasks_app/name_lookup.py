@@ -5,8 +5,6 @@ is asked in a thread of its own, which is left behind when the time is over and 
 is a bound on the threads that wait; numeric addresses need none.
 """
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -4,8 +4,6 @@ Thread pools report processor time here; `orbit_project/serving/throttle.py` rea
 without a throttle nothing is ever overloaded. docs/isolation.md says what tenants notice.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 from enum import Enum

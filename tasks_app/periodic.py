@@ -3,8 +3,6 @@
 A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

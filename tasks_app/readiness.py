@@ -1,7 +1,5 @@
 """The checks behind `/readyz`. Each app registers its own."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Orbit's version, the same for node, SDK and image (a test compares them)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 VERSION: Final = "1.0.0"

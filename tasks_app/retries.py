@@ -1,9 +1,7 @@
 """Retry policies, and the delay before the next attempt."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Self
 
 from tasks_app import limits
 from tasks_app.instants import US_PER_MS
@@ -33,7 +31,7 @@ class RetryPolicy:
         initial_backoff_ms: int = limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT,
         max_backoff_ms: int | None = None,
         multiplier: int = limits.RETRY_MULTIPLIER_DEFAULT,
-    ) -> RetryPolicy:
+    ) -> Self:
         if max_backoff_ms is None:
             max_backoff_ms = max(limits.RETRY_MAX_BACKOFF_MS_DEFAULT, initial_backoff_ms)
         return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)

@@ -3,8 +3,6 @@
 Only `domain/tasks/transitions.py` changes a task's state; nobody else spells a state as a string.
 """
 
-from __future__ import annotations
-
 from django.db import models
 
 

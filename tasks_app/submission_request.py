@@ -7,8 +7,6 @@ Faults come in three kinds, checked at three moments:
   with its receipt however late it comes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 Called after commits. What a process counted and did not store is lost with it: these numbers are for charts.
 """
 
-from __future__ import annotations
-
 import threading
 from bisect import bisect_left
 from typing import Final

@@ -3,8 +3,6 @@
 Base units, `orbit_…_total` and `orbit_…_seconds`; labels come from closed sets only.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -5,8 +5,6 @@ executor has an unbounded queue and is joined at exit, so one stuck query would 
 are daemons: at exit the database sees a broken connection and rolls back, exactly as in a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

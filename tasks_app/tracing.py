@@ -4,8 +4,6 @@ Off unless `start()` was called, which `orbit_project.traces` does when the stan
 until then nothing of OpenTelemetry is imported, and each hook is one comparison. Spans carry ids, no payloads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any

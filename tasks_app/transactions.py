@@ -12,8 +12,6 @@
 if `fn` goes on: a lock wait that timed out, for one, rolls back only that statement, and half a unit must never commit.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

@@ -1,7 +1,5 @@
 """Which tests run on which engine, and the fixtures that every test may use."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import signal

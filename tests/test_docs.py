@@ -1,7 +1,5 @@
 """The documents for strangers, held to what the code does."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

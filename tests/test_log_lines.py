@@ -1,7 +1,5 @@
 """What a real node logs while tasks succeed and fail and a credential is refused: whole lines, with ids, no secrets."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The dashboard, the alert rules and the runbook, held to what `/metrics` of a real node exposes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

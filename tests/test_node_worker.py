@@ -1,7 +1,5 @@
 """The worker in TypeScript: built with types from the published schema, then run against a node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The server, the SDK and the image carry one version."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """The README's worker and client, run as they stand there."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

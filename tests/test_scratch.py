@@ -1,7 +1,5 @@
 """The tests clean up after tests that were killed, and after nobody else."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The guides to the SDK, the command line and the move from Celery: what stands there runs and prints what it says."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from contextlib import ExitStack

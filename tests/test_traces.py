@@ -1,7 +1,5 @@
 """Submit, claim and run in one trace, over a real node, a real worker and an OTLP/HTTP receiver on loopback."""
 
-from __future__ import annotations
-
 import http.server
 import secrets
 import threading

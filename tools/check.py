@@ -1,7 +1,5 @@
 """`make check`: lint, types, import rules, migrations and published schemas."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """`make demo`: installs Orbit, starts a node, runs a few tasks and explains what happens."""
 
-from __future__ import annotations
-
 import platform
 import sqlite3
 import sys

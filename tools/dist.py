@@ -4,8 +4,6 @@ Each is installed into an empty environment of its own, with the newest versions
 built from the source archives, so both kinds are tried.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

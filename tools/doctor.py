@@ -4,8 +4,6 @@ It looks at the database that the environment's own ORBIT_… settings name, and
 the end runs on a database of its own, which is removed again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Checks the configured database for `make doctor`; needs Django."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

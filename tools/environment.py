@@ -4,8 +4,6 @@ Works with nothing but Python ≥ 3.11 and pip. Where Debian's venv module is mi
 and filled by the system's pip from outside.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import json

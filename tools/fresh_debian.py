@@ -6,8 +6,6 @@ private MariaDB of this machine. There is no systemd in such a system: what `sys
 with the user, the folder, the settings and the command of the unit.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

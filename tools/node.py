@@ -1,13 +1,12 @@
 """Runs Orbit's commands, and one node on a free loopback port."""
 
-from __future__ import annotations
-
 import http.client
 import secrets
 import socket
 import subprocess
 import time
 from pathlib import Path
+from typing import Self
 
 from tools.environment import PYTHON, clean_environ
 from tools.steps import DOCTOR, LOGS, ROOT, StepFailed, emptied, run_program
@@ -77,7 +76,7 @@ class Node:
         self._command = [*command, "orbit_serve", "--bind", f"127.0.0.1:{self.port}", *options]
         self._environ = clean_environ(**environ)
 
-    def __enter__(self) -> Node:
+    def __enter__(self) -> Self:
         with emptied(self.log).open("wb") as log:
             self.process = subprocess.Popen(
                 self._command, env=self._environ, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log

@@ -1,7 +1,5 @@
 """`make docs`: writes the list of modules in docs/architecture.md and that of settings in docs/settings.md."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

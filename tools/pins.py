@@ -4,8 +4,6 @@ Each file is the whole closure of one group, so that an install never resolves a
 packages are not installed is left as it is, and said so.
 """
 
-from __future__ import annotations
-
 import tomllib
 from importlib import metadata
 

@@ -5,8 +5,6 @@ Each set of versions has an environment of its own, of the Python that runs this
 (`make ranges PYTHON=python3.12`).
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`make run`: the same set-up as the demo, then a node that stays, with a one-time login to the operators' site."""
 
-from __future__ import annotations
-
 import contextlib
 import platform
 import sys

@@ -1,7 +1,5 @@
 """`make schemas`: writes the published API and protocol schemas to docs/api/; `make check` compares them."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import json

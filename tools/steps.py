@@ -1,7 +1,5 @@
 """Prints the progress of `make` commands step by step, and explains failures."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

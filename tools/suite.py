@@ -4,8 +4,6 @@ It says first which engines will run, and never leaves one out without failing. 
 temporary directory; on a server that is given by ORBIT_TEST_MYSQL_URL it only touches databases that it makes itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Installs the Debian packages that the tests need: a MariaDB server without a service, and headers for mysqlclient."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Shows the admin pages of worker sessions: who is connected, with what capacity, and what each holds."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Runs coroutines that nobody awaits, and logs their errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -1,7 +1,5 @@
 """Reads which workers are connected to any node and accept tasks, and for which tasks there is none."""
 
-from __future__ import annotations
-
 import json
 
 from django.db.models import Count, Min

@@ -1,7 +1,5 @@
 """Serves the WebSocket endpoint of workers, `/v1/workers/connect`: handshake, frames, close."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ clock. A reading is already old when it arrives, so this clock runs late, never 
 worker is not told that a deadline has passed before it has.
 """
 
-from __future__ import annotations
-
 import time
 
 from tasks_app.instants import process_now_us

@@ -6,8 +6,6 @@ hints already; they are recognised by task and state. The task alone would not d
 another node a moment later, and a worker here may wait for its permit.
 """
 
-from __future__ import annotations
-
 import time
 from collections import OrderedDict
 from collections.abc import Iterable

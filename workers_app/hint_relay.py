@@ -1,7 +1,5 @@
 """Passes hints from threads into the event loop, many with one wake-up."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

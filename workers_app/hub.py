@@ -6,8 +6,6 @@
 - at a drain: tell every worker, wait, close with 1012.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, defaultdict

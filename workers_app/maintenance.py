@@ -4,8 +4,6 @@ Each has a thread of its own, so that a long retention never delays a sweep. Wha
 row's own stored policy.
 """
 
-from __future__ import annotations
-
 from tasks_app.domain.operations import observation, throughput
 from tasks_app.domain.operations.retention import Retention
 from tasks_app.domain.operations.webhook_deliveries import Deliveries

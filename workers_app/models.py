@@ -4,8 +4,6 @@ A session outlives its connection: a worker that comes back with its `session_id
 nothing by its name; what it holds is in the task rows.
 """
 
-from __future__ import annotations
-
 from django.db import models
 
 from tasks_app import limits

@@ -1,7 +1,5 @@
 """Drains worker sessions and counts their lost leases, for operators on the admin site."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from enum import Enum
 

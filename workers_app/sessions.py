@@ -5,8 +5,6 @@ previous owner is closed with 4409, at once on the same node and within a second
 the task rows, and stays there until it is released, finished or runs out.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Defines the log events and metrics of workers."""
 
-from __future__ import annotations
-
 import logging
 
 import structlog

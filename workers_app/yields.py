@@ -4,8 +4,6 @@ A session is checked when an urgent task is accepted on this node, and on each s
 in the transaction (`tasks_app/domain/tasks/yields.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ A real project runs `orbit worker after:app` beside its web processes; here one 
 `docs/from-celery.md` can be tried with one command.
 """
 
-from __future__ import annotations
-
 import secrets
 import signal
 

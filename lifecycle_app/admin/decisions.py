@@ -1,7 +1,5 @@
 """The decisions that an operator may take about an intent: what will happen, and what to check first."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

@@ -1,7 +1,5 @@
 """Renders the evidence of an intent as sentences, and says which decisions it speaks against."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

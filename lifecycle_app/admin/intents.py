@@ -1,7 +1,5 @@
 """The admin pages of operation intents: what waits for a decision, the evidence, and the decisions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin

@@ -1,7 +1,5 @@
 """JSON Schemas of the lifecycle's API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

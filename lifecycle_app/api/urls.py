@@ -1,7 +1,5 @@
 """URLs of the lifecycle's API."""
 
-from __future__ import annotations
-
 from django.urls import path
 
 import tasks_app.api.urls  # noqa: F401 - registers the converter `segment`

@@ -1,7 +1,5 @@
 """Views of `/v1/operations`: create, list, read, delete and reconcile operations."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any, Final

@@ -9,8 +9,6 @@
 Whatever goes wrong from the commit of unit 2 on ends in UNKNOWN, here or by recovery; nothing is ever sent again.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

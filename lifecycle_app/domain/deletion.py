@@ -1,7 +1,5 @@
 """Deletes an object: records the intent, waits for the storage node's confirmation, then removes the row."""
 
-from __future__ import annotations
-
 from lifecycle_app.domain import transitions
 from lifecycle_app.domain.operations import ABSENT
 from lifecycle_app.domain.transitions import Why

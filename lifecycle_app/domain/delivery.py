@@ -5,8 +5,6 @@ the node it is sent once, whichever process holds it; the mark that it was sent 
 crash in between costs at most a repeat on the next connection, always with the same operation id.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Checks the rules of the lifecycle's tables that no CHECK constraint can express, for `orbit_check` and tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet, Subquery, Sum

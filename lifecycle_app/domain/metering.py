@@ -1,7 +1,5 @@
 """Counts what a requester created in a week, in the transaction that makes it certain, and applies the weekly limit."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, WeeklyUsage

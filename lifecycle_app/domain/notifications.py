@@ -4,8 +4,6 @@ A crash between commit and sending loses none; a slow receiver delays nobody; th
 is sent. There is one per generation and status, so that a repeated report notifies nobody twice.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 

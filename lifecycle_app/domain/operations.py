@@ -5,8 +5,6 @@ that an `operation_id` could name. It is shown with an unsaved intent that says 
 makes a real one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from django.db.models import Exists, OuterRef

@@ -6,8 +6,6 @@ outcome any more, and recovery says so; as long as it lives, nobody else may tou
 an identity of its own here, because several of them may share one ORBIT_NODE_ID.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

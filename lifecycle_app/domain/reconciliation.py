@@ -5,8 +5,6 @@ DELETE_PENDING  DELETED: the files are gone, whatever the node says
 SUBMITTED       REASSIGN: another storage node takes the row over
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from enum import Enum

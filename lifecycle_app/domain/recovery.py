@@ -7,8 +7,6 @@ Each intent is recovered in a transaction of its own, under its lock, by what it
 anywhere, run twice, or run on two nodes at once, and each intent is still recovered by one of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from lifecycle_app import evidence, telemetry

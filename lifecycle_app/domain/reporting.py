@@ -3,8 +3,6 @@
 What an entry does is decided by the table in `reports.py`; here the rows are locked, read, and moved as it says.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TypeVar
 

@@ -5,8 +5,6 @@ a generation that is not certain yet (RESERVED, SUBMITTING, UNKNOWN) shows no pr
 metering must not exist (invariant 4); and a revision that is not newer changes nothing, whoever sends it (invariant 6).
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

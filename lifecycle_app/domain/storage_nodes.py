@@ -1,7 +1,5 @@
 """Records which storage node is connected where, and which connection of a node is the current one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Any

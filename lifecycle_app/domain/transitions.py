@@ -4,8 +4,6 @@ The caller has locked the intent in this unit. Each update is still guarded by i
 read, its row count is checked, and a change of state writes an audit entry.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Collection

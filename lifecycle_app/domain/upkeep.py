@@ -5,8 +5,6 @@ A report that is repeated after its receipt is gone carries a revision that is n
 nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

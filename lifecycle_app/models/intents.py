@@ -3,8 +3,6 @@
 The intent is the truth and stays for ever, as a tombstone at last; the row is what people see and goes with the files.
 """
 
-from __future__ import annotations
-
 from typing import Self, TypeVar
 
 from django.db import models

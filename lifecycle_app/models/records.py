@@ -1,7 +1,5 @@
 """Models of what is stored beside an intent: metering, favourites, reports, notifications, recovery runs."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Q
 from django.utils.translation import gettext_lazy as _

@@ -1,7 +1,5 @@
 """The model of storage nodes, the machines that download and keep files."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from lifecycle_app import limits

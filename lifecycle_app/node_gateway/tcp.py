@@ -1,7 +1,5 @@
 """The TCP endpoint of storage nodes (`ORBIT_NODE_ADDR`, `manage.py orbit_node_gateway`)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ A decoder takes bytes as they come, split or glued anywhere, and gives whole fra
 header bytes alone: an unknown type or an oversize length is refused before a byte of the body is kept or room is made.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from enum import IntEnum

@@ -5,8 +5,6 @@ unknown members are ignored, because nodes of other makes put more of their own 
 another spelling (`operationIDs`) is refused: ignoring it would acknowledge a report that was not understood.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

@@ -7,8 +7,6 @@ What the site sends is closed: it will never have another member. What a node se
 makes put more of their own state in an entry; their members are ignored.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from lifecycle_app import limits

@@ -9,8 +9,6 @@ when `deadline` has passed. While it asks the database who a node is, frames tha
 Closed event nothing that still arrives has an effect.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

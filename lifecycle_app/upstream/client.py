@@ -10,8 +10,6 @@ twice: it makes one request and says what is known afterwards, and what is not k
     that is no JSON object, time-out, cut or no connection
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Protocol

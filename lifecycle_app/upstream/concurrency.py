@@ -4,8 +4,6 @@ When all places are taken a caller waits for one, but only as long as the upstre
 slow upstream is as lost to other requests as one that talks to it.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Three policies. JSON may load nothing. Pages load only what this node serves. Th
 cannot do without: `'unsafe-eval'` for its scripts' expressions and inline style attributes, never inline scripts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Names, navigation and theme of the admin site. All of its files come from this node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.templatetags.static import static

@@ -3,8 +3,6 @@
 It is not among the site's pages because the theme imports it while creating the site that those pages register with.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

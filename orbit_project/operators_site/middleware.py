@@ -4,8 +4,6 @@ A call of the API carries its credential in a header and needs none of them; ski
 what Django costs per request. Django's own checks accept the subclasses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable
 from typing import Final
 

@@ -3,8 +3,6 @@
 The link carries the account's last login. Using it changes that, in one guarded update, so a second use finds nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 from urllib.parse import urlencode
 

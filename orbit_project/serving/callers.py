@@ -6,8 +6,6 @@ real one, and the first request of a tenant does not stand behind the flood of a
 again now and then, without a request waiting for it, so that a revoked one soon counts as a stranger's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Determines the address of a caller: the peer's, or what a trusted proxy says."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -3,8 +3,6 @@
 Import it before anything else of Daphne or Twisted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

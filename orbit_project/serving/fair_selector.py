@@ -4,8 +4,6 @@ One thread reads from all connections. When thousands of one caller's are ready 
 came here), everybody else's next request would wait until each of those was read: for seconds.
 """
 
-from __future__ import annotations
-
 import selectors
 from collections import deque
 

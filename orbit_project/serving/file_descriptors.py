@@ -4,8 +4,6 @@ A process that has none left can not open its database either. So connections ne
 system allows fewer than all doors want, each door has its share.
 """
 
-from __future__ import annotations
-
 import resource
 
 DESCRIPTORS_RESERVED = 256  # for databases, logs, listening sockets: never given to connections

@@ -6,8 +6,6 @@ silence that it hangs. What it has not taken when it ends is given to another pr
 the other side is gone.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections import deque

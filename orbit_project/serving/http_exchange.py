@@ -1,7 +1,5 @@
 """Parses and checks the head of an HTTP/1.1 request (RFC 9112), and holds its answer."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Finds out with one query which of the things that long polls wait for have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from orbit_project.serving.long_polls import Key, Wait

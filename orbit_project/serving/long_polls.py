@@ -14,8 +14,6 @@ With "final" the view answers without the header. The header never reaches a cli
 is set and nothing waits; a view may look for `orbit.long_polls` in the environ to know.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -9,8 +9,6 @@ Order of a drain, on SIGTERM or SIGINT:
 A second signal skips to step 4.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -4,8 +4,6 @@ Started by `supervisor.py`, which also names the directory where all of them kee
 the number and not by the process id, so that a process counts on from where the one whose place it takes has stopped.
 """
 
-from __future__ import annotations
-
 import sys
 
 from prometheus_client import values

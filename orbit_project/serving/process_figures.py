@@ -4,8 +4,6 @@ prometheus_client has them only where a process keeps its metrics to itself. Her
 other metrics, under the usual names.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from prometheus_client import Counter, Gauge, Metric, ProcessCollector

@@ -1,7 +1,5 @@
 """Error responses that the node sends before any view runs, in the API's JSON envelope."""
 
-from __future__ import annotations
-
 import json
 import math
 import secrets

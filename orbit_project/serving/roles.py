@@ -1,7 +1,5 @@
 """Builds a node from the settings: what each role (api, workers, nodes, maintenance, admin) adds to it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -6,8 +6,6 @@ what comes.
 SIGTERM is passed on, and every process drains by itself; if the supervisor dies, they do the same.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

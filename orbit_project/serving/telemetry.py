@@ -3,8 +3,6 @@
 No query strings, headers, tokens or bodies: an address, a path and numbers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import structlog

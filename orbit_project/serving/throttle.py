@@ -16,8 +16,6 @@ connection may be another tenant's.
 Measurements: docs/decisions/fair-shares.md. Everything here belongs to the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The base of both clients: how they are made, and the methods that send nothing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar

@@ -4,8 +4,6 @@
 exactly one of those three, and returns that result untouched (docs/decisions/two-clients.md).
 """
 
-from __future__ import annotations
-
 import enum
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

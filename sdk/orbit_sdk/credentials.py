@@ -3,15 +3,13 @@
 The token never appears in `repr`, in messages or in logs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.jsoncodec import InvalidJson, decode
@@ -97,7 +95,7 @@ class Credentials:
         """The name of a queue, or its id where the name is not known."""
         return next((name for name, known in self.queues.items() if known == queue_id), queue_id)
 
-    def with_queues(self, queues: Mapping[str, str]) -> Credentials:
+    def with_queues(self, queues: Mapping[str, str]) -> Self:
         """The same credential with more names of queues."""
         known = {**self.queues, **queues}
         if isinstance(self.queues, QueueNames):
@@ -105,7 +103,7 @@ class Credentials:
         return replace(self, queues=known)
 
     @classmethod
-    def from_file(cls, path: str | os.PathLike[str], *, url: str | None = None) -> Credentials:
+    def from_file(cls, path: str | os.PathLike[str], *, url: str | None = None) -> Self:
         """What `orbit_bootstrap` and `orbit_credential` write. `url` beats the one in the file; one of them is needed.
 
         Raises ConfigError, naming the file and what is wrong with it.
@@ -122,7 +120,7 @@ class Credentials:
         return cls(**{**vars(file), "url": address, "path": place})
 
     @classmethod
-    def from_env(cls, environ: Mapping[str, str] | None = None) -> Credentials:
+    def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
         """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN` (the file wins; its own url is used if ORBIT_URL
         is unset). Raises ConfigError, naming the variable that is missing."""
         values = os.environ if environ is None else environ
@@ -135,7 +133,7 @@ class Credentials:
             raise ConfigError(f"set {URL_VARIABLE}")
         return cls(url=url, token=values[TOKEN_VARIABLE])
 
-    def read_again(self) -> Credentials:
+    def read_again(self) -> Self:
         """The credentials as their file says now; the same ones if there is no file or it cannot be read."""
         if self.path is None:
             return self

@@ -1,7 +1,5 @@
 """Runs a generator that yields its I/O, so that one piece of code serves both blocking and async callers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, TypeVar, cast
 

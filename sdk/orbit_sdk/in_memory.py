@@ -1,7 +1,5 @@
 """Holds the in-memory Orbit that replaces the configured one during a test: see `orbit_sdk.testing`."""
 
-from __future__ import annotations
-
 from orbit_sdk.client import OrbitClient
 
 orbit: OrbitClient | None = None

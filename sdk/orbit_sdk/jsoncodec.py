@@ -12,8 +12,6 @@ keys, lone surrogates) and turns keys that are not strings into strings. Here:
 - `Decimal` and `Literal` are written as the digits they hold.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import math
@@ -21,7 +19,7 @@ import re
 from collections.abc import Callable
 from decimal import Decimal
 from functools import cache
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 DEPTH_MAX = 64  # levels of nesting that Orbit accepts in a document
 _DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a quadratic algorithm)
@@ -45,7 +43,7 @@ class Literal(str):
 
     __slots__ = ()
 
-    def __new__(cls, text: str) -> Literal:
+    def __new__(cls, text: str) -> Self:
         if _NUMBER.fullmatch(text) is None:
             raise ValueError(f"{text!r} is not a JSON number")
         return super().__new__(cls, text)

@@ -1,7 +1,5 @@
 """Checks the form of names, ids, revisions and integer settings."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Looks up queues by name that the credentials file does not list, because they were made later."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from orbit_sdk.base_client import DEFAULT_TIMEOUT_SECONDS

@@ -1,7 +1,5 @@
 """Runs a program in a child process and restarts it whenever a Python file changes: for development."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

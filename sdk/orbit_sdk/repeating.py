@@ -3,8 +3,6 @@
 Both loops are generators that yield calls and pauses, so that the blocking and the async client can run them.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

@@ -1,7 +1,5 @@
 """Handles SIGTERM and SIGINT, which ask a program to shut down gracefully."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterator

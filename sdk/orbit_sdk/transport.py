@@ -4,8 +4,6 @@ The transports of httpx2 are used without its client: cookies, redirects, decode
 Orbit has, would take half of the time that a submit costs its caller.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import aclosing, closing
 from typing import Protocol

@@ -4,8 +4,6 @@ A `Call` is one request together with the function that verifies its answer. A c
 `call.request` and passes the response to `call.read`.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ Both carry one idempotency key, so that what is pasted twice is accepted once. T
 for digit.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import Any

@@ -1,7 +1,5 @@
 """Admin pages of the audit log, with search and export as CSV or JSON Lines."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Iterator

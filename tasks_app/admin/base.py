@@ -4,8 +4,6 @@ Nothing can be added, changed or deleted through a form. What an operator may do
 checks the right, shows what would happen, and acts by POST only (see `verbs.py`).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

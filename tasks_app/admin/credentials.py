@@ -1,7 +1,5 @@
 """Admin pages of credentials: issue, rotate, revoke, and what each may do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Common patterns get a natural phrase; anything else is described field by field,
 cronsim's own `explain` speaks only English.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ and carries it in its form, signed. Its POST stores a bulk operation and changes
 it, a second at a time, can stop and resume it, and shows the result for each task.
 """
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections import Counter

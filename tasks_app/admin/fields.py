@@ -1,7 +1,5 @@
 """Form fields with the theme's widgets, and the fields that several forms share."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 Every filter is part of the URL, so that a filtered list can be shared.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable
 from datetime import datetime

@@ -4,8 +4,6 @@ The text is cut into tokens and only white space between them is chosen anew; no
 12345678901234567890.10 is shown as 12345678901234567890.10.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from typing import Final

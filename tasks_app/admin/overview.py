@@ -1,7 +1,5 @@
 """The live overview of the first page: how much work comes, runs and fails, with charts and a comparison by tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Any, Final

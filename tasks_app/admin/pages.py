@@ -1,7 +1,5 @@
 """Read-only admin pages of the remaining tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin

@@ -4,8 +4,6 @@ Primary keys are time-ordered, so a page is a range of them: its address can be 
 rows arrive. Where no index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.contrib.admin.options import IncorrectLookupParameters

@@ -1,7 +1,5 @@
 """Admin pages of plans: next and past firings, pause, resume, trigger."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError

@@ -1,7 +1,5 @@
 """Admin pages of queues and applications: backlog, limits, pause and resume."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

@@ -1,7 +1,5 @@
 """Says in a sentence why a task waits."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Domain errors are in English, like the API. The sentences that operators meet ar
 other error is shown as its translated default message, followed by the English sentence.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

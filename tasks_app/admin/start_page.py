@@ -1,7 +1,5 @@
 """The first page of the admin site: what needs a person now. Other apps add their own tiles."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

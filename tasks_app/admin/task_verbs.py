@@ -1,7 +1,5 @@
 """Actions that operators can take on one task."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final, cast
 

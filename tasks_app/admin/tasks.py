@@ -1,7 +1,5 @@
 """Admin pages of tasks, their attempts and events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from datetime import timedelta

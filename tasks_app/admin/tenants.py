@@ -1,7 +1,5 @@
 """Restricts admin pages to the applications that an operator is assigned to."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.contrib import admin

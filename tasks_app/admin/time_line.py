@@ -1,7 +1,5 @@
 """Computes the time line of a task: its phases to scale, for an SVG and for the rows beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta

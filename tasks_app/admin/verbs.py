@@ -5,8 +5,6 @@ operator saw in `seen`: if the object has changed by then, nothing is done and t
 made when the page is rendered, so that a form sent twice acts once.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Admin pages of webhooks: make, change, test, pause and remove them, rotate their secrets, see what was answered."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import urlsplit

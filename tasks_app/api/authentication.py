@@ -4,8 +4,6 @@ Only failures are counted, so a valid credential is never blocked. The count is 
 256 random bits, so it guards no secret; it keeps the log short and alerts a misconfigured client.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import threading

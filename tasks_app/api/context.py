@@ -1,7 +1,5 @@
 """Gives each request an id and a W3C trace context, and reads its headers."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Signed page cursors, valid only for the list and the filters that they were issued for."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

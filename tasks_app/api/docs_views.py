@@ -1,7 +1,5 @@
 """Serves the OpenAPI document, a page to browse it, and the list of errors."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

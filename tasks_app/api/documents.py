@@ -1,7 +1,5 @@
 """Turns domain objects into the JSON documents of the API."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any

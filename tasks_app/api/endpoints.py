@@ -5,8 +5,6 @@
 `@operation` declares what a method needs. A method without it cannot be called: no default lets anything through.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -3,8 +3,6 @@
 Users' documents go out exactly as they were stored: `RawJson` marks text that is JSON already.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

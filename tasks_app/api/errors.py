@@ -1,7 +1,5 @@
 """Turns exceptions into HTTP responses: error codes into statuses, errors of other libraries into error codes."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Mapping

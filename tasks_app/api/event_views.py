@@ -1,7 +1,5 @@
 """Views of a task's events and logs, and of a namespace's event feed."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.http import HttpResponse

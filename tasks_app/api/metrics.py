@@ -5,8 +5,6 @@ node and summed. A scrape never counts tasks and never waits for an observation.
 series are missing and `orbit_observation_readable` is 0.
 """
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable, Sequence
 

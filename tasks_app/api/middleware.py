@@ -1,7 +1,5 @@
 """The outermost middleware: puts a request's id into the response and every log line, and continues its trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -4,8 +4,6 @@ drf-spectacular finds the operations through the project's URLs; `complete` adds
 theirs in the same way and register their schemas with `add_components`.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass

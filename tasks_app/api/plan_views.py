@@ -1,7 +1,5 @@
 """Views of `/v1/plans`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.http import HttpResponse

@@ -1,7 +1,5 @@
 """Reads query parameters; unknown, repeated and malformed ones are answered with 400."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Views of `/v1/queues`."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django.http import HttpResponse

@@ -1,7 +1,5 @@
 """Views that replay and dismiss dead letters."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.http import HttpResponse

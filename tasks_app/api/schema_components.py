@@ -4,8 +4,6 @@ Responses are written by hand (`documents.py`), and tests check them against the
 also decides which members `Endpoint.fields` requires and allows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Views of probes and metrics. A node answers `/healthz`, and `/readyz` while it drains, before they are reached."""
 
-from __future__ import annotations
-
 import hmac
 from ipaddress import ip_address
 from typing import Any

@@ -1,7 +1,5 @@
 """Views of `/v1/tasks` and `/v1/tasks:batch`."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """URLs of the API. The view for unknown URLs comes last in the project's list."""
 
-from __future__ import annotations
-
 from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 

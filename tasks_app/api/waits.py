@@ -5,8 +5,6 @@ loop, where waiting costs no thread, runs the request again when something chang
 Under plain WSGI nobody waits: the current response is sent at once.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

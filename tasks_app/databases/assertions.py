@@ -1,7 +1,5 @@
 """Checks at start that the database server keeps what Orbit promises: version, isolation, durability, character set."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

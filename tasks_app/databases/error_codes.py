@@ -1,7 +1,5 @@
 """Classifies the server's error numbers by what they mean for the transaction and the connection."""
 
-from __future__ import annotations
-
 from typing import Final
 
 # Roll back and retry: deadlock or cluster conflict, lock wait time-out, record changed, conflict in a MySQL group.

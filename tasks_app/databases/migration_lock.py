@@ -5,8 +5,6 @@ takes; it vanishes with that connection, whatever happens to the process. (`GET_
 is migrated by processes of one machine only, so a lock on a file beside it is enough.
 """
 
-from __future__ import annotations
-
 import fcntl
 import time
 from collections.abc import Callable, Iterator

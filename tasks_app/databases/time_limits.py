@@ -4,8 +4,6 @@ A power cut, a paused machine or a firewall that drops a flow sends no notice, s
 held for ever. `docs/decisions/silence.md` explains the numbers and how they depend on each other.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import sys

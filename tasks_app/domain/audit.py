@@ -1,7 +1,5 @@
 """Writes audit entries (who did what to which object, and why) in the transaction that they describe."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from typing import Any

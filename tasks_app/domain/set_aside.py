@@ -3,8 +3,6 @@
 Each process keeps its own list, in memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Hashable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Parses arguments of management commands, and reports domain errors on the command line."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Writes a bearer token to a new file that only its owner can read."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Models of bulk operations: a fixed selection of tasks, and the result for each."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import F, Q
 

@@ -3,8 +3,6 @@
 Migrations call these too: for the same arguments each must give the same condition for ever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from django.db.models import CheckConstraint, Q

@@ -1,7 +1,5 @@
 """The model of task logs: what a handler wrote while it ran."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from tasks_app.fields import IdField, InstantField, LongTextField

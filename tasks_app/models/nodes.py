@@ -1,7 +1,5 @@
 """The model of Orbit nodes: server processes that share a database."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField

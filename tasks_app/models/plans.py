@@ -1,7 +1,5 @@
 """Models of plans: schedules, their versions and firings."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import F, Q
 

@@ -1,7 +1,5 @@
 """Models of what is stored beside a task: idempotency records, events, audit entries."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Q
 

@@ -1,7 +1,5 @@
 """Models of tasks and their attempts. Every rule that a row can break is a named CHECK constraint."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import F, Q
 

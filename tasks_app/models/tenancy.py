@@ -1,7 +1,5 @@
 """Models of applications, namespaces, queues and credentials."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

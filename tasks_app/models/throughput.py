@@ -1,7 +1,5 @@
 """The model of throughput: how many tasks of a queue and handler were accepted, started and ended in a span of time."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from django.db import models

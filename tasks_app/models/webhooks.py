@@ -1,7 +1,5 @@
 """The model of webhooks: URLs that are notified when tasks of a namespace end."""
 
-from __future__ import annotations
-
 from django.db import models
 
 from tasks_app.fields import AsciiField, ExactTextField, IdField, InstantField, LongTextField, Reference

@@ -1,7 +1,5 @@
 """Fixtures of the operators' site: users of each group, and a tenant with everything that an operator meets."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from importlib import import_module

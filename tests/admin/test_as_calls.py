@@ -1,7 +1,5 @@
 """A task as calls: what an operator copies from a page is accepted as the same work, to the digit, once."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Any
 

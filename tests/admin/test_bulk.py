@@ -1,7 +1,5 @@
 """Bulk operations: what was drawn is what is acted on, once, in steps, with a result for each task."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

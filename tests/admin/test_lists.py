@@ -1,7 +1,5 @@
 """Lists of any length: pages by key, filters that are questions, addresses that can be sent, bounded work."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """What the pages of the operators' site show, and to whom."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the domain refuses is told in the reader's language; what the API says stays as it is."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

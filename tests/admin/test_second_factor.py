@@ -1,7 +1,5 @@
 """The login: guessing is slowed down, and a user who has a second factor does not get in without it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An operator who is tied to applications sees and touches nothing of the others; what is rare is found."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Every verb of the operators' site, walked: rights, POST only, what was seen, the reason, the audit, one effect."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

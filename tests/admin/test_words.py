@@ -1,7 +1,5 @@
 """Every own word of the operators' site stands in Simplified Chinese too; the theme's words that it shows as well."""
 
-from __future__ import annotations
-
 import ast
 import gettext
 import re

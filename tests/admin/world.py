@@ -1,7 +1,5 @@
 """What an operator meets, and what each verb of the site is tried on."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A real browser on the operators' site. Left out, with its reason, where playwright or Chromium is not installed."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Every page fits the window, throws nothing, and has no fault that axe-core calls serious: in every look."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -4,8 +4,6 @@ The week is a small one of its own, or that of a running node: ORBIT_TEST_SITE=h
 node's time for every page is looked at as well.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """The operators' pages of the lifecycle in a real browser, and the clicks that must do no harm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

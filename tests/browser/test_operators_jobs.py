@@ -1,7 +1,5 @@
 """An operator's jobs in a real browser: every click as a person makes it, no script error, no fault of the policy."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 Imports nothing of Orbit: it reads the tables by plain SQL, so that a fault of Orbit's own code cannot hide itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

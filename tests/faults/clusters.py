@@ -6,8 +6,6 @@
 Tells what it found and exits 1 on a broken promise. What came out: `docs/decisions/clusters.md`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

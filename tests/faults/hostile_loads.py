@@ -5,8 +5,6 @@ their database leave, comes from another address, and spends as little as it can
 connections, pauses, bytes, and the time it is given.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -10,8 +10,6 @@
 Two cores hold everything, the load's maker too, so only what changes between the two phases means anything.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

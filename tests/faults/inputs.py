@@ -5,8 +5,6 @@ numbers in `COUNTS`. Whatever is not refused must be right, a node answers nothi
 took for its callers it gives back.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import http.client

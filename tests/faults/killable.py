@@ -6,8 +6,6 @@ for the same again. What a worker does outside Orbit stands in `Books`.
     python -m tests.faults.killable client|worker ORDERS    (JSON, see `Orders`)
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -4,8 +4,6 @@ The suite runs a short form; the long one is a command: `python -m tests.faults.
 --nodes 1` (a private MariaDB; prints one line of figures and exits 1 on a broken promise).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -10,8 +10,6 @@ storage nodes were told, and the rows are joined. Exits 1 on a broken promise:
 - no report is acknowledged before its commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """A client and a worker that survive the death of their node, and write down what they were told."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

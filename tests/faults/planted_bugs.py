@@ -6,8 +6,6 @@ Each bug is a change of a line or two that somebody could make. A run on the cop
 here; exits 1 for a bug that went unnoticed.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

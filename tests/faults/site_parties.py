@@ -3,8 +3,6 @@
 python -m tests.faults.site_parties requesters|storage ORDERS    (JSON, see `Orders`)
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -3,8 +3,6 @@
 A run subclasses `Stage` and adds its load, its further faults and its audit. `Stage.run` takes it from start to end.
 """
 
-from __future__ import annotations
-
 import abc
 import argparse
 import contextlib

@@ -4,8 +4,6 @@ One load runs on through all deaths: whoever brings the node back arms the next 
 the worker comes back with its session, and the auditor joins what both were told with the rows.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from pathlib import Path

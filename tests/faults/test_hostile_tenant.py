@@ -1,7 +1,5 @@
 """The short form of `tests.faults.hostile_tenant`: what must hold on a machine of any speed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.hostile_tenant import Course, run

@@ -1,7 +1,5 @@
 """The short form of `tests.faults.inputs`. (The state machines run in the tests that hold them to their models.)"""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The short form of `tests.faults.load`: many connections on one node, and two and three nodes on one MariaDB."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The short form of `tests.faults.operations`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.operations import Site

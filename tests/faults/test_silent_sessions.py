@@ -4,8 +4,6 @@ The database hears neither FIN nor RST. It keeps the session with its locks unti
 statement; then others go on, and whoever comes back is told the truth.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

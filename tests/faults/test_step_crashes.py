@@ -4,8 +4,6 @@ The effect of a step that must not run twice happens once; the task ends, or is 
 parent does not wait for ever.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta

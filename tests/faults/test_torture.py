@@ -1,7 +1,5 @@
 """The short form of `tests.faults.torture`, and that the bugs of `tests.faults.planted_bugs` can still be planted."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.planted_bugs import misplaced

@@ -6,8 +6,6 @@ side by side: one for the database, one for processes. At the end everything is 
 auditor joins what everybody was told with the rows. Exits 1 on a broken promise, or if a kind of fault hit too rarely.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import signal

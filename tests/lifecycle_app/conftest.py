@@ -1,7 +1,5 @@
 """Fixtures of the lifecycle's tests: a tenant, a scripted upstream over real sockets, rows that add up afterwards."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any

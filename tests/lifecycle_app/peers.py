@@ -1,7 +1,5 @@
 """The storage node of the tests, with words for what it waits for, and what it sends."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, Self
 

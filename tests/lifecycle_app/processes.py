@@ -1,7 +1,5 @@
 """The upstream as a process of its own, and the outside look at the database."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,13 +1,11 @@
 """The words of the lifecycle's tests: create, report, delete, recover, look. Everything goes through the domain."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 
 from django.db import DatabaseError
 from django.db.models import F
@@ -38,7 +36,7 @@ GID = 7
 class UpstreamPlay(fake.FakeUpstream):
     """The scripted upstream, served by a thread of this process, and the adapter that talks to it."""
 
-    def __enter__(self) -> UpstreamPlay:
+    def __enter__(self) -> Self:
         self._server, url = fake.start(self)
         self.adapter = HttpUpstream(url=url, timeout_ms=10_000, token=self.token)
         return self

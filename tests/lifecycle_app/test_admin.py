@@ -1,7 +1,5 @@
 """The operators' pages of the lifecycle: what they show, and that a wrong click can do no harm."""
 
-from __future__ import annotations
-
 import dataclasses
 import html
 import itertools

@@ -6,8 +6,6 @@ everything is brought to rest and must add up: at most one submit per generation
 revived, nothing acknowledged before its commit. `before_…` stands just before a commit, the others just behind one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -1,7 +1,5 @@
 """Create: the weekly limit, late answers, and what bounds a slow upstream."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

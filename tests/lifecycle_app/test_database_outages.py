@@ -3,8 +3,6 @@
 The Orbit node reaches MariaDB through a proxy that can refuse, cut, and lose the answer of a COMMIT.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

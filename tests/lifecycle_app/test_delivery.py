@@ -1,7 +1,5 @@
 """Who is told what, where, and how often; and which connection of a node counts."""
 
-from __future__ import annotations
-
 import pytest
 from django.db.models import F
 

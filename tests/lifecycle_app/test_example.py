@@ -1,7 +1,5 @@
 """`examples/lifecycle.py`, run as a newcomer runs it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`manage.py orbit_node_gateway`: what it refuses, and that it says so."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """Under which incarnation a node's name stands in the database: intents of any other one count as left behind."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

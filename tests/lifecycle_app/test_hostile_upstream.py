@@ -1,7 +1,5 @@
 """Many intents with a hostile upstream: at most one submit each, nothing revived, the books balance."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections import Counter

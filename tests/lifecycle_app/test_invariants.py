@@ -1,7 +1,5 @@
 """Each rule over the whole database finds what breaks it, and nothing else."""
 
-from __future__ import annotations
-
 from django.db import connection, transaction
 
 from lifecycle_app.domain import operations

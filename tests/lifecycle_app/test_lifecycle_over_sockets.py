@@ -1,7 +1,5 @@
 """The lifecycle through real processes: Orbit nodes, an upstream, storage nodes over TCP and WebSocket."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -4,8 +4,6 @@ The identity that is looked up on a fresh connection is the operation id, the de
 mark of a command, or the id that a decision leaves in its audit entry.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

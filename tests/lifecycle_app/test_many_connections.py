@@ -1,7 +1,5 @@
 """A gateway with five hundred connections, most of them hostile: memory stays bounded, the honest are answered."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

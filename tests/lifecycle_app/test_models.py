@@ -1,7 +1,5 @@
 """The database refuses what must not exist: one test per CHECK and UNIQUE of the lifecycle."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The published document of the node protocol describes the codec."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

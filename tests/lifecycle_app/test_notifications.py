@@ -1,7 +1,5 @@
 """Notifications: an outbox beside the commit, one webhook behind it."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Rights are checked again in the domain: a page that forgot to cannot do harm."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

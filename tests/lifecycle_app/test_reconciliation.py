@@ -1,7 +1,5 @@
 """Reconcile: each decision in each state, what was seen, and why."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

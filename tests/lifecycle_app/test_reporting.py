@@ -1,7 +1,5 @@
 """Reports about many rows at once: what a storage node sends that was away for a while."""
 
-from __future__ import annotations
-
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 

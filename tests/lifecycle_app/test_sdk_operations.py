@@ -1,7 +1,5 @@
 """The SDK's operation verbs against a real node with a real upstream: the client and the asynchronous one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What is logged, and how often."""
 
-from __future__ import annotations
-
 import logging
 from types import SimpleNamespace
 

@@ -5,8 +5,6 @@ over sockets; `test_lifecycle_over_sockets.py` shows the same through a server a
 with processes that are killed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from functools import partial

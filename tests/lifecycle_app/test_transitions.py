@@ -3,8 +3,6 @@
 The rows are locked when they are moved, so no caller can meet these; they are the last word should a lock be forgotten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

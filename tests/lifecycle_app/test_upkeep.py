@@ -1,7 +1,5 @@
 """What orbit_check and retention do with the lifecycle's rows."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

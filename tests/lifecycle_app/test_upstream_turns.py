@@ -1,7 +1,5 @@
 """Who waits for the upstream, and who is told at once that it is too slow."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,8 +1,6 @@
 """Orbit nodes in processes of their own, with an upstream and storage nodes at the other ends of their sockets."""
 
-from __future__ import annotations
-
-from typing import Any
+from typing import Any, Self
 
 from tests.lifecycle_app.peers import Peer
 from tests.lifecycle_app.processes import Outside
@@ -49,7 +47,7 @@ class World(Operations):
         self.nodes: list[Peer] = []
         self.servers: list[ServerProcess] = []
 
-    def __enter__(self) -> World:
+    def __enter__(self) -> Self:
         self.upstream.__enter__()
         self.forget("recovery_run", "node")
         return self

@@ -1,7 +1,5 @@
 """Settings: published defaults, ranges, relations, refusals that say what was expected and found."""
 
-from __future__ import annotations
-
 import pytest
 
 from orbit_project import configuration

@@ -1,7 +1,5 @@
 """The example week: deterministic, sound by every check of `orbit_check`, and never written over somebody's rows."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Rules that the contracts in pyproject.toml cannot say: parts of packages, and what pure modules may need."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Log lines: one event is one line, with its ids as fields, whoever logged it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

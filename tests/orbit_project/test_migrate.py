@@ -1,7 +1,5 @@
 """`migrate` from many nodes at once: every process ends well, and each migration is applied once."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

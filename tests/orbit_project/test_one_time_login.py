@@ -1,7 +1,5 @@
 """The one-time login: once, in time, from this machine, in debug; otherwise it does not exist."""
 
-from __future__ import annotations
-
 import dataclasses
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """A node that sends the outbox of a Django project by itself (`ORBIT_OUTBOXES`)."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 import pytest

@@ -1,7 +1,5 @@
 """Every answer carries its path's content policy; only the operators' site may evaluate and style inline."""
 
-from __future__ import annotations
-
 import pytest
 from django.test import Client
 

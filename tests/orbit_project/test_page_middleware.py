@@ -1,7 +1,5 @@
 """Sessions, languages and users are there for pages and cost the API nothing."""
 
-from __future__ import annotations
-
 import pytest
 from django.http import HttpRequest, HttpResponse
 from django.test import Client

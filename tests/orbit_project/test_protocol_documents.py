@@ -1,7 +1,5 @@
 """The protocols' documents: open, cacheable, and what the code says."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """What is installed is what is pinned, and what is pinned is what pyproject.toml asks for."""
 
-from __future__ import annotations
-
 import tomllib
 from importlib import metadata
 

@@ -1,7 +1,5 @@
 """Database URLs and addresses: what is read, what is refused, what is shown."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

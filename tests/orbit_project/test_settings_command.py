@@ -1,7 +1,5 @@
 """Commands of a real process: what `orbit_settings` shows, and that wrong settings stop everything with exit 2."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

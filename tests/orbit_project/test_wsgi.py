@@ -1,7 +1,5 @@
 """Plain WSGI: the caller's address and scheme come from a trusted proxy or from the connection itself."""
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 

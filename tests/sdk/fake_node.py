@@ -4,8 +4,6 @@ By itself it offers what stands in `backlog` while there is room, answers every 
 COMMITTED. A test changes that with `script` (what to do with the next message of a kind) or by pushing frames itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A user's shell: a folder and an environment in which programs of the SDK run as processes of their own."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import signal

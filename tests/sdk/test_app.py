@@ -1,7 +1,5 @@
 """The App facade."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Coming back: later and later, never much later, and never all together."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

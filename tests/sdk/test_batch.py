@@ -1,7 +1,5 @@
 """Batches: checked before sending, every item's answer verified, nothing split or repeated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

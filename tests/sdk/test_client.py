@@ -1,7 +1,5 @@
 """The client over a real socket: what is sent, what is refused before sending, what is believed of an answer."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

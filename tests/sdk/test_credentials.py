@@ -1,7 +1,5 @@
 """Where the URL and the token come from, and that the token stays hidden."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

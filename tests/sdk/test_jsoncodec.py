@@ -1,7 +1,5 @@
 """Digits survive, and what is not strict JSON is refused in both directions."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from enum import IntEnum, StrEnum
 from typing import Any

@@ -1,7 +1,5 @@
 """The SDK imports nothing of the server, so its copies of the server's words are compared here."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from enum import Enum

@@ -1,7 +1,5 @@
 """`ctx.step` in process: what is run, what is remembered, and what an exception means."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import Any

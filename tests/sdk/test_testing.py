@@ -1,7 +1,5 @@
 """What users test their own programs with: handlers in process, and an Orbit that loses answers on demand."""
 
-from __future__ import annotations
-
 import asyncio
 from decimal import Decimal
 from typing import Any

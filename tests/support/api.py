@@ -1,11 +1,9 @@
 """A caller of the HTTP API who sees what was really sent back."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 import httpx2
 
@@ -41,7 +39,7 @@ class Answer:
         """Which fields the details of a refusal name."""
         return [detail["field"] for detail in self.error.get("details", [])]
 
-    def expect(self, status: int, code: str | None = None) -> Answer:
+    def expect(self, status: int, code: str | None = None) -> Self:
         """This answer, if it has that status and that code of an error; else an AssertionError that shows it."""
         assert self.status == status, f"expected {status}, got {self.status}: {self.body[:2000]!r}"
         assert code is None or self.code == code, self.body[:2000]
@@ -110,7 +108,7 @@ class Api(Verbs):
     def close(self) -> None:
         self._client.close()
 
-    def __enter__(self) -> Api:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -1,7 +1,5 @@
 """Databases for processes of their own: made empty for one purpose, dropped afterwards."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib
@@ -11,7 +9,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 from orbit_project.setting_values import DatabaseUrl, parse_database_url
 from tests.support import engine
@@ -89,7 +87,7 @@ class Copy:
     ] = ()  # how to create one, how to insert into it, its rows
 
     @classmethod
-    def of(cls, url: str) -> Copy:
+    def of(cls, url: str) -> Self:
         with contextlib.closing(connect(url)) as connection:
             if parse_database_url(url).engine == engine.SQLITE:
                 return cls(file=connection.serialize())

@@ -5,8 +5,6 @@ private MariaDB is started for this run. Every database that the tests make carr
 that nothing which was there before is ever opened, let alone dropped. Imported by the settings, before Django is ready.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import shutil

@@ -4,8 +4,6 @@
 other settings, stops the server or kills it takes `start_orbit_server`, which gives a node that is the test's alone.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Many cases in one test: for questions that change nothing, so that they can share what is costly to make."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterable

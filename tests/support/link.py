@@ -1,10 +1,9 @@
 """A network between a client and a node that can fall silent: packets are lost, no connection is closed."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading
+from typing import Self
 
 
 class SilentLink:
@@ -39,7 +38,7 @@ class SilentLink:
             self._passes.wait()
             target.shutdown(socket.SHUT_WR)
 
-    def __enter__(self) -> SilentLink:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -4,8 +4,6 @@ Standard library only, so that it also serves programs that run before any packa
 a server up until it is told to stop: `python -m tests.support.mariadb` prints the URL and waits for its input to end.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import getpass
@@ -19,6 +17,7 @@ import tempfile
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 
 from tests.support.scratch import PID_FILE, scratch_directory
 
@@ -92,7 +91,7 @@ class PrivateMariaDB:
         self.process = _spawn(self.arguments, self.log)
         _await_answer(self.process, self.port, self.log)
 
-    def __enter__(self) -> PrivateMariaDB:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

@@ -1,7 +1,5 @@
 """The plan that the database makes for a statement."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import connection

@@ -4,8 +4,6 @@ Each is a process of its own, with the environment, the folder and the outputs t
 program is started, a test uses `subprocess`.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import multiprocessing

@@ -1,12 +1,10 @@
 """An HTTP server that receives webhooks: it answers as it is told and keeps what it got."""
 
-from __future__ import annotations
-
 import json
 import threading
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import Any
+from typing import Any, Self
 
 
 @dataclass(frozen=True)
@@ -50,7 +48,7 @@ class Receiver:
     def bodies(self) -> list[Any]:
         return [one.document for one in self.got]
 
-    def __enter__(self) -> Receiver:
+    def __enter__(self) -> Self:
         threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
         return self
 

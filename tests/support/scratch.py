@@ -5,8 +5,6 @@ written survives it in memory as well. What is saved is a wait for the disk at e
 `ORBIT_TEST_ON_DISK=1` puts them on disk all the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A real Orbit node in a process of its own, and Orbit's commands run as a person runs them."""
 
-from __future__ import annotations
-
 import http.client
 import io
 import itertools
@@ -12,7 +10,7 @@ import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from orbit_project.databases import database_settings
 from orbit_project.setting_values import parse_database_url
@@ -135,7 +133,7 @@ class ServerProcess:
         self.checkout = ROOT  # whose code it runs; of another one, `manage.py`
         self.process: PythonProcess | subprocess.Popen[bytes] | None = None
 
-    def start(self, *, wait: bool = True) -> ServerProcess:
+    def start(self, *, wait: bool = True) -> Self:
         """Start; with `wait`, return when `/readyz` answers 200."""
         arguments = ["orbit_serve", "--bind", f"127.0.0.1:{self.port}", *self._arguments]
         environ = orbit_environ(self.database_url, **self._settings)
@@ -211,7 +209,7 @@ class ServerProcess:
     def log_tail(self, lines: int = 40) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:])
 
-    def __enter__(self) -> ServerProcess:
+    def __enter__(self) -> Self:
         return self.start()
 
     def __exit__(self, *exc_info: object) -> None:

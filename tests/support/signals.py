@@ -1,7 +1,5 @@
 """Signals as the kernel may deliver them."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Waiting for a condition with a deadline: the only way a test waits."""
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Callable

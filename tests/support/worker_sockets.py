@@ -1,13 +1,11 @@
 """A worker at the level of frames: every message is written and read by the test itself."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Self
 
 from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import ClientConnection, connect
@@ -154,7 +152,7 @@ class WorkerSocket:
     def close(self) -> None:
         self._open.close()
 
-    def __enter__(self) -> WorkerSocket:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

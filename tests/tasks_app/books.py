@@ -3,8 +3,6 @@
 Written against the tables, not the domain's code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Several actors at once, each in a thread with a connection of its own."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Fixtures of the domain tests: interleavings that are forced, answers that are lost."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -3,15 +3,13 @@
 Everything here goes through the domain's own functions, but for what the API refuses to do: moving instants back.
 """
 
-from __future__ import annotations
-
 import itertools
 import secrets
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 
 import pytest
 from django.db import connection
@@ -129,7 +127,7 @@ class Pattern:
     rows: list[tuple[str, list[dict[str, Any]]]]
 
     @classmethod
-    def of(cls, tenant: Tenant, number: int) -> Pattern:
+    def of(cls, tenant: Tenant, number: int) -> Self:
         its = (tenant.application_id, tenant.namespace_id, tenant.queue_id, tenant.credential_id)
         rows = [
             (table, [vars(row) for row in rows_of(table, f"{column} IN (%s, %s, %s, %s)", its)])

@@ -1,7 +1,5 @@
 """Submissions that share a transaction: from outside nothing tells them from submissions one by one."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Start, renew, finish, release: gates in their order, fencing, repeats, leases, late reports."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Cancel: durable, repeatable, judged state first and revision second."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app.attempt_items import Answer

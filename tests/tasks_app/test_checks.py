@@ -1,7 +1,5 @@
 """What orbit_check finds: nothing in a sound database, every kind of fault in a broken one."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

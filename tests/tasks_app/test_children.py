@@ -1,7 +1,5 @@
 """Parents that wait for their children: none comes back too early, and none waits for ever."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 On MariaDB the server's own count of rows read by a session, on SQLite the steps of its virtual machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Claims: the order of the line, the gates in their order, disjointness, exact permits."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

@@ -3,8 +3,6 @@
 One row per rule that breaks this rule and no other. A constraint that has no such row here fails the suite.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Who is asking: tokens, scopes, revocation, rotation, quotas of applications."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

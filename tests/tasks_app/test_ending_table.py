@@ -1,7 +1,5 @@
 """What becomes of a RUNNING task (the table in docs/task-lifecycle.md), end to end: by `finish` and by the sweep."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The feed of a namespace: at least once, in one order, and never past an event that commits late."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

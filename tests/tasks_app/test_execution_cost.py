@@ -1,8 +1,6 @@
 """What it costs the database to run tasks: durable commits, round trips and statements, counted by the server and by a
 proxy in front of it, never timed. `api/test_accept_cost.py` counts what comes before."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

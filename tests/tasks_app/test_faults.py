@@ -1,7 +1,5 @@
 """Crash points: nothing without the variable, and exactly the k-th passing with it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Attempts that end and the next claim of their worker, in one transaction: the same as one after the other."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

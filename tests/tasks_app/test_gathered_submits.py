@@ -1,7 +1,5 @@
 """Single submits that arrive together: they share a transaction, and nobody is worse off for it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Gathering: what queued while a unit ran shares the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator, Sequence

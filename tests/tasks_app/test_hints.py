@@ -1,7 +1,5 @@
 """Hints: told after commit to whoever listens; a listener's fault is not the verb's."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app import hints

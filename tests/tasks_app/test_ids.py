@@ -1,7 +1,5 @@
 """Ids: 32 lower-case hex digits, strictly rising in one process, sorted by the clock that was given."""
 
-from __future__ import annotations
-
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 

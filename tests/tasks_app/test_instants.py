@@ -1,7 +1,5 @@
 """Instants: whole microseconds since the epoch inside, RFC 3339 at the edges, one clock that decides."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -3,8 +3,6 @@
 The books are counted again by the fixture; here it is said that every task that was accepted came to its end.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """The look-up of a name is inside the deadline of a call, and whoever is not found was sent nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

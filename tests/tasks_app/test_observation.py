@@ -1,7 +1,5 @@
 """The look at the whole system: once for all nodes, bounded, and told where a priority begins and ends to starve."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """When a plan fires: cron in a time zone over both clock changes, intervals, misfires."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """Plans: definitions, versions, activation, pause, trigger, firings."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The MySQL back end writes plain values into a statement itself; the server gets what the driver would have sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which queues have tasks standing in line."""
 
-from __future__ import annotations
-
 from tasks_app.domain.tasks.claims import queues_with_work
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant

@@ -1,7 +1,5 @@
 """Counters with limits and start budgets: the SQL decides exactly what the pure bucket says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reconcile: a person decides what a machine cannot know."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Replay one, replay many, dismiss."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Resource keys: limits, the order inside a key, and no waiter that is ever forgotten."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Callable

@@ -1,8 +1,6 @@
 """Resource keys and the claim order against a simple model: whatever is done in whatever order, the next claim gets
 exactly the tasks that a walk along the line would take while permits last."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

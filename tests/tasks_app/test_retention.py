@@ -1,7 +1,5 @@
 """Retention: each sort of row has its period, nothing goes before its task ended, batches are small."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

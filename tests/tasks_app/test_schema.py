@@ -1,7 +1,5 @@
 """What the tables are like beyond their rules: identities byte for byte, computed columns, no foreign keys."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

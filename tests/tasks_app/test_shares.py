@@ -1,7 +1,5 @@
 """Fair shares of what all applications share."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app.shares import may_take

@@ -1,7 +1,5 @@
 """Counting what stands in a queue costs no look at the rows of a long backlog."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext

@@ -1,7 +1,5 @@
 """Recorded steps: what may be reported when, what the next attempt is told, what an open step means."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

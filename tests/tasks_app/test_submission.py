@@ -1,7 +1,5 @@
 """Acceptance: what a receipt means, what a repeat gets, what is refused, and in which order."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Acceptance under simultaneity and under lost answers: exact quotas, one task a key, the truth and never a guess."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sweeps: what time does to tasks, by the row's own policy, and never by an old reading."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext

@@ -1,7 +1,5 @@
 """What handlers write: the newest lines are kept, and what is missing is counted."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app.domain.tasks import logs

@@ -1,7 +1,5 @@
 """Bounded pools: threads, queue, saturation, taking back, closing."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

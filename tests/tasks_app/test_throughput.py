@@ -1,7 +1,5 @@
 """How much work there was over time: counted in memory after commits, stored by the minute, kept for two weeks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app import tallies

@@ -1,7 +1,5 @@
 """`unit`: all or nothing, run again as a whole where the database took it back, never where it may be committed."""
 
-from __future__ import annotations
-
 import itertools
 import resource
 import socket

@@ -1,7 +1,5 @@
 """The table of moves: every legal move by its verb, every illegal one raises and changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

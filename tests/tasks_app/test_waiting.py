@@ -1,7 +1,5 @@
 """Why a task waits: each reason with its detail, and the first gate that holds wins."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tasks that wait: until a time or a signal, holding nothing."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Webhooks: who hears of an end, in which order, how often, and who does not hold up whom."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from ipaddress import ip_network

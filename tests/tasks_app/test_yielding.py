@@ -1,7 +1,5 @@
 """Which reservations give way, as a table and as properties."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import pytest

@@ -1,7 +1,5 @@
 """`make demo` in this very checkout: the lines that it must print, status 0, nothing left running."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

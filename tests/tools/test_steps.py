@@ -1,7 +1,5 @@
 """How `make` talks: the step before it is done, what came of it, and what to type when it failed."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """Words for the scheduler tests: claimants, a clock, a driver that counts; and a plain model of the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The model says what a claim may bring and which reservations give way; `Driver` 
 no code with the product: sums of weights are counted, slots are counted, and reservations go one at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import product

@@ -1,7 +1,5 @@
 """Commit queues: what many connections report at once, in as few transactions as the server takes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Which sessions count as workers that take offers, for telling why a task waits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tasks_app.domain.operations.attention import SILENT_NODE_SECONDS

@@ -1,7 +1,5 @@
 """A worker connection between its socket and its node: orders of events that a running node shows only now and then."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Sequence

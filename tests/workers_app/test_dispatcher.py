@@ -1,7 +1,5 @@
 """The dispatcher: claims in the pool, offers to connections, hints, shutting down. The scheduler is the real one."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator, Sequence

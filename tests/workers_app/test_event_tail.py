@@ -1,7 +1,5 @@
 """Hints from other nodes: one read of the newest events."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app.hints import Hint, HintKind, subscribe

@@ -1,7 +1,5 @@
 """Two applications on one node: what one of them locks, floods or fills does not slow the other down."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """When a connection asks for more tasks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

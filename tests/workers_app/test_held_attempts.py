@@ -1,7 +1,5 @@
 """What a connection holds, and when it needs a look."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

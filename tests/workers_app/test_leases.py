@@ -3,8 +3,6 @@
 Times are measured on the server's side by its own stamps, so that a busy machine delays a test but does not fail it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 

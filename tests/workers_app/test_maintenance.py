@@ -1,7 +1,5 @@
 """The loops of maintenance: pace, outages, stopping. What they do to tasks is in test_leases.py and tests/tasks_app."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An application moves to another installation step by step, as docs/deploy/high-availability.md says."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.support.api import task_request

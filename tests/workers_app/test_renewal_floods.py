@@ -1,7 +1,5 @@
 """A worker that renews without a pause hears its answers later, and loses neither its lease nor its progress."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

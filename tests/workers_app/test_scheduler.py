@@ -1,7 +1,5 @@
 """The fair claim scheduler, bound by bound. `test_scheduler_model.py` drives it at random."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The scheduler against a plain model of the rules, over whatever may happen to a node."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from itertools import chain, permutations, product
 

@@ -1,7 +1,5 @@
 """Sessions in the database: open, resume, watch, close, prune. What a worker sees: test_worker_sessions.py."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

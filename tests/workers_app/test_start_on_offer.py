@@ -1,7 +1,5 @@
 """Work that is started by the transaction that claims it, for workers that run at once whatever they are offered."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.workers_app.nodes import SAFE, Frame, Node

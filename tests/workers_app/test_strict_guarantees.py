@@ -2,8 +2,6 @@
 committed rows, with the functions that a node calls.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

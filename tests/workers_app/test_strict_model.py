@@ -3,8 +3,6 @@
 In the suite the runs are the same every time; `ORBIT_TEST_LONG=1` makes longer ones with seeds of their own.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import os

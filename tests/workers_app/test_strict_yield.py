@@ -1,7 +1,5 @@
 """Cutting in line on a real node: who gives way, who does not, and whose turn it is then."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """STRICT tier allocation: who gets how much of a claim."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from functools import cache

@@ -1,7 +1,5 @@
 """Two nodes on one database. The second one has a scan cycle of a minute, so only a hint explains its offers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

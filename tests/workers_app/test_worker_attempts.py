@@ -1,7 +1,5 @@
 """Offer, start, renew, finish, release: every answer of the table."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Drain, of a worker and of a node."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The handshake of `/v1/workers/connect`: HTTP statuses before any upgrade, and the wait for `hello`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

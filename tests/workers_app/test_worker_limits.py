@@ -1,7 +1,5 @@
 """Bounds of a connection: messages in flight, frames, slow readers, stuck queries."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import time

@@ -1,7 +1,5 @@
 """What the server tells a worker of its own accord: cancels, and credentials that are no longer valid."""
 
-from __future__ import annotations
-
 import time
 
 from tests.support.waiting import eventually

@@ -3,8 +3,6 @@
 The node reaches MariaDB through a proxy that can refuse, cut, and lose the answer of a COMMIT.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

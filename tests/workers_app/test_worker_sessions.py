@@ -1,7 +1,5 @@
 """Hello, heartbeat, resize, resume, full nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

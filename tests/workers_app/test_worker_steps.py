@@ -1,7 +1,5 @@
 """Steps, waits and signals over the wire, as an external worker meets them."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any

@@ -1,7 +1,5 @@
 """Operation intents of the example week."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

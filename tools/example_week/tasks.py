@@ -3,8 +3,6 @@
 The same seed gives the same week.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter, defaultdict

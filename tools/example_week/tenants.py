@@ -1,7 +1,5 @@
 """The ten tenants of the example week: names, handlers, volume."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

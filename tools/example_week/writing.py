@@ -5,8 +5,6 @@ that their acceptance and their ends would have left, so that `orbit_check` find
 its counters: a week that was cut short is a smaller week, and holds together.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping

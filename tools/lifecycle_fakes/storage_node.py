@@ -12,8 +12,6 @@ With `auto` it downloads (1, 2, 3, 4) and deletes by itself. What it reported an
 sends again when it connects: that is the snapshot of the protocol.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -14,8 +14,6 @@ It is not idempotent on purpose: each submission that takes effect is counted, a
 `GET /control` answers {"submissions": {gid: [operation_id, …]}, "journal": [{"step", "gid", "word", …}, …]}.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

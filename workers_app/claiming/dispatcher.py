@@ -6,8 +6,6 @@ Everything here belongs to the event loop; only the claim itself runs in a threa
 never waits for any of it: a connection asks with `want` and receives tasks with `deliver`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -23,8 +23,6 @@ A step costs a few dictionary operations for each queue of the one connection th
 applications that wait; never a walk over all connections, but at the start of a cycle and where places have run out.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Malformed items are answered here. The others go to the node's commit queues, an
 record of the attempts that it holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

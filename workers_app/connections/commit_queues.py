@@ -7,8 +7,6 @@ nothing. Renewals have a thread of their own, which waits for no lock at all, an
 A finish frees slots: if the next claim is for one of the finishing workers, it shares their transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

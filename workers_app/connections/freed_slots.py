@@ -4,8 +4,6 @@ Tasks that were offered together and take next to no time end one after the othe
 their slots costs as much as one for the first of them, and the tasks that it brings end together again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,12 +3,11 @@
 Pure bookkeeping by the database's clock (microseconds since the epoch); it decides no right to run anything.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
+from typing import Self
 
 from tasks_app.attempt_items import Held
 from tasks_app.domain.tasks.rows import TaskRow
@@ -37,7 +36,7 @@ class HeldAttempt:
     cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod
-    def of(cls, task: TaskRow, *, is_delivered: bool) -> HeldAttempt:
+    def of(cls, task: TaskRow, *, is_delivered: bool) -> Self:
         return cls(
             attempt_id=task.attempt_id or "",
             task_id=task.task_id,

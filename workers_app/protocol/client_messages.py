@@ -7,8 +7,6 @@ Two kinds of fault are kept apart:
   are served as usual.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Defines the close codes of worker connections, and the error that closes one."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Final
 

@@ -7,8 +7,6 @@ An item that breaks a limit on length or size, or combines members wrongly, is r
 that does not validate ends the connection with 4400.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from enum import Enum

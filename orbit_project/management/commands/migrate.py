@@ -1,7 +1,5 @@
 """Django's `migrate`, safe to run from many nodes at once, and with time for large tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured

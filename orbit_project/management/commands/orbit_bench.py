@@ -1,7 +1,5 @@
 """`manage.py orbit_bench`: Orbit beside the raw SQL of the same rows. Never touches the configured database."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from pathlib import Path
 from typing import Any

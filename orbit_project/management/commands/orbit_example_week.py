@@ -1,7 +1,5 @@
 """`manage.py orbit_example_week --tasks N`: an empty database gets a believable week of ten tenants, to look at."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """`manage.py orbit_login_link --url URL`: one line with a one-time login to the operators' site of a node in debug."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser

@@ -1,7 +1,5 @@
 """`manage.py orbit_maintain`: the maintenance role alone, without a port."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`manage.py orbit_node_gateway --bind :9090`: storage nodes over TCP, in a process of their own."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from typing import Any

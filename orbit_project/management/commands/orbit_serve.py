@@ -1,7 +1,5 @@
 """`manage.py orbit_serve`: one node, in one process or in several behind one port."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The App: a set of tasks that share a configuration, a client and a worker."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterable

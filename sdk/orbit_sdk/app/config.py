@@ -1,10 +1,8 @@
 """The settings of an App. What is out of range is refused while the App is built, never clamped."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from orbit_sdk import limits
 from orbit_sdk.credentials import Credentials
@@ -65,7 +63,7 @@ class Config:
     outbox: bool = False
 
     @classmethod
-    def from_env(cls, **settings: Any) -> Config:
+    def from_env(cls, **settings: Any) -> Self:
         """These settings with the credentials of the environment, which is read now. Raises ConfigError."""
         return cls(Credentials.from_env(), **settings)
 

@@ -1,7 +1,5 @@
 """The command `orbit` (extra `cli`)."""
 
-from __future__ import annotations
-
 import sys
 
 

@@ -3,8 +3,6 @@
 Whatever is wrong with them is wrong usage (`BadParameter`).
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Imports the App, Worker or task that is named on the command line."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import os

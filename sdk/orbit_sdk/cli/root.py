@@ -1,7 +1,5 @@
 """The command `orbit` itself: global options, and exit codes for errors."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from typing import Annotated, Any

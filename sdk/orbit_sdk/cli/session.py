@@ -1,7 +1,5 @@
 """The state that all commands share: the global options, the client, and how results are printed."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Prints rows as a table, or as one block a row where the terminal is too narrow. Nothing is cut off."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Batches: up to 32 independent submissions in one request, each with an answer of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

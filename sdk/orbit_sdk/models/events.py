@@ -1,7 +1,5 @@
 """Models of task events and attempt logs."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any

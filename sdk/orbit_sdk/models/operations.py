@@ -1,7 +1,5 @@
 """Operation intents of the lifecycle app."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Plans: schedules that submit tasks by themselves."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

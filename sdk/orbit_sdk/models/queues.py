@@ -1,7 +1,5 @@
 """Models of queues, their limits and their statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,11 +1,9 @@
 """Models of tasks: the submission, its receipt, and a task as the API shows it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from typing import Any, Self
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import InvalidRequest
@@ -31,7 +29,7 @@ class RetryPolicy:
     multiplier: int | None = None
 
     @classmethod
-    def never(cls) -> RetryPolicy:
+    def never(cls) -> Self:
         return cls()
 
     @classmethod
@@ -42,7 +40,7 @@ class RetryPolicy:
         initial_backoff_ms: int | None = None,
         max_backoff_ms: int | None = None,
         multiplier: int | None = None,
-    ) -> RetryPolicy:
+    ) -> Self:
         return cls(RetryMode.SAFE, max_attempts, initial_backoff_ms, max_backoff_ms, multiplier)
 
     def as_json(self) -> dict[str, Any]:

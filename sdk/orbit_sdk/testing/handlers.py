@@ -1,7 +1,5 @@
 """Runs a handler in the calling thread, as a worker would."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ It keeps what a client's code depends on: idempotency, conflicts, quotas, batch 
 unknown on demand. It has no plans and no operations, and its workers are `run_pending`.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections import Counter

@@ -3,8 +3,6 @@
 The fields of rows have the names of the client's models, so that `as_json` can write what those models read.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from dataclasses import dataclass, field, fields

@@ -1,7 +1,5 @@
 """Validates the submissions of the in-memory Orbit, and fills in their defaults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orbit_sdk import limits

@@ -3,8 +3,6 @@
 Otherwise a thread keeps a connection that the database server has closed meanwhile, and its next task fails.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

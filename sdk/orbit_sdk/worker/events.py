@@ -1,7 +1,5 @@
 """Lists the worker's log events, and logs or prints them."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Runs one handler and turns its result or exception into a report."""
 
-from __future__ import annotations
-
 import asyncio
 
 from orbit_sdk.worker import outcomes

@@ -1,7 +1,5 @@
 """Runs handlers outside the connection's event loop: plain functions in a thread pool, coroutines in a second loop."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import threading

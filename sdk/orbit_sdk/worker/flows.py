@@ -5,8 +5,6 @@ Its payload is `{"flow": part, "given": [...]}`. A part is a task (`{"handler", 
 arguments that come before those of the part: the result of what ran before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Registers handlers: which function runs which task, and where (thread, event loop, process)."""
 
-from __future__ import annotations
-
 import enum
 import inspect
 import typing

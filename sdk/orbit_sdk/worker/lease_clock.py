@@ -1,7 +1,5 @@
 """Estimates by the worker's own clock when leases end: never later than they really do."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

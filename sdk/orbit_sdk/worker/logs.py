@@ -1,7 +1,5 @@
 """Collects what handlers log for the page of their task: `ctx.log`, and Python's logging if wanted."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import traceback

@@ -3,8 +3,6 @@
 When to send which is decided in `protocol.py`.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ policy says so), `Fail` (FAILED for good), `Cancelled` after it was asked to sto
 say whether the work was done (UNKNOWN: a person decides).
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ never started has done nothing, which is reported as a failure. The child watche
 frozen: a handler whose lease has expired is cancelled, and killed KILL_SECONDS later.
 """
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import os

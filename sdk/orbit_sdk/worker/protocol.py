@@ -11,8 +11,6 @@ The runtime feeds it what happens on the connection (`connected`, `receive`, `di
   another worker gets the task. What that handler still reports is sent, and the server decides.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Mapping

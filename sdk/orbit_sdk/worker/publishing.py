@@ -1,7 +1,5 @@
 """Submits the child tasks of a running handler, and reads what became of them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Defines `Worker`, which programs create, register handlers on and run. `runtime.py` does its work."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pickle

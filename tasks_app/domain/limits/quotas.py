@@ -7,11 +7,9 @@ A decrement is never refused: a counter that is too low stays at 0, and the task
 `orbit_check` find wrong counters by comparing them with the tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.transactions import Query
@@ -71,7 +69,7 @@ class StartBudget:
     level_at: int
 
     @classmethod
-    def of(cls, starts: int | None, per_ms: int | None, level: int, level_at: int) -> StartBudget | None:
+    def of(cls, starts: int | None, per_ms: int | None, level: int, level_at: int) -> Self | None:
         """None where there is no start rate."""
         return None if starts is None or per_ms is None else cls(starts, per_ms * 1000, level, level_at)
 

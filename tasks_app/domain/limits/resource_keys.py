@@ -9,8 +9,6 @@ forgotten. Other tasks' rows are taken with SKIP LOCKED here, which keeps the lo
 rechecks a key whose waiters had to be skipped.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 

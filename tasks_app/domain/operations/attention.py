@@ -3,8 +3,6 @@
 Counts stop at `COUNTED_MAX`: an operator needs to know that it is many, and a page must not count millions.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ with one audit entry. A run goes on where the last one stopped: each replay has 
 names the revision that was seen, so that a run that died between a task and storing its result does nothing twice.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache

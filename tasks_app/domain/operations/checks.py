@@ -5,8 +5,6 @@ key in chunks, and counts come from the claim index, so that a check of millions
 can be repaired, from the rows that they count. Anything else is a fault of the code or the disk and needs a person.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

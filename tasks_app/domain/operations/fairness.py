@@ -1,7 +1,5 @@
 """Reports how starts and running tasks are shared among applications."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tasks_app.domain.operations import throughput

@@ -6,8 +6,6 @@ without locks and its cost is bounded: counters that the schema keeps, an index-
 and a pause of at least `REST_FACTOR` times as long as it took.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Sequence

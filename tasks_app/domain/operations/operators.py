@@ -5,8 +5,6 @@ domain functions ask for, so a page cannot forget the check. Each verb runs the 
 same audit entry, with the user's name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum

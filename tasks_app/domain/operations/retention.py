@@ -20,8 +20,6 @@ because what takes long is reading pages from disk, which no earlier batch can p
 smaller, and between two batches retention rests several times as long as it worked.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checks of `orbit_check` that read tasks, attempts, receipts, resource keys and events row by row."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter

@@ -4,8 +4,6 @@ They are optional, and managed by `manage.py orbit_operator`. The login form, th
 django-otp keeps the secrets, refuses a code that was used, and slows down guessing.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from django_otp import verify_token

@@ -4,8 +4,6 @@ Counting 100,000 tasks takes the database half a second, and a dashboard asks ev
 queue is therefore cached, so that counting takes at most a twentieth of the time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

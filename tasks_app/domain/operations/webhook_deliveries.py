@@ -8,8 +8,6 @@ again `HELD_SECONDS` later, by any node.
 Headers and signature are those of Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

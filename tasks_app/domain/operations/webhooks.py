@@ -1,7 +1,5 @@
 """Creates, changes, pauses and removes webhooks for operators, checking their right each time."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 from collections.abc import Collection

@@ -4,8 +4,6 @@ As with submits, structural faults (members, JSON types) are refused by `read_de
 `check_definition`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final

@@ -6,8 +6,6 @@ a plan that was paused, given another version, or advanced by another node fires
 firings are recorded under the same lock, together with the next fire time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

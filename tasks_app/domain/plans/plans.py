@@ -3,8 +3,6 @@
 A version never changes. Everything that decides whether and what a plan fires locks the plan's row.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass

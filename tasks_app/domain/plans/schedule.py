@@ -7,8 +7,6 @@ Cron expressions have exactly five fields and are read in a time zone:
 Intervals are counted from the activation of the version; its first firing is one interval later.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Iterator

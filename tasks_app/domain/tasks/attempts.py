@@ -5,8 +5,6 @@ refused however late it arrives. The items of one call share a transaction, and 
 With `wait=False`, an item whose task is locked by another transaction is answered LOCKED, and the caller tries again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

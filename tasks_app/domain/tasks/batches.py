@@ -3,13 +3,11 @@
 The items share transactions. If one of those fails, the items are tried one by one, so that a bad item stops no other.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final
+from typing import Final, Self
 
 from tasks_app import telemetry
 from tasks_app.domain.tasks.submission import Receipt, Submission, accept_some
@@ -37,7 +35,7 @@ class ItemResult:
     error: OrbitError | None = None
 
     @classmethod
-    def of(cls, outcome: Receipt | OrbitError) -> ItemResult:
+    def of(cls, outcome: Receipt | OrbitError) -> Self:
         if isinstance(outcome, Receipt):
             return cls(Verdict.ACCEPTED, receipt=outcome)
         return cls(Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED, error=outcome)

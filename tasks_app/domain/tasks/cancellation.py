@@ -1,7 +1,5 @@
 """Cancels a task, or asks the worker that runs it to stop."""
 
-from __future__ import annotations
-
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger

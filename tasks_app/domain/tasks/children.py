@@ -5,8 +5,6 @@ end at the same moment cannot each leave it to the other. The end of a child add
 after the commit wakes the parent quickly, and a sweep over all waiting parents makes up for lost hints.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

@@ -8,8 +8,6 @@ The order of tasks comes from one index: a seek for every (queue, lane, handler)
 guarded update decides.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ namespace's `EventHead`. A reader continues behind the last position it saw, so 
 position and is read later, however long its transaction was open (docs/decisions/event-feed.md).
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple

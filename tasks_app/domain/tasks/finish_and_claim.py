@@ -4,8 +4,6 @@ A durable commit costs the same for both as for one, and a busy worker needs bot
 separate finish and claim. If the shared transaction fails they run separately, so that a claim never holds up a finish.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tasks_app import faults, telemetry

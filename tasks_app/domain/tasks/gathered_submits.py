@@ -7,8 +7,6 @@ transaction starts beside a slow one. A submit that a shared transaction did not
 Each credential has a line of its own, so what one tenant locks or sends delays no other.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each attempt has one row with its newest lines. The caller has checked that the 
 late or lost when a worker or a node dies; no task depends on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce

@@ -3,8 +3,6 @@
 A task is looked up by id and namespace together, so another tenant's id costs the same as one that was never issued.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Applies an operator's decision about a task whose outcome is UNKNOWN."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from enum import Enum

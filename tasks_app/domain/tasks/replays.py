@@ -4,8 +4,6 @@ A replay is a submit: the task is accepted again as a new one, and in the same u
 leaves the dead letters. The row of the old task is locked first, so a task is replayed only once.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Locks tasks and reads their rows as plain values."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 

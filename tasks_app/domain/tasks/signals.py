@@ -1,7 +1,5 @@
 """Sends a named message to one task. It is recorded like a finished step, and ends a wait for it."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

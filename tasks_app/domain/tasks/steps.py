@@ -7,8 +7,6 @@
 `endings.py` decides what becomes of a task whose attempt ends with an open step.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@ are in one committed transaction.
 Every way to create a task (submit, batch item, replay, plan firing) goes through `accept_some`.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -8,8 +8,6 @@ A batch is one transaction. If it fails it is retried in parts, until the failin
 and set aside for a while.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict

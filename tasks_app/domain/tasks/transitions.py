@@ -9,8 +9,6 @@ Rows that change alike are written by one statement, each guarded by id, expecte
 fewer rows than were locked, the whole unit is rolled back.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

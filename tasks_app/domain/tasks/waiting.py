@@ -3,8 +3,6 @@
 The rows are read one after the other without locks, so an answer may be outdated already and authorises nothing.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Such a task is SCHEDULED like any other that is not due: `available_at` is when 
 wakes it. What may end the wait earlier is stored in `orbit_wait`.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

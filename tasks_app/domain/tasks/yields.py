@@ -4,8 +4,6 @@ What has started is never touched: a concurrent `start` wins or loses the lock o
 place in the queue, is claimable again after a short delay, and counts no attempt.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

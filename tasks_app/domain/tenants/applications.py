@@ -1,7 +1,5 @@
 """Applications and namespaces: creates them, finds them by name, and changes their limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
 from functools import partial

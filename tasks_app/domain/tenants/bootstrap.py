@@ -4,8 +4,6 @@ Idempotent: what exists is left as it is. If it has other values than those aske
 nobody relies on a limit or a policy that is not in force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final

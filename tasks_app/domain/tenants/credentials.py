@@ -1,7 +1,5 @@
 """Authenticates bearer tokens and decides what they may do; issues, rotates and revokes credentials."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import time

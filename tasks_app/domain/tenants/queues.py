@@ -1,7 +1,5 @@
 """Creates, changes, pauses, resumes and reads queues. Their counters belong to `quotas.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """`manage.py orbit_application show|set A`: the quotas of an application and what it holds of them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser

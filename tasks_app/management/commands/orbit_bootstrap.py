@@ -1,7 +1,5 @@
 """`manage.py orbit_bootstrap`: an application, a namespace, queues and one credential, whatever of it is missing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

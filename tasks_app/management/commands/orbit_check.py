@@ -1,7 +1,5 @@
 """`manage.py orbit_check [--repair]`: checks the invariants of the whole database and reports what is wrong."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any, Final

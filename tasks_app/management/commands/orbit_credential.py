@@ -1,7 +1,5 @@
 """`manage.py orbit_credential issue|list|revoke|rotate`: each token is written once, into a file of its owner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`manage.py orbit_namespace show|set A N`: the limits of a namespace that may change while it is in use."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser

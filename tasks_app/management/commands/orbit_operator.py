@@ -1,7 +1,5 @@
 """`manage.py orbit_operator`: whose rows a user of the operators' site sees, and their second factor."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

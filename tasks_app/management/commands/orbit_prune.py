@@ -1,7 +1,5 @@
 """`manage.py orbit_prune [--dry-run]`: delete what is older than its retention, in small batches; stop at any time."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`manage.py orbit_settings [--json]`: every setting, its value in force and where that came from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

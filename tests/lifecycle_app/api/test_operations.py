@@ -1,7 +1,5 @@
 """/v1/operations over HTTP. Every answer is held against the OpenAPI document by the caller."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from urllib.parse import quote

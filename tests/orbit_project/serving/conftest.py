@@ -1,7 +1,5 @@
 """A tiny node as a real process, and raw HTTP over real sockets."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
@@ -13,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import pytest
 
@@ -66,7 +64,7 @@ class RawConnection:
     def fileno(self) -> int:
         return self.socket.fileno()
 
-    def send(self, data: bytes) -> RawConnection:
+    def send(self, data: bytes) -> Self:
         self.socket.sendall(data)
         return self
 

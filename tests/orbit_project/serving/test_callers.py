@@ -1,7 +1,5 @@
 """Nobody's requests keep another caller waiting: shares of the threads by application, else by address."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Connections never take the file descriptors that the database needs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.python import run_python

@@ -1,7 +1,5 @@
 """How a node goes down."""
 
-from __future__ import annotations
-
 import re
 import signal
 from subprocess import TimeoutExpired

@@ -1,7 +1,5 @@
 """Turns at the event loop: whose sockets are read next when many are ready at once."""
 
-from __future__ import annotations
-
 import selectors
 import socket
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """HTTP as strangers meet it: sizes, slowness, malformed requests, full houses."""
 
-from __future__ import annotations
-
 import pytest
 
 from orbit_project.serving.http_exchange import origin_form

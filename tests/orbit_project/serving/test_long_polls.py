@@ -1,7 +1,5 @@
 """Long polls wait in the event loop, hear of changes, and never hold a thread."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

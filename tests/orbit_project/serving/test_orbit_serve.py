@@ -1,7 +1,5 @@
 """`orbit_serve` and `orbit_maintain` as commands: arguments, roles, exit codes, going down."""
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Several processes fire the plans of one database, one of them is killed, and every time is one task."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from itertools import pairwise

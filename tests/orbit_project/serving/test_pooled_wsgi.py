@@ -1,7 +1,5 @@
 """Django behind the bounded pool: answers, saturation, clients that leave."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.orbit_project.serving.conftest import StartNode, TinyNode, head

@@ -1,7 +1,5 @@
 """`orbit_serve --processes`: several processes behind one port are killed, hang, and lose their supervisor."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A caller that overloads a node waits, and nobody else does: the rules first, then on the sockets of a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """WebSockets at the door: handshakes, frames, silence, slow readers."""
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

@@ -4,8 +4,6 @@ Its argument is a JSON object. Names in capitals replace constants of `server_li
 parameters of `main`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

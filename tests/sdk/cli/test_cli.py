@@ -1,7 +1,5 @@
 """The command `orbit`: usage, exit codes, what is printed for people and for programs."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

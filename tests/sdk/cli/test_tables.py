@@ -1,7 +1,5 @@
 """Rows on terminals of any width: nothing is cut, Chinese text is as wide as it is drawn."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """A Django project with an outbox, which the tests run as a process: `relay_program crash QUEUE_ID` or `idle`."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import multiprocessing

@@ -1,8 +1,6 @@
 """The `TASKS` backend against the reference of `django.tasks`: enqueued into the project's database, run on an Orbit in
 memory."""
 
-from __future__ import annotations
-
 import importlib
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The transactional outbox: committed with the business, sent exactly once, by the batch contract."""
 
-from __future__ import annotations
-
 import gettext
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

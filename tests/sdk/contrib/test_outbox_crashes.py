@@ -2,8 +2,6 @@
 submitted exactly once, and nothing else is.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

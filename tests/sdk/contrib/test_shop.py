@@ -1,8 +1,6 @@
 """`examples/shop` as the guide for Django projects runs it: one command beside the web server, a worker that is killed
 in the middle of a charge, and a person who settles it."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """What a program asks of a client and a worker every day; `test_previous_version.py` runs it with two versions."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from typing import Any

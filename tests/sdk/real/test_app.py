@@ -1,7 +1,5 @@
 """The App facade in a real STRICT namespace."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Iterator

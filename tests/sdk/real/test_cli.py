@@ -1,7 +1,5 @@
 """The command `orbit` as a person types it, against a real node: an operator's day, pipes, terminals, Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

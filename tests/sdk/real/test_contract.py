@@ -1,7 +1,5 @@
 """One suite over two Orbits: what the in-memory one keeps is what a real node keeps, seen through the same client."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal

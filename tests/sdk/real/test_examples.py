@@ -1,7 +1,5 @@
 """Each example runs against a real node and prints what it promises."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from pathlib import Path

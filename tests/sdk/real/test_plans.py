@@ -1,7 +1,5 @@
 """Plans through the SDK, against a real node."""
 
-from __future__ import annotations
-
 import secrets
 
 import pytest

@@ -9,8 +9,6 @@ only repeat what was said once, where the code of that time answers. To pin anot
         ':!sdk/orbit_sdk/testing' | xz -9e > tests/sdk/real/previous_version.tar.xz
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tarfile

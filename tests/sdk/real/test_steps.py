@@ -1,7 +1,5 @@
 """Tasks of several steps, run by the same handlers in memory and by a real node: nothing may differ."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterator

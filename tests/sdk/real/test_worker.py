@@ -1,7 +1,5 @@
 """The worker with a real node: attempts, retries, cancels, children, lost workers, restarts, priorities."""
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -1,7 +1,5 @@
 """Handlers that a child process imports."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

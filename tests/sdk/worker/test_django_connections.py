@@ -1,7 +1,5 @@
 """A worker's threads in a Django project: no task gets a connection that the database has closed meanwhile."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

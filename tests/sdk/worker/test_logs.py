@@ -1,7 +1,5 @@
 """What a handler writes reaches Orbit: before its report, never too much, and only where it is wanted."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

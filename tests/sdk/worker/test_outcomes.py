@@ -1,7 +1,5 @@
 """Whatever a handler returns or raises becomes a report that Orbit takes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

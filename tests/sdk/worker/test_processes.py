@@ -1,7 +1,5 @@
 """Handlers in processes of their own."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

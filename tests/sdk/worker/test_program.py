@@ -1,7 +1,5 @@
 """`worker.run()` in a real process: what it prints, and how it leaves on signals."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

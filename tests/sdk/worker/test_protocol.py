@@ -1,7 +1,5 @@
 """The worker's protocol core: texts and moments in, texts out, no socket and no clock."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`ctx.publish`: a submit with the parent's id and token, under a key that a retried parent derives again."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Connections come and go; what started goes on."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A worker beside a node that speaks the protocol over a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

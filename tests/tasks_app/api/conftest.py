@@ -1,7 +1,5 @@
 """Fixtures for the edges: callers of the API in this process, with credentials of a tenant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Holds answers against the OpenAPI document: an undocumented status or shape is a failure wherever it is met."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

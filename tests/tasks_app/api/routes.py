@@ -1,7 +1,5 @@
 """What the API serves, as its routes say: no table of operations that leaves one out can pass."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,8 +1,6 @@
 """What an acceptance over HTTP costs the database: durable commits, round trips and statements, counted by the server
 and by a proxy in front of it, never timed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

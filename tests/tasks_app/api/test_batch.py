@@ -1,7 +1,5 @@
 """POST /v1/tasks:batch."""
 
-from __future__ import annotations
-
 import dataclasses
 from types import SimpleNamespace
 from typing import Any

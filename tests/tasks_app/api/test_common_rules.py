@@ -3,8 +3,6 @@
 Each rule is tried on every operation. The many ways to break it are tried on one, since `Endpoint` reads them for all.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

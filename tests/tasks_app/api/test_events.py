@@ -1,7 +1,5 @@
 """Events of a task and the feed of a namespace."""
 
-from __future__ import annotations
-
 import json
 
 from orbit_project.serving import long_polls

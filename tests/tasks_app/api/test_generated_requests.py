@@ -1,8 +1,6 @@
 """Requests that schemathesis makes up from the OpenAPI document: none is answered with 500, nor with what the document
 does not say. They go over sockets through a real node."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The OpenAPI document says what the views do."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

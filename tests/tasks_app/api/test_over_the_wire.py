@@ -1,7 +1,5 @@
 """What only a real node shows: answers that are kept back, HEAD, headers that came twice."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import time

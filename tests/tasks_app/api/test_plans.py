@@ -1,7 +1,5 @@
 """Plans over HTTP."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest.mock import ANY

@@ -1,7 +1,5 @@
 """Replay and dismiss over HTTP."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Probes, metrics and documents: open, offline, and silent about the inside."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """POST /v1/tasks, through Django's whole stack on a real database."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading and steering tasks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

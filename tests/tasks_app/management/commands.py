@@ -1,7 +1,5 @@
 """Runs management commands in this process."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import Any

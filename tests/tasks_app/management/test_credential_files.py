@@ -1,7 +1,5 @@
 """Files with a secret: none is left behind, and no secret stays in force that nobody has seen."""
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """orbit_application: quotas shown and set, `none` lifts one."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

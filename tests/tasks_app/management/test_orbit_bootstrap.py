@@ -1,7 +1,5 @@
 """orbit_bootstrap: idempotent, honest about what differs, silent about the token."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

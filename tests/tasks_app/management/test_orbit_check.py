@@ -1,7 +1,5 @@
 """orbit_check: says what is wrong, exits with 1, repairs counters only."""
 
-from __future__ import annotations
-
 import io
 import json
 from functools import partial

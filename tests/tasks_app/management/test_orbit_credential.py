@@ -1,7 +1,5 @@
 """orbit_credential: issue, list, revoke, rotate; a token is written once and never said."""
 
-from __future__ import annotations
-
 import json
 import stat
 from functools import partial

@@ -1,7 +1,5 @@
 """orbit_namespace: limits shown and set; what waits for a resource key is let in at once."""
 
-from __future__ import annotations
-
 from tasks_app.models import AuditEntry, Namespace
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import Tenant, claim_ids, submit

@@ -1,7 +1,5 @@
 """`orbit_operator`: whose rows a user of the operators' site sees."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

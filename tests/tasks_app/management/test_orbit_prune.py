@@ -1,7 +1,5 @@
 """orbit_prune: retention by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from tasks_app.domain.operations import retention

@@ -1,7 +1,5 @@
 """Frames for the protocol tests: right as they stand, to be spoiled in one place; the published schema to judge by."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a worker may say, and what becomes of it where it is wrong."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from hashlib import sha256

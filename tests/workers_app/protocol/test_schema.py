@@ -1,7 +1,5 @@
 """The published documents describe the codec."""
 
-from __future__ import annotations
-
 import pytest
 from jsonschema import Draft202012Validator
 

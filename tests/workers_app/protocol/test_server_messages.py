@@ -1,7 +1,5 @@
 """What the server sends: each frame fits the published schema and carries what it was given."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

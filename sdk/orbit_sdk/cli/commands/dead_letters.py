@@ -1,7 +1,5 @@
 """`orbit dlq …`: failed tasks that were neither replayed nor dismissed."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """`orbit status` and `orbit queue …`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from itertools import starmap

@@ -1,7 +1,5 @@
 """`orbit env` and `orbit doctor`: show the configuration, and say what is missing."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shlex

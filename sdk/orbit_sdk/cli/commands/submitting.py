@@ -1,7 +1,5 @@
 """`orbit call`, `orbit submit` and `orbit batch`: submit tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`orbit task …`: read and control one task."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated, Any, Final, NoReturn
 

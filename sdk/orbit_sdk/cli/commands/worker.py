@@ -1,7 +1,5 @@
 """`orbit worker`: run a worker from the command line, with a restart on every change for development."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """The project's admin shows what the outbox holds and what Orbit refused, and sends that again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib import admin, messages

@@ -22,8 +22,6 @@ Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and 
 FAILED (FAILED, CANCELED, EXPIRED). The real one is in `result.metadata["orbit_state"]`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Registers the system checks by which `manage.py check` finds a wrong set-up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 Two libraries with the same contract and different types, so that to a type checker all of this is Any.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

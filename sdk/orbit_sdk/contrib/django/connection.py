@@ -1,7 +1,5 @@
 """Finds the Orbit of a Django project: that of TASKS, of the environment, or the one that `manage.py orbit` made."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -3,8 +3,6 @@
 Its database is SQLite, or what ORBIT_DATABASE_URL names. Removing the folder is a fresh start.
 """
 
-from __future__ import annotations
-
 import http.client
 import importlib.metadata
 import json
@@ -19,6 +17,7 @@ import time
 from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Self
 from urllib.parse import unquote, urlsplit
 
 from orbit_sdk.contrib.django.connection import development_credentials, development_folder
@@ -43,7 +42,7 @@ class DevelopmentNode:
         self._log = self.folder / "node.log"
         self._process: subprocess.Popen[bytes] | None = None
 
-    def __enter__(self) -> DevelopmentNode:
+    def __enter__(self) -> Self:
         if not self.folder.exists():
             self.folder.mkdir()
             (self.folder / ".gitignore").write_text("*\n")

@@ -1,7 +1,5 @@
 """Tasks of an App that go through the outbox of a Django project (`Config(outbox=True)`)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from orbit_sdk.app import App

@@ -1,7 +1,5 @@
 """Runs a Django project's tasks in its own tests, on an Orbit in memory: see `orbit_sdk.testing.orbit_in_memory`."""
 
-from __future__ import annotations
-
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks

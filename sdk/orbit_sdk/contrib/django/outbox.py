@@ -9,8 +9,6 @@
 `manage.py orbit` sends what was committed. The key makes it one task, however often the relay dies.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 import time

@@ -6,8 +6,6 @@ receipt. Several relays may run; they may send the same entry, and make one task
 the network is used.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -6,8 +6,6 @@ feed is committed together with the new task, so nothing is missed, and its key 
 read the feed.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import threading

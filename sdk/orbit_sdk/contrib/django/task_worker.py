@@ -1,7 +1,5 @@
 """Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Extends the tasks and results of `django.tasks` with keys, retries and outcomes that an operator settled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
 from typing import Any

@@ -3,8 +3,6 @@
 In development it also starts a node of Orbit, and restarts the worker when the code changes.
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

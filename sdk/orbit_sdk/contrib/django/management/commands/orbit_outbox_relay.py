@@ -1,7 +1,5 @@
 """`manage.py orbit_outbox_relay`: send what the outbox holds, for projects whose workers are elsewhere."""
 
-from __future__ import annotations
-
 import time
 from argparse import ArgumentParser
 from typing import Any

@@ -1,7 +1,5 @@
 """`manage.py orbit_tasks_worker`: a further worker beside `manage.py orbit`, without the outbox."""
 
-from __future__ import annotations
-
 from orbit_sdk.contrib.django.management.commands import orbit
 
 

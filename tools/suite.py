@@ -11,17 +11,17 @@ import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 from orbit_project.setting_values import without_password
-from tests.support.mariadb import MariaDBUnavailable, PrivateMariaDB, server_version, start_private_mariadb
+from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.scratch import one_run
 from tools import environment, system_packages
 from tools.environment import PYTHON
 from tools.steps import ROOT, StepFailed, Steps, run_main
 
-ENGINES = ("sqlite", "mysql")
-NOTHING_COLLECTED = 5  # pytest's word for a selection without a test
+INTERRUPTED, NOTHING_COLLECTED = 2, 5  # exit statuses of pytest
 
 
 @dataclass(frozen=True)
@@ -71,67 +71,52 @@ def chromium() -> str | None:
     return shutil.which("chromium-headless-shell") or shutil.which("chromium")
 
 
-def run(parts: tuple[Part, ...], engines: list[str], arguments: list[str]) -> int:
-    """Run the parts on each engine; the exit status of `make test`."""
-    given = os.environ.get("ORBIT_TEST_MYSQL_URL")
-    server: PrivateMariaDB | None = None
-    directories: list[str] = []
-    try:
-        if "mysql" in engines and not given:
-            server = start_private_mariadb(scratch=True)
-        print(f"engines: {'  '.join(_described(engine, server, given) for engine in engines)}", flush=True)
-        results: list[tuple[str, int, float]] = []
-        for engine in engines:
-            url = given or (server.url if server is not None else "")
-            shared = one_run()
-            directories.append(shared["ORBIT_TEST_DIRECTORY"])
-            for part in parts:
-                if part.engine != engine:
-                    continue
-                began = time.monotonic()
-                status = _pytest(engine, url, part, arguments, shared)
-                if status != NOTHING_COLLECTED:
-                    results.append((f"{engine}, {part.name}", status, time.monotonic() - began))
-                if status == 2:  # stopped by the person at the keyboard
-                    return status
-    except MariaDBUnavailable as reason:
-        raise StepFailed(
-            f"the private MariaDB did not start: {reason}", next_command="make doctor   (or set ORBIT_TEST_MYSQL_URL)"
-        ) from reason
-    finally:
-        if server is not None:
-            server.stop()
-        for directory in directories:
-            shutil.rmtree(directory, ignore_errors=True)
+def run(parts: list[Part], arguments: list[str]) -> int:
+    """Run the parts one after another; the exit status of `make test`."""
+    results = []
+    with ExitStack() as stack:
+        environs = {engine: _set_up(engine, stack) for engine in dict.fromkeys(part.engine for part in parts)}
+        for part in parts:
+            began = time.monotonic()
+            status = _pytest(part, environs[part.engine], arguments)
+            if status == INTERRUPTED:
+                return status
+            if status != NOTHING_COLLECTED:
+                results.append((f"{part.engine}, {part.name}:", status, time.monotonic() - began))
     if not results:
         raise StepFailed("no test was selected", next_command="make test")
     for name, status, seconds in results:
-        print(f"{name + ':':<24}{'passed' if status == 0 else f'FAILED ({status})'} in {seconds:.0f} s")
-    return 0 if all(status == 0 for _, status, _ in results) else 1
+        print(f"{name:<24}{'passed' if status == 0 else f'FAILED ({status})'} in {seconds:.0f} s")
+    return 1 if any(status for _, status, _ in results) else 0
 
 
-def _described(engine: str, server: PrivateMariaDB | None, given: str | None) -> str:
-    if engine == "sqlite":
-        return f"sqlite ✓ {sqlite3.sqlite_version}"
-    if server is not None:
-        return f"mariadb ✓ {server.version} (private, port {server.port})"
-    return f"mysql ✓ {without_password(given or '')} (given)"
-
-
-def _pytest(engine: str, url: str, part: Part, arguments: list[str], shared: dict[str, str]) -> int:
-    print(f"\n== {engine}, {part.name}: pytest -m '{part.selection}'", flush=True)
+def _set_up(engine: str, stack: ExitStack) -> dict[str, str]:
+    """Provides an engine until the stack is unwound, and says which it is; returns the environment of its parts."""
     own = {name: value for name, value in os.environ.items() if name.startswith("ORBIT_TEST_")}
-    environ = environment.clean_environ(**own, **shared)
-    environ["ORBIT_TEST_ENGINE"] = engine
-    # Dozens of processes import the same modules: each would compile them anew.
-    environ["PYTHONDONTWRITEBYTECODE"] = ""
-    if engine == "mysql":
-        environ["ORBIT_TEST_MYSQL_URL"] = url
-    shared_out = ("-n", str(part.processes), "--dist", *part.dist)
-    # What a person names is run, and nothing beside it.
+    own |= one_run() | {"ORBIT_TEST_ENGINE": engine}
+    stack.callback(shutil.rmtree, own["ORBIT_TEST_DIRECTORY"], ignore_errors=True)
+    if engine == "sqlite":
+        print(f"engine: sqlite ✓ {sqlite3.sqlite_version}")
+    elif given := own.get("ORBIT_TEST_MYSQL_URL"):
+        print(f"engine: mysql ✓ {without_password(given)} (given)")
+    else:
+        try:
+            server = stack.enter_context(start_private_mariadb(scratch=True))
+        except MariaDBUnavailable as reason:
+            next_command = "make doctor   (or set ORBIT_TEST_MYSQL_URL)"
+            raise StepFailed(f"the private MariaDB did not start: {reason}", next_command=next_command) from reason
+        own["ORBIT_TEST_MYSQL_URL"] = server.url
+        print(f"engine: mariadb ✓ {server.version} (private, port {server.port})")
+    # Dozens of processes import the same modules: without bytecode each would compile them anew.
+    return environment.clean_environ(**own, PYTHONDONTWRITEBYTECODE="")
+
+
+def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
+    print(f"\n== {part.engine}, {part.name}: pytest -m '{part.selection}'", flush=True)
+    # If tests are named, only those are run.
     is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
-    paths = () if is_named else part.paths
-    command = [str(PYTHON), "-m", "pytest", "-q", "-m", part.selection, *shared_out, *paths, *arguments]
+    options = ("-q", "-m", part.selection, "-n", str(part.processes), "--dist", *part.dist)
+    command = [str(PYTHON), "-m", "pytest", *options, *(() if is_named else part.paths), *arguments]
     return subprocess.run(command, env=environ, cwd=ROOT, stdin=subprocess.DEVNULL, check=False).returncode
 
 
@@ -139,21 +124,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on both engines; other arguments go to pytest.")
     parser.add_argument("--fast", action="store_true", help="the pure logic, and the main job on SQLite")
     parser.add_argument("--prepare", action="store_true", help="install what the tests need, run nothing")
-    parser.add_argument("--engine", choices=ENGINES, help="one engine alone (said so, not silently)")
+    parser.add_argument("--engine", choices=("sqlite", "mysql"), help="one engine alone (said so, not silently)")
     options, arguments = parser.parse_known_args()
     prepare()
     if options.prepare:
         return 0
     if options.fast:
-        return run((FAST,), [FAST.engine], arguments)
+        return run([FAST], arguments)
     if options.engine:
         print(f"only {options.engine}, as asked for")
-    engines = [options.engine] if options.engine else list(ENGINES)
-    if server_version() is None and "mysql" in engines and not os.environ.get("ORBIT_TEST_MYSQL_URL"):
-        raise StepFailed("mariadbd is not there although it was installed", next_command="make doctor")
     if chromium() is None:
         print("left out: the tests in a browser, for want of Chromium   (apt-get install chromium-headless-shell)")
-    return run(WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER), engines, arguments)
+    parts = WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER)
+    return run([part for part in parts if options.engine in (None, part.engine)], arguments)
 
 
 if __name__ == "__main__":

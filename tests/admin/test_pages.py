@@ -332,6 +332,7 @@ class TestTaskPage:
             page = text(viewer.get(place))
             assert "canary-4711" not in page and "it broke" not in page and "payload_version&quot;" not in page
         assert "canary-4711" in text(operator.get(detail(seen)))
+        assert "it broke" in text(operator.get(detail(seen.starts.get())))
 
     @pytest.mark.parametrize("kind", ["UNKNOWN", "DEAD"])
     def test_what_needs_a_person_is_listed_with_the_callers_key(self, world: World, viewer, kind: str):

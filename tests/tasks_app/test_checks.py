@@ -97,6 +97,7 @@ def faults(check: str) -> str:
         ("leases", "UPDATE orbit_task SET lease_until = started_at + 7000000", "6000 ms after its attempt time-out"),
         ("revisions", "DELETE FROM orbit_event WHERE type = 'ACCEPTED'", "its events: 1, from 2 to 2"),
         ("revisions", "UPDATE orbit_task SET revision = 5", "is at revision 5"),
+        ("revisions", "UPDATE orbit_event SET revision = 3 WHERE type = 'STARTED'", "its events: 2, from 1 to 3"),
         ("receipts", "DELETE FROM orbit_task", "lacks its task"),
         (
             "receipts",

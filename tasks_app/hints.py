@@ -18,7 +18,7 @@ class HintKind(Enum):
     LIMITS_CHANGED = "limits_changed"  # of the queue, or of the whole namespace where none is named; a pause is one
     TASK_CHANGED = "task_changed"  # the revision of a task grew; detail: its state
     CANCEL_REQUESTED = "cancel_requested"  # a running attempt should stop
-    RESERVATION_REVOKED = "reservation_revoked"  # an unstarted reservation is gone; detail: the reason
+    ATTEMPT_REVOKED = "attempt_revoked"  # a reservation or a lease is gone; detail: the reason
     CHILD_ENDED = "child_ended"  # of the task that is named, which may wait for it
     CREDENTIAL_CHANGED = "credential_changed"  # revoked, expired or narrowed
 

@@ -87,7 +87,7 @@ class EventTail:
             if event.type == EventType.CANCEL_REQUESTED:
                 found.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):
-                found.append(_hint(HintKind.RESERVATION_REVOKED, event, detail=event.state))
+                found.append(_hint(HintKind.ATTEMPT_REVOKED, event, detail=event.state))
             if is_own:
                 continue
             found.append(_hint(HintKind.TASK_CHANGED, event))

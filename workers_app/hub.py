@@ -98,7 +98,7 @@ class WorkersHub:
         self.is_draining = True
         self.dispatcher.shut_down()
         for connection in list(self._connections.values()):
-            connection.leave()
+            connection.drain_for_shutdown()
 
     @property
     def is_drained(self) -> bool:
@@ -151,7 +151,7 @@ class WorkersHub:
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
         telemetry.CONNECTIONS.set(len(self._connections))
         if self.is_draining:
-            connection.leave()
+            connection.drain_for_shutdown()
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
@@ -188,9 +188,9 @@ class WorkersHub:
         if hint.kind is HintKind.CANCEL_REQUESTED:
             for connection, attempt_id in self._holders(hint):
                 connection.ask_to_stop(attempt_id, CancelReason.REQUESTED)
-        elif hint.kind is HintKind.RESERVATION_REVOKED:
+        elif hint.kind is HintKind.ATTEMPT_REVOKED:
             for connection, attempt_id in self._holders(hint):
-                connection.take_back(attempt_id, RevokeReason(hint.detail))
+                connection.on_attempt_revoked(attempt_id, RevokeReason(hint.detail))
         elif hint.kind is HintKind.CREDENTIAL_CHANGED:
             self._background.spawn(self._watch(), "watch")
         else:
@@ -256,7 +256,7 @@ class WorkersHub:
             elif connection.connection_id in report.unauthorised:
                 connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or was narrowed")
             elif connection.connection_id in report.sent_away:
-                connection.send_away()
+                connection.drain_for_operator()
             elif report.paused_queues:
                 await connection.give_back_paused(report.paused_queues)
 

@@ -81,7 +81,7 @@ class Yields:
             lambda: yields.give_way(order, held, free_urgent_slots=slots), key=claimant.application_id
         )
         for one in yielded:
-            connection.take_back(one.attempt_id, RevokeReason.YIELDED)
+            connection.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
         if yielded:
             self._background.spawn(self._bring_back(claimant.application_id), "return of what yielded")
             self._dispatcher.work_found(claimant.queue_ids)

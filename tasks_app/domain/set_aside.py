@@ -44,7 +44,7 @@ class SetAside(Generic[T]):
     def failed(self, one: T, error: BaseException, **names: Any) -> None:
         """Logs the failure; after the first one the next try may come at once. Raises `error` if this row is not its
         cause: the database is unreachable, or everything fails."""
-        if not is_of_a_row(error) or len(self._failures) >= KEPT_MAX:
+        if not is_row_error(error) or len(self._failures) >= KEPT_MAX:
             raise error
         count = self._failures.get(one, (0, 0.0))[0] + 1
         pause = min(PAUSE_SECONDS_MAX, 2.0**count - 2)
@@ -55,20 +55,20 @@ class SetAside(Generic[T]):
         self._failures.pop(one, None)
 
 
-def short_patience() -> AbstractContextManager[None]:
+def short_lock_timeout() -> AbstractContextManager[None]:
     """Shortens lock waits, so that one tenant's held lock does not delay the others. SQLite has one lock for all."""
     if connections[DATABASE].vendor == "sqlite":
         return nullcontext()
     return give_up_at(time.monotonic() + LOCK_SECONDS_MAX)
 
 
-def is_lock(error: BaseException) -> bool:
+def is_lock_error(error: BaseException) -> bool:
     """Somebody else holds a row for long."""
     return isinstance(error, Error) and error_code(error) in ROLLED_BACK_CODES
 
 
-def is_of_a_row(error: BaseException) -> bool:
+def is_row_error(error: BaseException) -> bool:
     """Whether other rows may go through where this one did not."""
     if isinstance(error, Error):
-        return is_lock(error) or isinstance(error, IntegrityError | DataError)
+        return is_lock_error(error) or isinstance(error, IntegrityError | DataError)
     return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)

@@ -17,7 +17,7 @@ S = TaskState
 
 def test_the_one_who_holds_it_is_told(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
     for offer, kind, reason in (
-        (reserved, HintKind.RESERVATION_REVOKED, "CANCELED"),
+        (reserved, HintKind.ATTEMPT_REVOKED, "CANCELED"),
         (running, HintKind.CANCEL_REQUESTED, "REQUESTED"),
     ):
         told.clear()

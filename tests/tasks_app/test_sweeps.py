@@ -50,7 +50,7 @@ def test_workers_here_hear_of_a_task_that_another_node_made_ready(
     task_id = f.submit(tenant, delay_ms=500)
     sweeps.sweep_due()
     with monkeypatch.context() as other_node:
-        other_node.setattr(sweeps, "_line", sweeps._Line())
+        other_node.setattr(sweeps, "_state", sweeps._SweepState())
         eventually(lambda: sweeps.sweep_due() and f.state(task_id) is S.READY)
     told.clear()
     assert (sweeps.sweep_due().seen, sweeps.sweep_due().seen) == (0, 0)
@@ -260,6 +260,6 @@ def test_a_sweep_of_an_idle_system_is_two_reads(tenant: Tenant):
 def test_the_holder_of_what_was_swept_is_told(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
     f.execute("UPDATE orbit_task SET lease_until = %s", [f.now()])
     f.sweep()
-    revoked = {(one.task_id, one.session_id, one.detail) for one in told if one.kind is HintKind.RESERVATION_REVOKED}
+    revoked = {(one.task_id, one.session_id, one.detail) for one in told if one.kind is HintKind.ATTEMPT_REVOKED}
     assert revoked == {(f.id_of(offer), tenant.session_id, "LEASE_LOST") for offer in (reserved, running)}
     assert {hint.task_id for hint in told if hint.kind is HintKind.WORK_ADDED} == {f.id_of(reserved)}

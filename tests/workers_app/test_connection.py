@@ -118,7 +118,7 @@ async def drain(connection: WorkerConnection, *offers: Offer) -> None:
 async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_error(
     accepted: WorkerConnection, outlet: Outlet
 ) -> None:
-    accepted.leave()
+    accepted.drain_for_shutdown()
     await accepted.received(json.dumps(hello()))
     await settled()
     assert (outlet.types, outlet.closed_with) == (["welcome", "drain"], None)

@@ -90,7 +90,7 @@ def test_reservation_that_was_canceled_elsewhere_is_told_with_its_reason(tail: E
     tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))
     factories.cancel(tenant, task_id)
     events, _ = tail.read()
-    revoked = [hint.detail for hint in tail.news(events) if hint.kind is HintKind.RESERVATION_REVOKED]
+    revoked = [hint.detail for hint in tail.news(events) if hint.kind is HintKind.ATTEMPT_REVOKED]
     assert revoked == ["CANCELED"]
 
 

@@ -5,6 +5,9 @@
 The socket's reader never waits for a claim: each message is answered once, by a task of its own, and offers come from
 the dispatcher. A connection has *ended* when its close was decided and is *gone* when the socket is; only then do its
 unstarted reservations go back. Everything here belongs to the event loop.
+
+A drain ends the offers. The worker may ask for it, the node at shutdown (`drain_for_shutdown`), or an operator
+(`drain_for_operator`: the connection is then closed once it holds nothing).
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class WorkerConnection:
         self._node = node
         self._hello_timer: asyncio.TimerHandle | None = None
         self._starts_on_offer = False
-        self._is_in_doubt = False  # a lease was lost, and no message came since
+        self._is_silent_since_lost_lease = False
         self._normal_reserved_slots = 0
         self._capabilities: dict[int, client_messages.Capability] = {}
         self._slots = FreedSlots(self._update_claim_request)
@@ -89,11 +92,11 @@ class WorkerConnection:
         self._in_flight = asyncio.Semaphore(INBOUND_FRAMES_IN_FLIGHT_MAX)
         self._answering: set[asyncio.Task[None]] = set()
         self._background = Background()
-        self._is_draining = False  # the worker sent `drain`
+        self._worker_asked_drain = False
         self._is_drain_answered = False
         self._is_drained_sent = False
-        self._is_told_to_leave = False  # the node or an operator sent `drain`
-        self._closes_when_empty = False
+        self._server_asked_drain = False  # the node or an operator sent `drain`
+        self._operator_drain_pending = False
 
     # -- Events of the socket
 
@@ -108,7 +111,7 @@ class WorkerConnection:
         """Takes a frame (None: a binary one). Waits while 64 messages are being answered."""
         if self.has_ended:
             return
-        self._is_in_doubt = False
+        self._is_silent_since_lost_lease = False
         try:
             if text is None:
                 raise ProtocolError("frames must be text")
@@ -140,7 +143,9 @@ class WorkerConnection:
                 session_id, namespace_id = self.claimant.session_id, self.claimant.namespace_id
                 unstarted = [one.as_held(namespace_id) for one in self.held.unstarted_newest_first()]
                 telemetry.connection_lost(session_id=session_id, reserved=len(unstarted), running=self.held.running)
-                close = self._run(lambda: sessions.close_session(session_id, self.connection_id, unstarted=unstarted))
+                close = self._in_db_thread(
+                    lambda: sessions.close_session(session_id, self.connection_id, unstarted=unstarted)
+                )
                 await logging_errors(close, "close of a session")
         finally:
             self._node.forget(self)
@@ -148,12 +153,12 @@ class WorkerConnection:
     # -- Hello
 
     async def _hello(self, hello: client_messages.Hello) -> None:
-        if self._hello_timer is None:
+        if self._hello_timer is None:  # the first hello has canceled it
             raise ProtocolError("hello was said already")
         self._cancel_hello_timer()
         hello.check_policy(self.principal.policy)
         try:
-            opened = await self._run(
+            opened = await self._in_db_thread(
                 lambda: sessions.open_session(
                     self.principal, hello, node_id=self._node.node_id, connection_id=self.connection_id
                 )
@@ -170,7 +175,7 @@ class WorkerConnection:
         for task in opened.held:
             if task.cancel_requested_at is not None:
                 self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
-        if self._is_told_to_leave:
+        if self._server_asked_drain:
             await self._outlet.send(server_messages.drain())
         elif not self.has_ended:
             self._node.dispatcher.register(self, claimant)
@@ -271,7 +276,7 @@ class WorkerConnection:
                 own = [item for item in message.items if self.held.find(item.held)]
                 if own and settings.ORBIT.retain_task_logs_days:
                     lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
-                    await self._run(lambda: logs.append(lines))
+                    await self._in_db_thread(lambda: logs.append(lines))
                 return server_messages.logged(re=seq)
             case client_messages.Resize():
                 self.capacity = message.capacity
@@ -280,7 +285,7 @@ class WorkerConnection:
                 self._store_capacity()
                 return server_messages.resized(re=seq, capacity=message.capacity)
             case client_messages.Drain():
-                self._is_draining = True
+                self._worker_asked_drain = True
                 self._update_claim_request()
                 await attempts.give_back(self.held.unstarted_newest_first())
                 self._store_capacity()
@@ -294,20 +299,22 @@ class WorkerConnection:
 
     def _store_capacity(self) -> None:
         """Stores it in the background: only operators read it."""
-        session_id, capacity, draining = self._attempts.starter.session_id, self.capacity, self._is_draining
+        session_id, capacity, draining = self._attempts.starter.session_id, self.capacity, self._worker_asked_drain
         self._background.spawn(
-            self._run(lambda: sessions.announce(session_id, self.connection_id, capacity=capacity, draining=draining))
+            self._in_db_thread(
+                lambda: sessions.announce(session_id, self.connection_id, capacity=capacity, draining=draining)
+            )
         )
 
-    async def _run(self, work: Callable[[], T]) -> T:
-        """Runs work on the session in a control thread of the application's share."""
+    async def _in_db_thread(self, work: Callable[[], T]) -> T:
+        """Runs blocking database work in the control pool, counted against this application."""
         return await self._node.commit_queues.pool.run(work, key=self.principal.application_id)
 
     # -- Claims and offers
 
     @property
     def _takes_offers(self) -> bool:
-        return not (self.has_ended or self.is_gone or self._is_draining or self._is_told_to_leave)
+        return not (self.has_ended or self.is_gone or self._worker_asked_drain or self._server_asked_drain)
 
     @property
     def _free_slots(self) -> int:
@@ -324,7 +331,7 @@ class WorkerConnection:
     def starts_at_once(self) -> Starter | None:
         """The worker, if it runs at once what it is offered. Not while it has been silent since it lost a lease: offers
         to a machine that is gone would use up attempts."""
-        return self._attempts.starter if self._starts_on_offer and not self._is_in_doubt else None
+        return self._attempts.starter if self._starts_on_offer and not self._is_silent_since_lost_lease else None
 
     def slots_after(self, ended: int) -> int:
         """How many tasks it will want once so many of its attempts have ended; 0 also if more are about to end."""
@@ -391,15 +398,15 @@ class WorkerConnection:
         """Acts on leases, deadlines and time-outs that have passed by the database's clock."""
         for attempt_id, reason in self.held.due(now_us):
             if isinstance(reason, RevokeReason):
-                self.take_back(attempt_id, reason)
+                self.on_attempt_revoked(attempt_id, reason)
             else:
                 self.ask_to_stop(attempt_id, reason)
 
-    def take_back(self, attempt_id: str, reason: RevokeReason) -> None:
+    def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
         """The database took an attempt away: its reservation is no longer the worker's, or its lease was lost."""
         attempt = self.held.drop(attempt_id)
         if attempt is not None and attempt.is_running:
-            self._is_in_doubt = True
+            self._is_silent_since_lost_lease = True
         elif attempt is not None and attempt.is_delivered:
             self._background.spawn(self._revoke(attempt_id, reason))
         self._update_claim_request()
@@ -426,24 +433,24 @@ class WorkerConnection:
 
     # -- Drain and close
 
-    def leave(self) -> None:
+    def drain_for_shutdown(self) -> None:
         """The node shuts down: no more offers. The worker finishes or releases its attempts and connects elsewhere."""
-        if not self._is_told_to_leave:
-            self._is_told_to_leave = True
+        if not self._server_asked_drain:
+            self._server_asked_drain = True
             self._stop_claiming()
             if self.claimant is not None and not self.has_ended:
                 self._background.spawn(self._outlet.send(server_messages.drain()))
                 self._background.spawn(self._attempts.give_back([one for one in self.held if not one.is_delivered]))
 
-    def send_away(self) -> None:
+    def drain_for_operator(self) -> None:
         """An operator asked for a drain: no more offers, unstarted attempts go back, and the close comes when the last
         attempt has ended. To the worker it looks like a node that shuts down, so it connects again."""
-        if self.claimant is not None and not self._is_told_to_leave and not self.has_ended:
-            self._is_told_to_leave = True
+        if self.claimant is not None and not self._server_asked_drain and not self.has_ended:
+            self._server_asked_drain = True
             self._stop_claiming()
-            self._background.spawn(self._send_away())
+            self._background.spawn(self._drain_for_operator())
 
-    async def _send_away(self) -> None:
+    async def _drain_for_operator(self) -> None:
         await self._outlet.send(server_messages.drain())
         delivered = {one.attempt_id for one in self.held if one.is_delivered}
         try:
@@ -451,7 +458,7 @@ class WorkerConnection:
                 if attempt_id in delivered:
                     await self._revoke(attempt_id, RevokeReason.CAPACITY)
         finally:  # without a database they return by their leases
-            self._closes_when_empty = True
+            self._operator_drain_pending = True
             self._close_if_drained()
 
     @property
@@ -462,7 +469,7 @@ class WorkerConnection:
     def _close_if_drained(self) -> None:
         if len(self.held) or self.has_ended:
             return
-        if self._closes_when_empty and not self._is_draining:
+        if self._operator_drain_pending and not self._worker_asked_drain:
             self.end(CloseCode.NODE_RESTARTS, "an operator asked for a drain; connect again")
         elif self._is_drain_answered and not self._is_drained_sent:
             self._is_drained_sent = True

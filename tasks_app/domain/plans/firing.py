@@ -23,7 +23,7 @@ from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import Due, Misfire, Overlap, due
-from tasks_app.domain.set_aside import SetAside, is_lock, short_patience
+from tasks_app.domain.set_aside import SetAside, is_lock_error, short_lock_timeout
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
@@ -88,11 +88,11 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
                 if namespace_id in stuck or (is_limited and place > 1):
                     continue
                 plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
-                with short_patience():
+                with short_lock_timeout():
                     _fire(plan, seconds=0 if is_limited else TURN_SECONDS)
             except Exception as error:
                 _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
-                if is_lock(error):
+                if is_lock_error(error):
                     stuck.add(namespace_id)
             else:
                 _failing.worked(plan_id)

@@ -30,7 +30,7 @@ from tasks_app.models import Attempt
 from tasks_app.states import Action, AttemptState, EventType, RetryPriority, TaskState
 from tasks_app.transactions import Query, Tx, idempotent_unit
 
-_RETRIES_MAX = 8
+_BUDGET_RACES_MAX = 8
 _ERROR_MESSAGES = {
     WORKER_LOST: "the worker was lost and no attempt is left",
     ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
@@ -51,7 +51,7 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
     """Starts attempts. Only STARTED is a right to run; a repeated start is answered STARTED again."""
     if not items:
         return []
-    for _ in range(_RETRIES_MAX):
+    for _ in range(_BUDGET_RACES_MAX):
         with contextlib.suppress(_BudgetSpent):
             results = idempotent_unit(lambda tx: _Starts(tx, items, wait=wait, use_budgets=True).run())
             break
@@ -66,7 +66,7 @@ class _BudgetSpent(Exception):
 
 
 @dataclass(slots=True)
-class _Gate:
+class _StartLimits:
     """The limits of a queue or an application, as the starts of one transaction use them up."""
 
     over_limit: int  # reserved and running tasks beyond a lowered `max_running`
@@ -84,16 +84,17 @@ class _Starts:
         task_ids = sorted({item.held.task_id for item in items})
         starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
         credentials = [principal_query(tx, starter.credential_id) for starter in starters]
-        self._tasks = LockedTasks(tx, task_ids, wait=wait, also=[_gates_query(task_ids), *credentials])
-        gates, *principals = self._tasks.also_read
+        self._tasks = LockedTasks(tx, task_ids, wait=wait, also=[_limits_query(task_ids), *credentials])
+        owners, *principals = self._tasks.also_read
         self._consumers = {starter: consumer_of(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
-        self._queues = {row[0]: self._gate(*row[2:8], paused=row[1]) for row in gates}
-        self._applications = {row[8]: self._gate(*row[9:]) for row in gates}
+        self._queues = {queue_id: self._limits(*columns[:6], paused=paused) for queue_id, _, paused, *columns in owners}
+        self._applications = {application_id: self._limits(*columns[6:]) for _, application_id, _, *columns in owners}
 
-    def _gate(self, max_running: int | None, running: int, *rate: Any, paused: bool = False) -> _Gate:
-        budget = StartBudget.of(*rate)
-        left = None if budget is None else budget.left(self._tx.now_us) * self._use_budgets
-        return _Gate(0 if max_running is None else running - max_running, left, paused)
+    def _limits(self, max_running: int | None, running: int, *rate: Any, paused: bool = False) -> _StartLimits:
+        left = None
+        if (budget := StartBudget.of(*rate)) is not None:
+            left = budget.left(self._tx.now_us) if self._use_budgets else 0
+        return _StartLimits(0 if max_running is None else running - max_running, left, paused)
 
     def run(self) -> list[Result]:
         tx, items = self._tx, self._items
@@ -132,7 +133,7 @@ class _Starts:
             return Result(held.attempt_id, answer, lease_until=row.lease_until)
         answer = self._admit(row, item.starter, steps_fit=steps_fit)
         if answer is Answer.STARTED:
-            return Result(held.attempt_id, answer, lease_until=begin(self._ledger, row, item.starter))
+            return Result(held.attempt_id, answer, lease_until=move_to_running(self._ledger, row, item.starter))
         if answer is Answer.EXPIRED:
             self._ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
         else:
@@ -151,9 +152,9 @@ class _Starts:
         application, queue = self._applications[row.application_id], self._queues[row.queue_id]
         if queue.paused:
             return Answer.QUEUE_PAUSED
-        for gate in (application, queue):
-            if gate.over_limit > 0:
-                gate.over_limit -= 1
+        for limits in (application, queue):
+            if limits.over_limit > 0:
+                limits.over_limit -= 1
                 return Answer.LIMITED
         if application.spent == application.budget or queue.spent == queue.budget or not steps_fit:
             return Answer.LIMITED
@@ -161,18 +162,19 @@ class _Starts:
         queue.spent += 1
         return Answer.STARTED
 
-    def _spend(self, table: str, key: str, gates: Mapping[str, _Gate]) -> None:
-        for identity, gate in sorted(gates.items()):
-            if gate.budget is not None and gate.spent:
-                statement = spend_statement(table, key, identity, amount=gate.spent, now_us=self._tx.now_us)
+    def _spend(self, table: str, key: str, limits_by_id: Mapping[str, _StartLimits]) -> None:
+        for identity, limits in sorted(limits_by_id.items()):
+            if limits.budget is not None and limits.spent:
+                statement = spend_statement(table, key, identity, amount=limits.spent, now_us=self._tx.now_us)
                 if self._tx.execute(*statement) != 1:
                     raise _BudgetSpent
 
 
-def _gates_query(task_ids: Sequence[str]) -> Query:
+def _limits_query(task_ids: Sequence[str]) -> Query:
+    """Queue, application, whether the queue is paused, and the same six columns of limits for each of the two."""
     sql = (
-        "SELECT DISTINCT q.queue_id, q.paused, q.max_running, q.running, q.start_rate_starts, q.start_rate_per_ms,"
-        " q.start_level, q.start_level_at, a.application_id, a.max_running, a.running, a.start_rate_starts,"
+        "SELECT DISTINCT q.queue_id, a.application_id, q.paused, q.max_running, q.running, q.start_rate_starts,"
+        " q.start_rate_per_ms, q.start_level, q.start_level_at, a.max_running, a.running, a.start_rate_starts,"
         " a.start_rate_per_ms, a.start_level, a.start_level_at FROM orbit_task JOIN orbit_queue q"
         " ON q.queue_id = orbit_task.queue_id JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
@@ -189,7 +191,7 @@ def consumer_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
     return principal if principal.may(Action.WORKERS_CONSUME) else None
 
 
-def begin(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
+def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Mapping[str, Any] | None = None) -> int:
     """Moves a locked task to RUNNING, with further column `changes`, and returns the end of its lease."""
     now_us, number = ledger.tx.now_us, row.attempts + 1
     row.started_at = now_us  # the attempt time-out counts from here, and bounds the lease
@@ -235,8 +237,8 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
     ledger = Ledger(tx)
     results: list[Result] = []
     renewed: set[str] = set()
-    with_event = {item.held.task_id for item in items if item.percent is not None and item.with_event}
-    with_event = _below_progress_limit(tx, tasks.rows, with_event & tasks.rows.keys())
+    reporting = {item.held.task_id for item in items if item.percent is not None and item.with_event}
+    may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
     for item in items:
         row, attempt_id = tasks.running(item.held), item.held.attempt_id
         if row is None:
@@ -248,8 +250,8 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
             ledger.note(row, changes={"lease_until": lease_until})
         if item.percent is not None:
             ledger.note_attempt(attempt_id, progress_percent=item.percent, progress_message=item.message)
-            if row.task_id in with_event:
-                with_event.remove(row.task_id)
+            if row.task_id in may_emit_progress:
+                may_emit_progress.remove(row.task_id)
                 ledger.note(row, event=EventType.PROGRESS, data={"percent": item.percent, "message": item.message})
         canceled = row.cancel_requested_at is not None
         results.append(Result(attempt_id, Answer.RENEWED, lease_until=lease_until, cancel_requested=canceled))
@@ -295,7 +297,9 @@ def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> lis
     """Like `finish`, in a unit whose ledger the caller flushes."""
     tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
     may_retry = any(item.outcome not in (Report.SUCCEEDED, Report.WAITING) for item in items)
-    lowering = _queues_that_lower(ledger.tx, {row.queue_id for row in tasks.rows.values()}) if may_retry else set()
+    lowering = (
+        _queues_lowering_priority(ledger.tx, {row.queue_id for row in tasks.rows.values()}) if may_retry else set()
+    )
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
@@ -330,7 +334,7 @@ def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRo
     if item.wait is not None and ending.event is EventType.WAITING:
         waits.suspend(ledger, row, item.wait)
     else:
-        _apply(ledger, row, ending, item, lower_priority=lower_priority)
+        _apply_ending(ledger, row, ending, item, lower_priority=lower_priority)
     return Result(attempt_id, Answer.COMMITTED, state=row.state, revision=row.revision)
 
 
@@ -351,13 +355,13 @@ def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow |
     return Result(held.attempt_id, Answer.LOST)
 
 
-def lose(ledger: Ledger, row: TaskRow) -> None:
+def expire_lease(ledger: Ledger, row: TaskRow) -> None:
     """Ends the attempt of a locked RUNNING task whose lease has expired."""
     tx = ledger.tx
     assert row.attempt_id is not None
     ledger.end_attempt(row.attempt_id, AttemptState.LOST)
     ending = _ending(tx, row, Report.LEASE_ENDED)
-    _apply(ledger, row, ending, None, lower_priority=bool(_queues_that_lower(tx, [row.queue_id])))
+    _apply_ending(ledger, row, ending, None, lower_priority=bool(_queues_lowering_priority(tx, [row.queue_id])))
     tx.after_commit(telemetry.LEASES_LOST.inc)
 
 
@@ -366,7 +370,9 @@ def _ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
     return ending_of(row.as_running(), report, now_us=tx.now_us, max_losses=max_losses, random_unit=jitter, **retry)
 
 
-def _apply(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool) -> None:
+def _apply_ending(
+    ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool
+) -> None:
     """Moves a RUNNING task as its ending says. `item` is the worker's report, if there is one."""
     error, error_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
     # Orbit's own error may replace the worker's, which stays on the attempt.
@@ -387,7 +393,7 @@ def _apply(ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None
     ledger.move(row, ending.state, event=ending.event, data=data, changes=changes)
 
 
-def _queues_that_lower(tx: Tx, queue_ids: Collection[str]) -> set[str]:
+def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
     """The queues in which a retry loses a priority level. Only STRICT namespaces can have such queues."""
     if not queue_ids:
         return set()

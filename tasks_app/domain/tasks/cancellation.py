@@ -31,7 +31,7 @@ def cancel_locked(tx: Tx, row: TaskRow, *, revision: int, reason: str | None, ac
         ledger.notify_holder(row, HintKind.CANCEL_REQUESTED, "REQUESTED")
         ledger.note(row, event=EventType.CANCEL_REQUESTED, data=data, changes={"cancel_requested_at": tx.now_us})
     else:
-        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "CANCELED")
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "CANCELED")
         ledger.move(row, TaskState.CANCELED, event=EventType.CANCELED, data=data)
     ledger.write_audit(actor, "task.cancel", row, revision=revision, reason=reason)
     ledger.flush()

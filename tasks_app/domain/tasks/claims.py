@@ -20,7 +20,7 @@ from tasks_app import dialect, faults, ids, telemetry
 from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.limits import resource_keys as resources
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
-from tasks_app.domain.tasks.attempts import begin, consumer_of
+from tasks_app.domain.tasks.attempts import consumer_of, move_to_running
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_query
@@ -464,7 +464,7 @@ def _take(ledger: Ledger, order: ClaimOrder, task: TaskRow, *, starter: Starter 
     now_us, token = ledger.tx.now_us, task.fencing_token + 1
     changes = {"attempt_id": ids.new_id(now_us), "session_id": order.claimant.session_id, "fencing_token": token}
     if starter is not None:
-        begin(ledger, task, starter, changes)
+        move_to_running(ledger, task, starter, changes)
     else:
         changes["lease_until"] = now_us + settings.ORBIT.reservation_ms * US_PER_MS
         ledger.move(task, TaskState.RESERVED, changes=changes)

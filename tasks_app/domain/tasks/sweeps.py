@@ -14,10 +14,11 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from tasks_app import dialect, faults, overload
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.set_aside import SetAside, is_lock, is_of_a_row, short_patience
+from tasks_app.domain.set_aside import SetAside, is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
 from tasks_app.domain.tasks.transitions import Ledger
@@ -35,7 +36,10 @@ RECHECK_BATCH = 50
 AHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
 LOCKED_SECONDS = 2.0  # for how long a row that was found locked is skipped, so that those behind it are swept
 
-_Due = tuple[str, str]  # application_id, task_id
+
+class _Due(NamedTuple):
+    application_id: str
+    task_id: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,12 +51,12 @@ class Swept:
     more: bool = field(default=False, compare=False)
 
 
-class _Line:
+class _SweepState:
     """Whose turn it is, and which rows this process skips."""
 
     def __init__(self) -> None:
-        self.tasks: SetAside[_Due] = SetAside("task")
-        self.applications: SetAside[str] = SetAside("application")
+        self.failing_tasks: SetAside[_Due] = SetAside("task")
+        self.failing_applications: SetAside[str] = SetAside("application")
         self.locked: dict[_Due, float] = {}  # rows that were found locked, and until when to skip them
         self.last = ""  # the application that was served last
         self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
@@ -70,11 +74,12 @@ class _Line:
         """Splits a batch: what failed before is tried separately, after the others."""
         found: dict[str, list[_Due]] = defaultdict(list)
         for one in due:
-            found[one[0] if one in self.tasks or one[0] in self.applications else ""].append(one)
+            has_failed = one in self.failing_tasks or one.application_id in self.failing_applications
+            found[one.application_id if has_failed else ""].append(one)
         return [found[name] for name in sorted(found)]
 
 
-_line = _Line()
+_state = _SweepState()
 
 
 def sweep_due() -> Swept:
@@ -82,43 +87,43 @@ def sweep_due() -> Swept:
     due, more = _next_due()
     if due:
         faults.point("sweep.read")
-    changed = sum(_sweep(part) for part in _line.parts(due))
+    changed = sum(_sweep(part) for part in _state.parts(due))
     if not more:
-        _line.locked.clear()
+        _state.locked.clear()
     return Swept(len(due), changed, more)
 
 
 def _next_due() -> tuple[list[_Due], bool]:
     """The same share of a batch for each application that has its turn, oldest first; and whether there is more."""
     # Entries expire by time: one tenant's backlog could keep the sweep from ever reaching its end.
-    _line.locked = {one: until for one, until in _line.locked.items() if until > time.monotonic()}
-    skipped = _line.tasks.resting() | _line.locked.keys()
-    extra = Counter(application_id for application_id, _ in skipped)
-    closed = _line.applications.resting()
+    _state.locked = {one: until for one, until in _state.locked.items() if until > time.monotonic()}
+    skipped = _state.failing_tasks.resting() | _state.locked.keys()
+    skipped_count = Counter(application_id for application_id, _ in skipped)
+    resting = _state.failing_applications.resting()
     with reading() as tx:
         now_us = tx.now_us
         # A task that comes due leaves no event. If another node sweeps it, only this hint wakes our workers.
-        publish(*(Hint(HintKind.CAME_DUE, application_id=one) for one, at in _line.expected if at <= now_us))
-        _line.expected = due_by_application(tx, now_us + AHEAD_US)
-        waiting = sorted(one for one, at in _line.expected if at <= now_us and one not in closed)
-        turn = _line.turn(waiting)
+        publish(*(Hint(HintKind.CAME_DUE, application_id=one) for one, at in _state.expected if at <= now_us))
+        _state.expected = due_by_application(tx, now_us + AHEAD_US)
+        waiting = sorted(one for one, at in _state.expected if at <= now_us and one not in resting)
+        turn = _state.turn(waiting)
         if not turn:
             return [], False
         share = {one: min(max(1, BATCH // len(turn)), _share_max(one)) for one in turn}
-        arm = (
+        select_one = (
             f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
             " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
         )
-        params = [value for one in turn for value in (one, now_us, share[one] + extra[one])]
-        rows = tx.rows(dialect.union_all(tx.connection, [arm] * len(turn)), params)
+        params = [value for one in turn for value in (one, now_us, share[one] + skipped_count[one])]
+        rows = tx.rows(dialect.union_all(tx.connection, [select_one] * len(turn)), params)
     read = Counter(application_id for application_id, _ in rows)
-    left = Counter(share)
+    share_left = Counter(share)
     due = []
-    for one in rows:
-        if one not in skipped and left[one[0]]:
-            left[one[0]] -= 1
+    for one in map(_Due._make, rows):
+        if one not in skipped and share_left[one.application_id]:
+            share_left[one.application_id] -= 1
             due.append(one)
-    return due, len(turn) < len(waiting) or any(read[one] == share[one] + extra[one] for one in turn)
+    return due, len(turn) < len(waiting) or any(read[one] == share[one] + skipped_count[one] for one in turn)
 
 
 def _share_max(application_id: str) -> int:
@@ -130,25 +135,25 @@ def _share_max(application_id: str) -> int:
 def _sweep(due: Sequence[_Due]) -> int:
     """Returns how many of these rows changed. Raises only errors that none of the rows caused."""
     try:
-        with short_patience():
+        with short_lock_timeout():
             changed = unit(partial(_sweep_in, due=due))
     except Exception as error:
-        if not is_of_a_row(error):
+        if not is_row_error(error):
             raise
-        parts = _split(due, by_row=not is_lock(error))
+        parts = _split(due, by_row=not is_lock_error(error))
         if len(parts) > 1:
             return sum(_sweep(part) for part in parts)
         application_id, task_id = due[0]
         name = Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id
-        if is_lock(error):
-            _line.applications.failed(application_id, error, application=name)
+        if is_lock_error(error):
+            _state.failing_applications.failed(application_id, error, application=name)
         else:
-            _line.tasks.failed(due[0], error, application=name, task_id=task_id)
+            _state.failing_tasks.failed(due[0], error, application=name, task_id=task_id)
         return 0
     faults.point("sweep.committed")
     for one in due:
-        _line.tasks.worked(one)
-        _line.applications.worked(one[0])
+        _state.failing_tasks.worked(one)
+        _state.failing_applications.worked(one.application_id)
     return changed
 
 
@@ -156,7 +161,7 @@ def _split(due: Sequence[_Due], *, by_row: bool) -> list[Sequence[_Due]]:
     """Splits by application, then in halves. A held lock (of a counter or key) blocks all rows of its application."""
     of: dict[str, list[_Due]] = defaultdict(list)
     for one in due:
-        of[one[0]].append(one)
+        of[one.application_id].append(one)
     if len(of) > 1 or not by_row or len(due) == 1:
         return list(of.values())
     return [due[: len(due) // 2], due[len(due) // 2 :]]
@@ -164,30 +169,32 @@ def _split(due: Sequence[_Due], *, by_row: bool) -> list[Sequence[_Due]]:
 
 def _sweep_in(tx: Tx, due: Sequence[_Due]) -> int:
     rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
-    _line.locked.update(dict.fromkeys((one for one in due if one[1] not in rows), time.monotonic() + LOCKED_SECONDS))
+    _state.locked.update(
+        dict.fromkeys((one for one in due if one.task_id not in rows), time.monotonic() + LOCKED_SECONDS)
+    )
     ledger = Ledger(tx)
-    changed = sum(_wake(ledger, row) for row in rows.values())
+    changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
     faults.point("sweep.before_commit")
     return changed
 
 
-def _wake(ledger: Ledger, row: TaskRow) -> bool:
+def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     """Applies what is due to one locked task; False if nothing is due any more."""
     now = ledger.tx.now_us
     if row.state in NOT_STARTED and row.is_past_deadline(now):
-        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "EXPIRED")
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "EXPIRED")
         ledger.move(row, TaskState.EXPIRED, event=EventType.EXPIRED)
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
     elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
         ledger.enter_line(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
-        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "LEASE_LOST")
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)
     elif row.state is TaskState.RUNNING and not row.has_lease(now):
-        ledger.notify_holder(row, HintKind.RESERVATION_REVOKED, "LEASE_LOST")
-        attempts.lose(ledger, row)
+        ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
+        attempts.expire_lease(ledger, row)
     else:
         return False
     return True
@@ -203,7 +210,7 @@ def recheck_resource_keys() -> int:
     refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
     for ref in refs:
         try:
-            with short_patience():
+            with short_lock_timeout():
                 unit(partial(resource_keys.recheck, resource_ref=ref))
         except Exception as error:
             _keys.failed(ref, error, resource_ref=ref)

@@ -4,13 +4,11 @@
 """
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, Self, TypeVar
-
-from django.db.models import QuerySet
+from typing import Any, ClassVar, Protocol, Self, TypeVar
 
 from tasks_app.limits import RETRY_AFTER_MS
 
-T = TypeVar("T")
+T = TypeVar("T", covariant=True)
 
 Detail = dict[str, Any]  # {"field": "items[3].task.priority", "reason": "…", …}
 
@@ -92,7 +90,11 @@ class NotFound(OrbitError):
     default_message = "no such object"
 
 
-def first_or_not_found(rows: QuerySet[Any, T], absent: str, *, field: str | None = None) -> T:
+class _Rows(Protocol[T]):  # a QuerySet: this module must not import Django
+    def first(self) -> T | None: ...
+
+
+def first_or_not_found(rows: _Rows[T], absent: str, *, field: str | None = None) -> T:
     """The first row. Raises NotFound with the message `absent`, and with a detail if `field` is given."""
     found = rows.first()
     if found is None:

@@ -138,7 +138,7 @@ class Credentials:
         if self.path is None:
             return self
         try:
-            fresh = Credentials.from_file(self.path, url=self.url)
+            fresh = self.from_file(self.path, url=self.url)
         except ConfigError:
             return self
         return fresh.with_queues({**self.queues, **fresh.queues})

@@ -21,6 +21,7 @@ CHROMIUM = chromium()
 FLAGS = [
     *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-dev-shm-usage"),
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
+    "--font-render-hinting=none",  # the headless shell then lays text out as the full browser does
 ]
 WIDTHS = {"desktop": (1280, 900), "phone": (390, 844)}
 PASSWORD = "a long enough password"  # noqa: S105

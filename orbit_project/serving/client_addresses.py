@@ -25,7 +25,9 @@ def caller(peer: str, headers: Mapping[str, str], *, scheme: str, trusted_proxie
         return Caller(peer, scheme)
     address = peer
     for hop in reversed([part.strip() for part in headers.get("x-forwarded-for", "").split(",") if part.strip()]):
-        if not _is_address(hop):
+        try:
+            ip_address(hop)
+        except ValueError:
             break
         address = hop
         if not _is_trusted(hop, trusted_proxies):
@@ -34,16 +36,8 @@ def caller(peer: str, headers: Mapping[str, str], *, scheme: str, trusted_proxie
     return Caller(address, forwarded_scheme if forwarded_scheme in ("http", "https") else scheme)
 
 
-def _is_address(text: str) -> bool:
+def _is_trusted(address: str, trusted_proxies: Sequence[Network]) -> bool:
     try:
-        ip_address(text)
+        return any(ip_address(address) in network for network in trusted_proxies)
     except ValueError:
         return False
-    return True
-
-
-def _is_trusted(address: str, trusted_proxies: Sequence[Network]) -> bool:
-    if not trusted_proxies or not _is_address(address):
-        return False
-    parsed = ip_address(address)
-    return any(parsed in network for network in trusted_proxies)

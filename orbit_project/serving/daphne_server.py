@@ -27,7 +27,7 @@ from lifecycle_app.limits import NODE_CONNECTIONS_MAX
 from orbit_project.configuration import Configuration
 from orbit_project.serving import refusals, server_limits, telemetry
 from orbit_project.serving.file_descriptors import connections_allowed
-from orbit_project.serving.handover import Receiver, SupervisorGone
+from orbit_project.serving.handover import Receiver
 from orbit_project.serving.http_channel import OrbitChannel, OrbitRequest
 from orbit_project.serving.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
@@ -120,7 +120,7 @@ class OrbitServer(Server):
         def take() -> None:
             try:
                 connection = receiver.take(self.connection_count)
-            except SupervisorGone:
+            except EOFError:
                 LOOP.remove_reader(receiver.channel)
                 on_gone()
                 return

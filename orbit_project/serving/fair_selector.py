@@ -18,7 +18,7 @@ class FairSelector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
-        self.callers: dict[int, str] = {}  # by descriptor; what is no caller's has turns of its own, such as the door
+        self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, has its own turns
         self._turn = 0
         self._served_in: dict[int, int] = {}  # descriptor -> the last full turn that it had
         self._waiting: list[str | int] = []  # callers that had sockets ready in that turn, the next one first

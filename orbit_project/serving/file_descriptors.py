@@ -1,7 +1,7 @@
 """Computes how many connections a process can hold with its file descriptors.
 
-A process that has none left can not open its database either. So connections never take the reserve, and where the
-system allows fewer than all doors want, each door has its share.
+A process that has none left cannot open its database either. So connections never take the reserve, and where the
+system allows fewer than all listeners want, each listener gets a proportional share.
 """
 
 import resource
@@ -11,7 +11,7 @@ SHARE_MIN = 16
 
 
 def connections_allowed(wanted: int, *, beside: int = 0) -> int:
-    """As many connections as `wanted`, or this door's share; `beside` is what the other doors of the process want.
+    """As many connections as `wanted`, or this listener's share; `beside` is what the other listeners want.
 
     The soft limit of the process is raised first, up to the hard one.
     """

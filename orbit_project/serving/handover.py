@@ -16,10 +16,6 @@ _CONNECTION = b"c"
 _READ_BYTES = 1024 * _REPORT.size
 
 
-class SupervisorGone(Exception):
-    """Nobody accepts connections any more."""
-
-
 @dataclass
 class Receiver:
     """The process's end of the channel."""
@@ -28,7 +24,7 @@ class Receiver:
     _unreported: int = 0
 
     def take(self, held: int) -> socket.socket | None:
-        """The next connection, None if there is none now. Raises SupervisorGone.
+        """The next connection, None if there is none now. Raises EOFError if the supervisor is gone.
 
         It is reported before anything is read from it: a request that was read in part could not go to another process.
         """
@@ -39,7 +35,7 @@ class Receiver:
         except ConnectionError:
             read, descriptors = b"", []
         if not read:
-            raise SupervisorGone
+            raise EOFError
         self._unreported += 1
         self.report(held + 1)
         return socket.socket(fileno=descriptors[0]) if descriptors else None

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
@@ -34,28 +35,20 @@ RERUN_SECONDS_MIN = 0.1  # one busy feed must not run the same long poll over an
 RERUN_AGAIN_SECONDS = 0.05  # after the pool had no room for it
 
 
+@dataclass(kw_only=True, eq=False)
 class HttpFront:
     """Serves the paths of `roles`. A `key` names whose share a request takes: an application, or an address."""
 
-    def __init__(
-        self,
-        *,
-        api_pool: BoundedPool,
-        pages_pool: BoundedPool,
-        callers: Callers,
-        throttle: Throttle,
-        long_polls: LongPolls,
-        roles: Collection[str],
-        websocket_paths: Collection[bytes],
-    ) -> None:
+    api_pool: BoundedPool
+    pages_pool: BoundedPool
+    callers: Callers
+    throttle: Throttle
+    long_polls: LongPolls
+    roles: Collection[str]
+    websocket_paths: Collection[bytes]
+
+    def __post_init__(self) -> None:
         self._django = get_wsgi_application()
-        self._api_pool = api_pool
-        self._pages_pool = pages_pool
-        self._callers = callers
-        self._throttle = throttle
-        self._long_polls = long_polls
-        self._roles = roles
-        self._websocket_paths = websocket_paths
         self._reruns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
         self._delayed: dict[str, dict[OrbitRequest, Answer]] = {}
 
@@ -74,7 +67,7 @@ class HttpFront:
     def _route(self, exchange: OrbitRequest) -> None:
         head, path = exchange.head, exchange.head.path
         if (head.header("upgrade") or "").strip().lower() == "websocket":
-            self._callers.identify(head, partial(self._upgrade, exchange))
+            self.callers.identify(head, partial(self._upgrade, exchange))
         elif path in LIVE_PATHS and head.method in ("GET", "HEAD"):
             # Never through the pool: a node whose database hangs is slow, not dead.
             exchange.respond(_json_answer(200, status="ok"))
@@ -82,28 +75,28 @@ class HttpFront:
             exchange.respond(_json_answer(503, status="unavailable", reasons=["draining"]))
         elif exchange.server.is_draining and path != METRICS_PATH:
             exchange.respond(refusals.draining())
-        elif path in self._websocket_paths:
+        elif path in self.websocket_paths:
             exchange.respond(refusals.upgrade_required())
         elif not self._serves(path):
             exchange.respond(refusals.not_found())
         elif path.startswith(API_PREFIX):
-            self._callers.identify(head, partial(self._call_api, exchange))
+            self.callers.identify(head, partial(self._call_api, exchange))
         else:
             # Threads of their own: no flood of the API hides the site, or the node's readiness.
             key = path.decode() if path in (READY_PATH, METRICS_PATH) else head.caller.address
-            self._start(exchange, key, self._pages_pool)
+            self._start(exchange, key, self.pages_pool)
 
     def _serves(self, path: bytes) -> bool:
         if path.startswith(API_PREFIX):
-            return "api" in self._roles
+            return "api" in self.roles
         if path.startswith(b"/static/"):
-            return "api" in self._roles or "admin" in self._roles
+            return "api" in self.roles or "admin" in self.roles
         if path == b"/" or path.startswith(b"/admin"):
-            return "admin" in self._roles
+            return "admin" in self.roles
         return True
 
     def _call_api(self, exchange: OrbitRequest, key: str) -> None:
-        self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, key, self._api_pool))
+        self._admit(exchange, key, Kind.REQUEST, partial(self._start, exchange, key, self.api_pool))
 
     def _upgrade(self, exchange: OrbitRequest, key: str) -> None:
         self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
@@ -116,7 +109,7 @@ class HttpFront:
         is_tenant = key != exchange.head.caller.address
         admitted = partial(self._guarded, exchange, key, work)
         try:
-            take_back = self._throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
+            take_back = self.throttle.admit(key, kind, admitted, is_tenant=is_tenant, body_bytes=len(exchange.body))
         except PoolSaturated:
             self._refuse_as_busy(exchange, key)
         else:
@@ -155,7 +148,7 @@ class HttpFront:
         try:
             while header is not None:
                 wait = parse_wait(header)
-                is_final = await self._long_polls.hold(
+                is_final = await self.long_polls.hold(
                     wait, caller=key, arrived_at=exchange.arrived_at, seconds_min=seconds_min
                 )
                 if is_final is None:
@@ -173,10 +166,10 @@ class HttpFront:
         await admitted.wait()
         # A change can wake a thousand waiters at once. Those of one key run a few at a time, so that they neither fill
         # its share of the pool's queue nor are refused by it.
-        async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self._api_pool.threads // 2))):
+        async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self.api_pool.threads // 2))):
             while True:
                 try:
-                    return await self._api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)
+                    return await self.api_pool.run(partial(run_wsgi, self._django, exchange, wait), key=key)
                 except PoolSaturated:
                     await asyncio.sleep(RERUN_AGAIN_SECONDS)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import difflib
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
@@ -254,7 +254,7 @@ def load(environ: Mapping[str, str]) -> Configuration:
 
     Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
     """
-    problems = [_unknown(name) for name in sorted(environ) if _is_unknown(name)]
+    problems = list(_unknown_names(environ))
     given: dict[str, Any] = {}
     for variable in VARIABLES:
         text = environ.get(variable.name)
@@ -291,9 +291,8 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     if missing:
         raise ConfigurationError("\n".join(_problem(name, required[name], "nothing") for name in missing))
     if broken := [relation for relation in RELATIONS if not relation.holds(configuration)]:
-        raise ConfigurationError(
-            "\n".join(_problem(one.name, one.expected, one.found(configuration)) for one in broken)
-        )
+        problems = [_problem(one.name, one.expected, one.found(configuration)) for one in broken]
+        raise ConfigurationError("\n".join(problems))
     return configuration
 
 
@@ -303,14 +302,11 @@ def default_node_id(address: Address) -> str:
     return f"{socket.gethostname()[: NODE_ID_LENGTH_MAX - PROCESS_LENGTH - len(place) - 1]}/{place}"
 
 
-def _is_unknown(name: str) -> bool:
-    is_foreign = name in FOREIGN_NAMES or name.startswith(FOREIGN_PREFIXES)
-    return name.startswith(PREFIX) and name not in BY_NAME and not is_foreign
-
-
-def _unknown(name: str) -> str:
-    near = difflib.get_close_matches(name, BY_NAME, n=1)
-    return _problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
+def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
+    for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES):
+        if name.startswith(PREFIX) and not name.startswith(FOREIGN_PREFIXES):
+            near = difflib.get_close_matches(name, BY_NAME, n=1)
+            yield _problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
 
 
 def _described(variable: Variable, configuration: Configuration) -> dict[str, Any]:

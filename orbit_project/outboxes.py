@@ -44,7 +44,7 @@ _PERMANENT: Final = (InvalidArgument, PayloadTooLarge, NotFound, IdempotencyConf
 
 
 def loops() -> list[Loop]:
-    """One for each outbox: a project whose database is away holds up no other."""
+    """One for each outbox: a project whose database is down holds up no other."""
     places = settings.ORBIT.outboxes
     return [Loop(f"outbox {place.namespace}", LOOK_SECONDS, Outbox(place).send) for place in places]
 
@@ -84,7 +84,6 @@ class Outbox:
         return True
 
     def _principal(self) -> Principal:
-        """Raises NotFound."""
         application, _, namespace = self._place.namespace.partition("/")
         found = Namespace.objects.filter(application__name=application, name=namespace).first()
         if found is None:
@@ -92,7 +91,7 @@ class Outbox:
         return operator_of(found.namespace_id)
 
     def _submission(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
-        """The entry as if it had come over HTTP. Raises OrbitError for what no request may be."""
+        """The entry as if it had come over HTTP. Raises OrbitError if it is not a valid request."""
         check_idempotency_key([key])
         members = {name: node.raw for name, node in parse_document(request).members().items()}
         queue = json.loads(members.pop("queue"))

@@ -22,30 +22,16 @@ def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 
 
+_UNKNOWN_BADGE = "tasks_app.admin.start_page.unknown_badge"
+_DEAD_BADGE = "tasks_app.admin.start_page.dead_badge"
+_OPERATIONS_BADGE = "lifecycle_app.admin.intents.unknown_badge"
 _NOW = [
     {"title": _("What needs a person"), "icon": "notifications_active", "link": reverse_lazy("admin:index")},
-    _page(
-        _("Unknown outcomes"),
-        "help",
-        "tasks_app.task",
-        query="?attention=UNKNOWN&_oldest=1",
-        badge="tasks_app.admin.start_page.unknown_badge",
-    ),
-    _item(
-        _("Dead letters"),
-        "mail_off",
-        "admin:tasks_app_dead_letters",
-        "tasks_app.view_task",
-        badge="tasks_app.admin.start_page.dead_badge",
-    ),
+    _page(_("Unknown outcomes"), "help", "tasks_app.task", query="?attention=UNKNOWN&_oldest=1", badge=_UNKNOWN_BADGE),
+    _item(_("Dead letters"), "mail_off", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
     _item(_("Backlog"), "grid_on", "admin:tasks_app_queue_backlog", "tasks_app.view_queue"),
     _item(_("Fairness"), "balance", "admin:tasks_app_fairness", "tasks_app.view_application"),
-    _page(
-        _("Operations"),
-        "cloud_sync",
-        "lifecycle_app.operationintent",
-        badge="lifecycle_app.admin.intents.unknown_badge",
-    ),
+    _page(_("Operations"), "cloud_sync", "lifecycle_app.operationintent", badge=_OPERATIONS_BADGE),
 ]
 _WORK = [
     _page(_("Tasks"), "task", "tasks_app.task"),

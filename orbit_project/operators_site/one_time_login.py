@@ -3,12 +3,12 @@
 The link carries the account's last login. Using it changes that, in one guarded update, so a second use finds nothing.
 """
 
-from typing import Any, Final
+from typing import Final
 from urllib.parse import urlencode
 
 from django.conf import settings
-from django.contrib.auth import get_user_model, login
-from django.contrib.auth.models import AbstractUser
+from django.contrib.auth import login
+from django.contrib.auth.models import User
 from django.core import signing
 from django.core.management.base import CommandError
 from django.http import Http404, HttpRequest, HttpResponse
@@ -34,11 +34,10 @@ def make_link(base_url: str) -> str:
     """A link that logs in as the first superuser, who is made (without a password) where there is none."""
     if not is_allowed():
         raise CommandError("one-time logins exist on loopback and with ORBIT_DEBUG=1 only")
-    users: Any = get_user_model()._default_manager
-    user = users.filter(is_superuser=True, is_active=True).order_by("pk").first()
+    user = User.objects.filter(is_superuser=True, is_active=True).order_by("pk").first()
     if user is None:
-        user = users.create_superuser(USER_NAME, password=None)
-    token = signing.dumps({"user": user.pk, "last_login": _seen(user)}, salt=SALT)
+        user = User.objects.create_superuser(USER_NAME, password=None)
+    token = signing.dumps({"user": user.pk, "last_login": _last_login(user)}, salt=SALT)
     return f"{base_url.rstrip('/')}{reverse('one-time-login')}?{urlencode({'token': token})}"
 
 
@@ -52,16 +51,15 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
         signed = signing.loads(request.GET.get("token", ""), salt=SALT, max_age=SECONDS_MAX)
     except signing.BadSignature:
         raise Http404 from None
-    users: Any = get_user_model()._default_manager
-    user = users.filter(pk=signed["user"], is_superuser=True, is_active=True).first()
-    if user is None or _seen(user) != signed["last_login"]:
+    user = User.objects.filter(pk=signed["user"], is_superuser=True, is_active=True).first()
+    if user is None or _last_login(user) != signed["last_login"]:
         raise Http404
     # Two clicks at once: the row decides which of them found the link unused.
-    if users.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
+    if User.objects.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
         raise Http404
     login(request, user, backend="django.contrib.auth.backends.ModelBackend")
     return redirect("admin:index")
 
 
-def _seen(user: AbstractUser) -> str:
+def _last_login(user: User) -> str:
     return "" if user.last_login is None else user.last_login.isoformat()

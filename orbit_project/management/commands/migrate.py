@@ -1,5 +1,6 @@
 """Django's `migrate`, safe to run from many nodes at once, and with time for large tables."""
 
+from functools import partial
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -24,11 +25,9 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the checks have opened it, with the time-outs of a node
+        say_waiting = partial(self.stderr.write, "another process migrates this database; waiting for it")
         try:
-            with long_statements(connection), migration_lock(connection, waiting=self._say_waiting):
+            with long_statements(connection), migration_lock(connection, waiting=say_waiting):
                 super().handle(*args, **options)
         except MigrationLockTimeout:
             raise CommandError("another process has been migrating this database for too long") from None
-
-    def _say_waiting(self) -> None:
-        self.stderr.write("another process migrates this database; waiting for it")

@@ -27,19 +27,14 @@ class Command(BaseCommand):
             maintenance = [*loops(), counting(), *outboxes.loops()]
             for loop in maintenance:
                 loop.start()
-            lifecycle = self._lifecycle()
+            order = StartOrder()
+            order.bound()
+            # Under a name of its own: a node on this machine must not be taken for an older process.
+            lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
+            lifecycle.recover_first()
+            lifecycle.start()
             self.stdout.write("orbit maintenance runs")
             self.stdout.flush()
             runner.run(stop.wait())
             stop_all(maintenance, wait_seconds=STOP_SECONDS)
             lifecycle.stop()
-
-    def _lifecycle(self) -> LifecycleMaintenance:
-        """Recovery and notifications, under a name of its own: a node on this machine must not be taken for an older
-        process."""
-        order = StartOrder()
-        order.bound()
-        lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
-        lifecycle.recover_first()
-        lifecycle.start()
-        return lifecycle

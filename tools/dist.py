@@ -62,11 +62,11 @@ def build(project: Path) -> Path:
     return wheel
 
 
-def install(environment: Path, package: str) -> Path:
+def install(folder: Path, package: str) -> Path:
     """Install a package into a new virtual environment; the folder of its programs."""
-    _run([sys.executable, "-m", "venv", environment])
-    _run([environment / "bin" / "pip", "install", "--no-input", "--disable-pip-version-check", package])
-    return environment / "bin"
+    _run([sys.executable, "-m", "venv", folder])
+    _run([folder / "bin" / "pip", "install", "--no-input", "--disable-pip-version-check", package])
+    return folder / "bin"
 
 
 def first_task(python: Path, shop: Path) -> str:

@@ -44,8 +44,12 @@ def main() -> int:
     print("Orbit doctor")
     findings = Findings()
     _check_machine(findings)
-    if _check_environment(findings) and _check_settings(findings):
-        _check_database(findings)
+    missing = [group for group in environment.RUN_GROUPS if not environment.is_installed(group)]
+    seen = f"{relative(VENV)} lacks {', '.join(missing)}" if missing else relative(VENV)
+    if findings.line("environment", not missing, seen, "make demo   (installs it)") and _check_settings(findings):
+        # In a process that has Django; it prints its own findings, and its exit status is the number to fix.
+        command = (PYTHON, "-m", "tools.doctor_database")
+        findings.to_fix += subprocess.call(command, env=_own_environ(), stdin=subprocess.DEVNULL, cwd=ROOT)
         _round_trip(findings)
     _check_tests(findings)
     print(f" {findings.to_fix} to mend" if findings.to_fix else " All well.")
@@ -71,12 +75,6 @@ def _check_machine(findings: Findings) -> None:
         findings.line("free port", False, str(error), "allow programs to listen on the loopback interface")
 
 
-def _check_environment(findings: Findings) -> bool:
-    missing = [group for group in environment.RUN_GROUPS if not environment.is_installed(group)]
-    seen = relative(VENV) if not missing else f"{relative(VENV)} lacks {', '.join(missing)}"
-    return findings.line("environment", not missing, seen, "make demo   (installs it)")
-
-
 def _check_settings(findings: Findings) -> bool:
     """The settings as a command would find them; debug is assumed only where there is no secret key."""
     command = (*CHECKOUT, "orbit_settings", "--json")
@@ -96,13 +94,6 @@ def _check_settings(findings: Findings) -> bool:
 def _own_environ() -> dict[str, str]:
     own = own_settings()
     return clean_environ(**(own if "ORBIT_SECRET_KEY" in own else debug_environ() | own))
-
-
-def _check_database(findings: Findings) -> None:
-    """In a process that has Django; it prints its own findings, and its exit status is the number to fix."""
-    command = (PYTHON, "-m", "tools.doctor_database")
-    done = subprocess.run(command, env=_own_environ(), stdin=subprocess.DEVNULL, cwd=ROOT, check=False)
-    findings.to_fix += done.returncode
 
 
 def _round_trip(findings: Findings) -> None:

@@ -24,10 +24,13 @@ def main() -> int:
         connection.ensure_connection()
     except DatabaseError as error:
         findings.line("database", False, f"{url}: {error}", "start the server, or mend ORBIT_DATABASE_URL")
-    else:
-        findings.line("database", True, url)
-        _check_server(findings)
-        _check_migrations(findings)
+        return findings.to_fix
+    findings.line("database", True, url)
+    _check_server(findings)
+    executor = MigrationExecutor(connection)
+    waiting = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
+    seen = f"{waiting} to apply" if waiting else "all applied"
+    findings.line("migrations", waiting == 0, seen, "make run   (or .venv/bin/python manage.py migrate)")
     return findings.to_fix
 
 
@@ -45,13 +48,6 @@ def _check_server(findings: Findings) -> None:
         findings.line("clock", abs(skew) < SKEW_SECONDS_MAX, off, "run NTP on both")
     if not faults:
         findings.line("server", True, seen)
-
-
-def _check_migrations(findings: Findings) -> None:
-    executor = MigrationExecutor(connection)
-    waiting = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
-    seen = f"{waiting} to apply" if waiting else "all applied"
-    findings.line("migrations", waiting == 0, seen, "make run   (or .venv/bin/python manage.py migrate)")
 
 
 def _ask(statement: str) -> Any:

@@ -85,9 +85,9 @@ class Node:
         try:
             while not self._is_ready():
                 if self.process.poll() is not None:
-                    raise self._failed(f"ended with {self.process.returncode} while starting")
+                    raise StepFailed(f"the server ended with {self.process.returncode} while starting", log=self.log)
                 if time.monotonic() > deadline:
-                    raise self._failed(f"was not ready within {READY_SECONDS_MAX:.0f} s")
+                    raise StepFailed(f"the server was not ready within {READY_SECONDS_MAX:.0f} s", log=self.log)
                 time.sleep(0.05)
         except BaseException:
             self._stop()
@@ -97,7 +97,7 @@ class Node:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         status = self._stop()
         if error is None and status != 0:
-            raise self._failed(f"ended with {status}")
+            raise StepFailed(f"the server ended with {status}", log=self.log)
 
     def _is_ready(self) -> bool:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=2)
@@ -117,6 +117,3 @@ class Node:
         except subprocess.TimeoutExpired:
             self.process.kill()
             return self.process.wait()
-
-    def _failed(self, what: str) -> StepFailed:
-        return StepFailed(f"the server {what}", log=self.log)

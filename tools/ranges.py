@@ -19,14 +19,10 @@ TESTS = ("tests/sdk", "-m", "not processes and not slow", "-q", "-n", "2")
 SHOW = "import importlib.metadata as m, sys; print(*(f'{name} {m.version(name)}' for name in sys.argv[1:]))"
 
 
-def requirements() -> list[str]:
+def main() -> int:
     project = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    return [*project["dependencies"], *extras["cli"], *extras["django"]]
-
-
-def main() -> int:
-    newest = requirements()
+    newest = [*project["dependencies"], *extras["cli"], *extras["django"]]
     lowest = [line.partition(",")[0].replace(">=", "==") for line in newest]
     failed = []
     for name, versions in (("lowest", lowest), ("newest", newest)):

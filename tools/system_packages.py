@@ -53,23 +53,17 @@ def ensure() -> list[str]:
     if not names:
         return []
     command = f"apt-get install -y --no-install-recommends {' '.join(names)}"
-    prefix = _as_root()
-    if prefix is None or shutil.which("apt-get") is None:
+    sudo = [] if os.geteuid() == 0 else ["sudo", "-n"]
+    can_be_root = not sudo or (shutil.which("sudo") and _succeeds(*sudo, "true"))
+    if not can_be_root or shutil.which("apt-get") is None:
         raise StepFailed(
             f"the tests on MariaDB need {', '.join(names)}, and only root can install them",
             next_command=f"sudo {command}",
         )
     emptied(LOG)
-    as_root = [*prefix, "env", "DEBIAN_FRONTEND=noninteractive"]
+    as_root = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive"]
     with contextlib.suppress(StepFailed):  # stale lists of other sources do not matter: the install shows what does
         run_program([*as_root, "apt-get", "update"], log=LOG)
     cause = f"apt could not install {', '.join(names)}"
     run_program([*as_root, *command.split()], log=LOG, cause=cause, next_command=f"sudo {command}")
     return names
-
-
-def _as_root() -> list[str] | None:
-    """How to run a program as root without being asked for anything; None if that is not possible."""
-    if os.geteuid() == 0:
-        return []
-    return ["sudo", "-n"] if shutil.which("sudo") and _succeeds("sudo", "-n", "true") else None

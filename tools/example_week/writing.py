@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
-from django.db.models import F, Model
+from django.db.models import F
 
 from lifecycle_app.models import OperationIntent
 from tasks_app import ids, models
@@ -19,15 +19,8 @@ from tasks_app.domain import audit
 from tasks_app.domain.operations import throughput
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.domain.tenants import queues
-from tasks_app.domain.tenants.applications import (
-    NamespaceSettings,
-    ensure_application,
-    ensure_namespace,
-    set_application_quotas,
-)
+from tasks_app.domain.tenants import applications, queues
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
-from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import ActorKind, FiringStatus, Handler, Node, NodeState, Operation, Queue, ResourceKey, Task
@@ -48,7 +41,10 @@ def write_week(tasks: int, *, seed: int, ends_at: int | None, on_progress: Calla
 
     Raises FailedPrecondition for a database that holds anything.
     """
-    _require_empty(models.Application, Task, models.Event, models.AuditEntry, Node, OperationIntent)
+    for model in (models.Application, Task, models.Event, models.AuditEntry, Node, OperationIntent):
+        if model._default_manager.exists():
+            found = f"the database holds rows already ({model._meta.db_table})"
+            raise FailedPrecondition(f"{found}: an example week is written into an empty one only")
     if ends_at is None:
         ends_at = unit(lambda tx: tx.now_us)
     places = {
@@ -61,19 +57,10 @@ def write_week(tasks: int, *, seed: int, ends_at: int | None, on_progress: Calla
         written += len(made.rows["orbit_task"])
         on_progress(written)
     _limit_and_pause(places)
-    unit(lambda tx: _operators(tx, places, maker, ends_at))
+    unit(lambda tx: _write_audit_trail(tx, places, maker, ends_at))
     _make_plans(places, ends_at)
     _make_nodes(ends_at)
     unit(lambda tx: write_lifecycle(places["media", "video"], maker, ends_at))
-
-
-def _require_empty(*checked: type[Model]) -> None:
-    for model in checked:
-        if model._default_manager.exists():
-            table = model._meta.db_table
-            raise FailedPrecondition(
-                f"the database holds rows already ({table}): an example week is written into an empty one only"
-            )
 
 
 def _write(tx: Tx, made: Made, ends_at: int) -> None:
@@ -99,20 +86,21 @@ def _write(tx: Tx, made: Made, ends_at: int) -> None:
 
 def _make_tenant(tenant: Tenant, ends_at: int) -> Iterator[Place]:
     def run(tx: Tx) -> tuple[str, str, str]:
-        application_id, _ = ensure_application(tx, tenant.application, actor=ACTOR)
-        settings = NamespaceSettings(environment=tenant.environment, policy=tenant.policy)
-        namespace_id = ensure_namespace(tx, application_id, "main", settings, actor=ACTOR)
+        application_id, _ = applications.ensure_application(tx, tenant.application, actor=ACTOR)
+        settings = applications.NamespaceSettings(environment=tenant.environment, policy=tenant.policy)
+        namespace_id = applications.ensure_namespace(tx, application_id, "main", settings, actor=ACTOR)
         # Nobody ever sees this token: the credential is there to be looked at.
         issued = issue_credential(
             tx, namespace_id=namespace_id, actions=[Action.TASKS_SUBMIT.value, Action.TASKS_READ.value],
             queue_ids=None, expires_in_seconds=None, actor=ACTOR,
         )  # fmt: skip
-        set_application_quotas(tx, application_id, {"max_running": 4000}, actor=ACTOR)
+        applications.set_application_quotas(tx, application_id, {"max_running": 4000}, actor=ACTOR)
         return application_id, namespace_id, issued.credential_id
 
     application_id, namespace_id, credential_id = unit(run)
     for line in tenant.lines:
-        queue = queues.create(operator_of(namespace_id), QueueSettings(name=line.name, max_running=2000), actor=ACTOR)
+        settings = queues.QueueSettings(name=line.name, max_running=2000)
+        queue = queues.create(operator_of(namespace_id), settings, actor=ACTOR)
         handler_refs = {
             (name, version): Handler.objects.get_or_create(
                 namespace_id=namespace_id, handler=name, handler_version=version
@@ -189,7 +177,7 @@ def _limit_and_pause(places: Mapping[tuple[str, str], Place]) -> None:
     queues.pause(operator_of(paused.namespace_id), paused.queue_id, reason=reason, actor=grace)
 
 
-def _operators(tx: Tx, places: Mapping[tuple[str, str], Place], maker: TaskMaker, ends_at: int) -> None:
+def _write_audit_trail(tx: Tx, places: Mapping[tuple[str, str], Place], maker: TaskMaker, ends_at: int) -> None:
     """A week of pauses and resumes in the trail."""
     entries = []
     for number in range(60):

@@ -35,7 +35,8 @@ def run(names: list[str], *, quick: bool, directory: Path, say: Callable[[str], 
         say(f"{server} on port {found.server.port}, {cores()} cores")
         for figure in _measure(names, scale, found):
             figures.append(figure)
-            say(_line(figure))
+            ratio = "" if figure.ratio is None else f"  = {figure.ratio:.2f} x raw"
+            say(f"{figure.name}: {_number(statistics.median(figure.orbit))} {figure.unit}{ratio}")
     directory.mkdir(parents=True, exist_ok=True)
     data, table = directory / "results.json", directory / "results.md"
     data.write_text(json.dumps(_as_json(figures, server=server), indent=1) + "\n")
@@ -50,11 +51,6 @@ def _measure(names: list[str], scale: Scale, found: Place) -> Iterator[Figure]:
                 yield from workload(found, node, scale)
     if "claim" in names:
         yield from workloads.claim(found, scale)
-
-
-def _line(figure: Figure) -> str:
-    ratio = "" if figure.ratio is None else f"  = {figure.ratio:.2f} x raw"
-    return f"{figure.name}: {_number(statistics.median(figure.orbit))} {figure.unit}{ratio}"
 
 
 def _as_json(figures: list[Figure], *, server: str) -> dict[str, Any]:
@@ -84,12 +80,11 @@ def _as_markdown(figures: list[Figure], *, server: str) -> str:
         "|---|---|---:|---:|---:|---|",
     ]
     for figure in figures:
+        orbit = _number(statistics.median(figure.orbit))
         raw = _number(statistics.median(figure.raw)) if figure.raw else ""
         ratio = "" if figure.ratio is None else f"{figure.ratio:.2f}"
         note = figure.note.removeprefix("raw: ")
-        lines.append(
-            f"| {figure.name} | {figure.unit} | {_number(statistics.median(figure.orbit))} | {raw} | {ratio} | {note} |"
-        )
+        lines.append(f"| {figure.name} | {figure.unit} | {orbit} | {raw} | {ratio} | {note} |")
     return "\n".join(lines) + "\n"
 
 

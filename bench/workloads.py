@@ -27,6 +27,7 @@ from tools.node import Node
 from tools.steps import ROOT
 
 SEED = 20261130
+ROUNDS = 3
 WARM_UP = 320  # tasks
 CONNECTIONS = 128
 TASK = {"handler": "bench.noop", "handler_version": "v1", "payload_version": "v1", "payload": {"sent": 0}}
@@ -39,7 +40,7 @@ class Figure:
 
     name: str
     unit: str
-    orbit: list[float]
+    orbit: list[float] = field(default_factory=list)
     raw: list[float] = field(default_factory=list)
     note: str = ""
 
@@ -59,7 +60,6 @@ class Figure:
 class Scale:
     """How much of everything: the quick look and the run whose figures are published."""
 
-    rounds: int
     accepts: int
     drain: int
     pickups: int
@@ -68,15 +68,9 @@ class Scale:
     clients: tuple[int, ...]
 
 
-QUICK = Scale(rounds=3, accepts=320, drain=2_000, pickups=60, claim_samples=100, backlogs=(50_000,), clients=(1, 8))
+QUICK = Scale(accepts=320, drain=2_000, pickups=60, claim_samples=100, backlogs=(50_000,), clients=(1, 8))
 FULL = Scale(
-    rounds=3,
-    accepts=3_200,
-    drain=10_000,
-    pickups=1_000,
-    claim_samples=300,
-    backlogs=(1_000_000, 5_000_000),
-    clients=(1, 4, 8),
+    accepts=3_200, drain=10_000, pickups=1_000, claim_samples=300, backlogs=(1_000_000, 5_000_000), clients=(1, 4, 8)
 )
 
 
@@ -127,10 +121,10 @@ def accept(place: Place, node: Node, scale: Scale, *, batch: int) -> Iterator[Fi
         tenant = Tenant(place, f"accept-{batch}-{clients}", url=node.url)
         name = f"accept, {batch} a request, {clients} client{'s' * (clients > 1)}"
         note = "raw: one connection, a transaction a task"
-        rate, latency = Figure(name, "tasks/s", [], note=note), Figure(name, "ms a request, p50", [], note=note)
+        rate, latency = Figure(name, "tasks/s", note=note), Figure(name, "ms a request, p50", note=note)
         costs = []
         _accept_rate(tenant, WARM_UP, clients, batch)
-        for _ in range(scale.rounds):
+        for _ in range(ROUNDS):
             with place.metering(node, tasks=scale.accepts) as cost:
                 per_second, median_ms = _accept_rate(tenant, scale.accepts, clients, batch)
             raw_ms = [_ms(tenant.accept, uuid4().hex) for _ in range(scale.accepts)]
@@ -142,12 +136,12 @@ def accept(place: Place, node: Node, scale: Scale, *, batch: int) -> Iterator[Fi
 
 def processes(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """Single submits of eight clients to a node with a process for each core, in turns with a node of one process."""
-    figure = Figure(f"accept, 8 clients, {cores()} processes", "tasks/s", [], note="raw: one process")
+    figure = Figure(f"accept, 8 clients, {cores()} processes", "tasks/s", note="raw: one process")
     with place.node(processes=cores()) as several:
         tenants = [Tenant(place, f"processes-{one.port}", url=one.url) for one in (several, node)]
         for tenant in tenants:
             _accept_rate(tenant, WARM_UP, clients=8, batch=1)
-        for _ in range(scale.rounds):
+        for _ in range(ROUNDS):
             figure.add(*(_accept_rate(tenant, scale.accepts, clients=8, batch=1)[0] for tenant in tenants))
     yield figure
 
@@ -194,10 +188,10 @@ def drain(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """No-op tasks a second by one SDK worker at concurrency 10: start of the first to start of the last."""
     for prefetch, mode in ((10, "NEVER"), (10, "SAFE"), (64, "NEVER")):
         name = f"drain, prefetch {prefetch}, retry {mode}"
-        figure, costs = Figure(name, "tasks/s", [], note="raw: one connection, 32 a transaction"), []
+        figure, costs = Figure(name, "tasks/s", note="raw: one connection, 32 a transaction"), []
         tenant = Tenant(place, f"drain-{prefetch}-{mode}", url=node.url)
         by_hand = Tenant(place, f"drain-raw-{prefetch}-{mode}")
-        for _ in range(scale.rounds):
+        for _ in range(ROUNDS):
             rate, cost = _drain(tenant, node, scale.drain, prefetch=prefetch, retry=RETRIES[mode])
             by_hand.fill(scale.drain)
             begin, done = time.perf_counter(), 0
@@ -213,7 +207,7 @@ def busy_key(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     for mode, retry in RETRIES.items():
         task = {"resource_key": "busy", "payload": {"sent": 0, "seconds": 0.005}, "retry": retry}
         tenant, name = Tenant(place, f"key-{mode}", url=node.url), f"one resource key, tasks of 5 ms, retry {mode}"
-        rounds = [_drain(tenant, node, scale.drain // 20, prefetch=10, **task) for _ in range(scale.rounds)]
+        rounds = [_drain(tenant, node, scale.drain // 20, prefetch=10, **task) for _ in range(ROUNDS)]
         yield Figure(name, "tasks/s", [rate for rate, _ in rounds])
         yield from _figures(name, [cost for _, cost in rounds])
 
@@ -283,9 +277,9 @@ def pick_up(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     with _worker(tenant, record, concurrency=10, prefetch=10), record.open() as lines:
         for _ in range(10):  # connecting and warming up
             sample(lines.readline)
-        rounds = [[sample(lines.readline) for _ in range(scale.pickups)] for _ in range(scale.rounds)]
+        rounds = [[sample(lines.readline) for _ in range(scale.pickups)] for _ in range(ROUNDS)]
     for name, rank in (("p50", scale.pickups // 2), ("p99", scale.pickups * 99 // 100), ("slowest", -1)):
-        figure = Figure(f"pick-up, {name} of {scale.pickups:,}", "ms", [], note="raw: accept, claim, start and finish")
+        figure = Figure(f"pick-up, {name} of {scale.pickups:,}", "ms", note="raw: accept, claim, start and finish")
         for samples in rounds:
             figure.add(*(sorted(column)[rank] for column in zip(*samples, strict=True)))
         yield figure
@@ -294,8 +288,8 @@ def pick_up(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
 def memory(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """Resident memory of the node after all that came before, while 128 connections hold eight running tasks each."""
     tenant = Tenant(place, "memory", url=node.url)
-    figure = Figure(f"memory of the node at {CONNECTIONS} connections", "MiB", [])
-    for _ in range(scale.rounds):
+    figure = Figure(f"memory of the node at {CONNECTIONS} connections", "MiB")
+    for _ in range(ROUNDS):
         Client(tenant).submit_many(CONNECTIONS * 8)
         with ExitStack() as stack:
             for _ in range(CONNECTIONS):
@@ -312,13 +306,13 @@ def claim(place: Place, scale: Scale) -> Iterator[Figure]:
     small, large, keyed, foreign = (Tenant(place, f"claim-{name}") for name in ("small", "large", "keyed", "foreign"))
 
     def measured(tenant: Tenant, what: str) -> Figure:
-        figure = Figure(f"claim of 8, {what}", "ms", [], note="raw: from 10,000 ready in the same table")
-        for _ in range(scale.rounds):
+        figure = Figure(f"claim of 8, {what}", "ms", note="raw: from 10,000 ready in the same table")
+        for _ in range(ROUNDS):
             figure.add(_claim_ms(tenant, scale), _claim_ms(small, scale))
         return figure
 
     small.fill(10_000)
-    yield Figure("claim of 8, 10,000 ready", "ms", [_claim_ms(small, scale) for _ in range(scale.rounds)])
+    yield Figure("claim of 8, 10,000 ready", "ms", [_claim_ms(small, scale) for _ in range(ROUNDS)])
     for ready in scale.backlogs:
         large.fill(ready - large.unfinished())
         yield measured(large, f"{ready:,} ready")

@@ -15,6 +15,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 from orbit_project.configuration import Configuration
@@ -62,46 +63,40 @@ class Part(Protocol):
         """Leave, within a moment."""
 
 
+@dataclass(eq=False)
 class Node:
     """A node of Orbit. `websocket_paths` has the paths of WebSockets, each with the size of its longest message."""
 
-    def __init__(
-        self,
-        configuration: Configuration,
-        *,
-        roles: Sequence[str],
-        parts: Sequence[Part],
-        websocket_application: AsgiApplication,
-        websocket_paths: Mapping[bytes, int],
-        changed: Callable[[Sequence[Wait]], set[Key]],
-        application_of: Callable[[str], str | None],
-        relay: HintRelay,
-        throttle: Throttle,
-    ) -> None:
-        self._configuration = configuration
-        self._roles = roles
-        self._parts = parts
-        self._relay = relay
-        self._throttle = throttle
-        self._api_pool = _pool("orbit-api", configuration.api_pool, billed_as=Use.REQUESTS)
+    configuration: Configuration
+    roles: Sequence[str]
+    parts: Sequence[Part]
+    websocket_application: AsgiApplication
+    websocket_paths: Mapping[bytes, int]
+    changed: Callable[[Sequence[Wait]], set[Key]]
+    application_of: Callable[[str], str | None]
+    relay: HintRelay
+    throttle: Throttle
+
+    def __post_init__(self) -> None:
+        self._api_pool = _pool("orbit-api", self.configuration.api_pool, billed_as=Use.REQUESTS)
         self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None)
-        self._long_polls = LongPolls(self._api_pool, changed)
+        self._long_polls = LongPolls(self._api_pool, self.changed)
         self._front = HttpFront(
             api_pool=self._api_pool,
             pages_pool=self._pages_pool,
-            callers=Callers(self._api_pool, application_of),
-            throttle=throttle,
+            callers=Callers(self._api_pool, self.application_of),
+            throttle=self.throttle,
             long_polls=self._long_polls,
-            roles=roles,
-            websocket_paths=websocket_paths,
+            roles=self.roles,
+            websocket_paths=self.websocket_paths,
         )
         self._server = OrbitServer(
-            configuration,
+            self.configuration,
             front=self._front,
-            websocket_application=websocket_application,
-            message_bytes_max=websocket_paths,
+            websocket_application=self.websocket_application,
+            message_bytes_max=self.websocket_paths,
         )
-        relay.subscribe(self._long_polls.hint)
+        self.relay.subscribe(self._long_polls.hint)
         self._server.each_tick.append(measure_pools)
         self._stop_wanted = asyncio.Event()
         self._must_hurry = False
@@ -115,11 +110,11 @@ class Node:
 
     async def _main(self, source: socket.socket | Receiver, drain_seconds: float, on_ready: Callable[[], None]) -> None:
         on_stop_signal(asyncio.get_running_loop(), self._signalled)
-        self._relay.start()
-        throttling = asyncio.create_task(self._throttle.run(self._api_pool))
+        self.relay.start()
+        throttling = asyncio.create_task(self.throttle.run(self._api_pool))
         started: list[Part] = []
         try:
-            for part in self._parts:
+            for part in self.parts:
                 await part.start()
                 started.append(part)
             _keep_the_loop_responsive()
@@ -127,7 +122,7 @@ class Node:
                 self._server.take_from(source, on_gone=self._signalled)
             else:
                 self._server.listen(source)
-            telemetry.node_ready(self._configuration, self._roles)
+            telemetry.node_ready(self.configuration, self.roles)
             on_ready()
             await self._stop_wanted.wait()
             throttling.cancel()  # what waits there would hold up the drain
@@ -145,16 +140,16 @@ class Node:
         self._server.is_draining = True
         self._front.drain()
         self._long_polls.drain()
-        for part in self._parts:
+        for part in self.parts:
             part.begin_drain()
-        await self._until(lambda: not self._server.exchanges and all(part.is_drained for part in self._parts), seconds)
+        await self._until(lambda: not self._server.exchanges and all(part.is_drained for part in self.parts), seconds)
         telemetry.drain_ended(
-            attempts_running=sum(part.attempts_running for part in self._parts),
+            attempts_running=sum(part.attempts_running for part in self.parts),
             requests_open=len(self._server.exchanges),
         )
 
     async def _stop(self, parts: Sequence[Part]) -> None:
-        self._relay.stop()
+        self.relay.stop()
         for part in reversed(parts):
             try:
                 await part.stop()

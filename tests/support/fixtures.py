@@ -143,7 +143,7 @@ def empty_tables() -> None:
         for name, has_rows in zip(names, cursor.fetchone(), strict=True):
             if has_rows:
                 cursor.execute(f"DELETE FROM {name}")
-    submission.forget_references()  # ids of an earlier test's rows may come again
+    submission._handlers.clear()  # ids of an earlier test's rows may come again
 
 
 @pytest.fixture

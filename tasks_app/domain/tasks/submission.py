@@ -485,8 +485,3 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
 def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Another request may have inserted some of them meanwhile."""
     unit(lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection))))
-
-
-def forget_references() -> None:
-    """For tests that empty the tables under a running process."""
-    _handlers.clear()

@@ -45,7 +45,6 @@ class Figure:
     note: str = ""
 
     def add(self, orbit: float, raw: float) -> None:
-        """One more round."""
         self.orbit.append(orbit)
         self.raw.append(raw)
 

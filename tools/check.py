@@ -4,7 +4,7 @@ import sys
 from dataclasses import dataclass, field
 
 from tools.environment import PYTHON, VENV, clean_environ
-from tools.node import Command
+from tools.node import CHECKOUT, Command
 from tools.steps import LOGS, ROOT, StepFailed, Steps, emptied, explain, run_main, run_program
 from tools.suite import prepare
 
@@ -21,7 +21,6 @@ class Check:
 
 
 RUFF, MYPY, LINT_IMPORTS = (VENV / "bin" / name for name in ("ruff", "mypy", "lint-imports"))
-MANAGE = (PYTHON, "manage.py")
 SCHEMAS = (PYTHON, "-m", "tools.schemas")
 DEBUG = {"ORBIT_DEBUG": "1", "ORBIT_DATABASE_URL": "sqlite:///var/check.sqlite3"}
 # As in production: what Django's deployment checks look at must hold where it matters.
@@ -36,10 +35,10 @@ CHECKS = (
     Check("layers", (LINT_IMPORTS,), "mend the import, or change the contract in pyproject.toml and say why"),
     Check("types", (MYPY,), "mend the types that the log names"),
     Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "mend the types that the log names", folder="sdk"),
-    Check("django", (*MANAGE, "check", "--deploy", "--fail-level", "ERROR"), "mend what Django names", DEPLOYED),
+    Check("django", (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"), "mend what Django names", DEPLOYED),
     Check(
         "migrations",
-        (*MANAGE, "makemigrations", "--check", "--dry-run"),
+        (*CHECKOUT, "makemigrations", "--check", "--dry-run"),
         ".venv/bin/python manage.py makemigrations, and give the migration a name that says why",
         DEBUG,
     ),

@@ -87,7 +87,6 @@ def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, pyt
 
 
 def main() -> None:
-    """All six steps; nothing is left running."""
     steps = Steps(f"Orbit demo · Python {platform.python_version()} · SQLite (no server needed)", 6)
     environ = debug_environ(ORBIT_DATABASE_URL=DATABASE_URL)
     environment.ensure_step(steps, environment.RUN_GROUPS)

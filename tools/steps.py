@@ -78,7 +78,6 @@ class Steps:
             print(f"{'':<19}{line}")
 
     def seconds(self) -> float:
-        """How long it has been since the first line."""
         return time.monotonic() - self.started
 
 

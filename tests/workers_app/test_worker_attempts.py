@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.api import task_request
 from tests.support.in_turn import in_turn
+from tests.support.waiting import eventually
 from tests.support.worker_sockets import held
 from tests.workers_app.nodes import ANSWERED_BY, ERROR, SAFE, Frame, Node, Worker, item, task_id
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
@@ -88,11 +89,12 @@ def test_renewal_carries_progress(node: Node, worker: Worker) -> None:
     assert (event["type"], event["data"]) == ("PROGRESS", progress)
 
 
-def test_who_renews_without_a_pause_waits_for_the_answer(worker: Worker) -> None:
+def test_who_renews_without_a_pause_waits_for_the_answer(node: Node, worker: Worker) -> None:
     offer = worker.run()
     for _ in range(EARLY_RENEWALS_MAX):
         assert worker.status("renew", offer) == "RENEWED"
-    worker.send("renew", seq=99, items=[held(offer)])
+    worker.send("renew", seq=99, items=[item("renew", offer, progress={"percent": 7})])
+    eventually(lambda: node.listed(offer, "events")[-1]["type"] == "PROGRESS")  # or the finish may overtake it
     assert worker.status("finish", offer) == "COMMITTED"
     assert worker.inbox == [], "the renewal was asked for first, and is not answered yet"
 

@@ -16,7 +16,9 @@ from operator import attrgetter
 from typing import Any, Final
 
 from orbit_project import setting_values as values
-from orbit_project.setting_values import Address, DatabaseUrl, Kind, Network, OutboxPlace
+from orbit_project.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.setting_text import HIDDEN
+from orbit_project.setting_values import Address, Kind, Network, OutboxPlace
 from tasks_app import limits
 
 PREFIX: Final = "ORBIT_"
@@ -275,7 +277,7 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     known = {**fixed, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]
     derived = {
-        "database_url": values.parse_database_url(DEBUG_DATABASE_URL) if debug else None,
+        "database_url": parse_database_url(DEBUG_DATABASE_URL) if debug else None,
         "secret_key": DEBUG_SECRET_KEY if debug else None,
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
         "node_id": default_node_id(address),
@@ -314,7 +316,7 @@ def _described(variable: Variable, configuration: Configuration) -> dict[str, An
     text = None if value is None or value == () else variable.kind.show(value)
     return {
         "name": variable.name,
-        "value": values.HIDDEN if variable.secret and text is not None else text,
+        "value": HIDDEN if variable.secret and text is not None else text,
         "source": "environment" if variable.attribute in configuration.given else "default",
         "default": variable.default_text,
         "unit": variable.unit,

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project.setting_values import DatabaseUrl
+from orbit_project.database_urls import DatabaseUrl
 from tasks_app.databases import time_limits
 
 CONNECT_SECONDS: Final = 5

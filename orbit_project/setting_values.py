@@ -8,11 +8,12 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
-from urllib.parse import parse_qsl, quote, unquote, urlsplit
+from urllib.parse import urlsplit
 
+from orbit_project.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.setting_text import HIDDEN, host_and_port, without_password
 from tasks_app.printable import printable_fault
 
-HIDDEN: Final = "(hidden)"
 FOUND_LENGTH_MAX: Final = 120
 EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
 
@@ -85,7 +86,7 @@ class Address:
     port: int
 
     def __str__(self) -> str:
-        return _place(self.host, self.port)
+        return host_and_port(self.host, self.port)
 
     @property
     def is_loopback(self) -> bool:
@@ -95,11 +96,6 @@ class Address:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:
             return False
-
-
-def _place(host: str, port: int | None) -> str:
-    """Host and port as a URL has them."""
-    return (f"[{host}]" if ":" in host else host) + ("" if port is None else f":{port}")
 
 
 def parse_address(value: str) -> Address:
@@ -138,26 +134,12 @@ def _parse_origin(value: str) -> str:
         raise ValueError
     if parts.path or parts.query or parts.fragment:
         raise ValueError
-    return f"{parts.scheme}://{_place(parts.hostname, parts.port)}"
+    return f"{parts.scheme}://{host_and_port(parts.hostname, parts.port)}"
 
 
 HOST_LIST: Final = _list_of("host names", _parse_host)
 NETWORK_LIST: Final = _list_of("addresses or networks (10.0.0.0/8)", ipaddress.ip_network)
 ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin)
-
-
-def without_password(url: str) -> str:
-    """A URL with its password replaced; text that is no URL is not shown at all, since it may be one misspelt.
-
-    A password that should have been percent-encoded may hold any character: it ends at the last @.
-    """
-    try:
-        if urlsplit(url).password is None:
-            return url if "@" not in url else HIDDEN
-    except ValueError:
-        return HIDDEN
-    scheme, _, rest = url.partition("//")
-    return f"{scheme}//{rest.partition(':')[0]}:***@{rest.rpartition('@')[2]}"
 
 
 def _parse_url(value: str, schemes: tuple[str, ...]) -> str:
@@ -185,67 +167,6 @@ REDIS_URL: Final = Kind(
     show=without_password,
     found=without_password,
 )
-
-MYSQL_FILE_OPTIONS: Final = ("ssl_ca", "ssl_cert", "ssl_key", "unix_socket")
-
-
-@dataclass(frozen=True, slots=True)
-class DatabaseUrl:
-    """Which database: `engine` is "sqlite" (`name` is its path) or "mysql" (MySQL and MariaDB)."""
-
-    engine: str
-    name: str
-    user: str = ""
-    password: str = ""
-    host: str = ""
-    port: int | None = None
-    options: tuple[tuple[str, str], ...] = ()
-
-    @property
-    def option(self) -> dict[str, str]:
-        return dict(self.options)
-
-    def __str__(self) -> str:
-        """The URL without its password."""
-        if self.engine == "sqlite":
-            return f"sqlite:///{self.name}"
-        login = quote(self.user, safe="") + (":***" if self.password else "")
-        place = _place(self.host, self.port)
-        query = "&".join(f"{key}={quote(value, safe='/')}" for key, value in self.options)
-        return f"mysql://{login}@{place}/{quote(self.name, safe='')}" + (f"?{query}" if query else "")
-
-    def __repr__(self) -> str:
-        return f"DatabaseUrl({self})"
-
-
-def parse_database_url(value: str) -> DatabaseUrl:
-    """`sqlite:///relative`, `sqlite:////absolute` or `mysql://user[:password]@host[:port]/name[?option=…]`.
-
-    Options of mysql: ssl_ca, ssl_cert, ssl_key (files) and unix_socket. Raises ValueError for anything else.
-    """
-    if value.startswith("sqlite:///"):
-        path = value.removeprefix("sqlite:///")
-        if not path or path.endswith("/") or "?" in path or "#" in path or not path.isprintable() or path == ":memory:":
-            raise ValueError("a SQLite URL names a file")
-        return DatabaseUrl("sqlite", path)
-    parts = urlsplit(value)
-    name = unquote(parts.path.removeprefix("/"))
-    if parts.scheme != "mysql" or parts.fragment or not parts.username:
-        raise ValueError("not a database URL")
-    if not re.fullmatch(r"[^/\x00-\x1f`]{1,64}", name):
-        raise ValueError("not a database name")
-    options = tuple(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=True)) if parts.query else ()
-    keys = [key for key, _ in options]
-    if len(set(keys)) != len(keys) or not set(keys) <= set(MYSQL_FILE_OPTIONS) or not all(text for _, text in options):
-        raise ValueError("unknown or repeated option")
-    if not parts.hostname and "unix_socket" not in keys:
-        raise ValueError("no host")
-    if ("ssl_cert" in keys) != ("ssl_key" in keys):
-        raise ValueError("ssl_cert and ssl_key go together")
-    return DatabaseUrl(
-        "mysql", name, unquote(parts.username), unquote(parts.password or ""), parts.hostname or "", parts.port, options
-    )
-
 
 DATABASE_URL: Final = Kind(
     "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&unix_socket=…]",

@@ -11,6 +11,8 @@ from django.utils.dates import MONTHS, WEEKDAYS
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from tasks_app.domain.plans.cron_syntax import standard_form
+
 _DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
 HOURS_MAX: Final = 9  # more hours than that are shown as they were written
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
@@ -18,8 +20,9 @@ _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "
 
 
 def in_words(expression: str) -> str:
-    """`expression` has five fields and is valid."""
-    minute, hour, day, month, weekday = expression.upper().split()
+    """`expression` must be valid."""
+    minute, hour, day, month, weekday = standard_form(expression).split()
+    minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     hour = _written_out(hour) if minute.isdecimal() else hour
     parts = [_time(minute, hour)]
     on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
@@ -57,6 +60,14 @@ def _time(minute: str, hour: str) -> str:
     if hour == "*":
         return minutes
     return _("%(minutes)s of hours %(hours)s") % {"minutes": minutes, "hours": _joined(hour)}
+
+
+def _uneven_step_as_list(field: str, size: int) -> str:
+    """`*/45` matches minutes 0 and 45, and `*/90` only minute 0, so neither may be described as an interval."""
+    base, _slash, step = field.partition("/")
+    if base != "*" or not step.isdecimal() or size % int(step) == 0:
+        return field
+    return ",".join(map(str, range(0, size, int(step))))
 
 
 def _written_out(hour: str) -> str:

@@ -29,6 +29,11 @@ SAID = {
     "0 9/2 * * *": "at minutes 0 of hours 9/2",
     "* 9-17 * * *": "each minute of hours 9-17",
     "0-10/2 * * * *": "at minutes 0-10/2",
+    "*/90 * * * *": "every hour at minute 0",
+    "*/45 * * * *": "at minutes 0, 45",
+    "0 */7 * * *": "at 00:00, 07:00, 14:00, 21:00, every day",
+    "@daily": "at 00:00, every day",
+    "0\t9 * * SAT-SUN": "at 09:00, on Saturday, Sunday",
     "0 9 * * 5#3": "at 09:00, on 5#3",
 }
 

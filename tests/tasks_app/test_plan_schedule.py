@@ -153,8 +153,8 @@ def test_the_next_fire_time_does_not_depend_on_where_one_starts(expression: str,
 @pytest.mark.parametrize(
     "expression",
     [
-        "* * * *", "* * * * * *", "", "@daily", "60 * * * *", "* 24 * * *", "* * 0 * *", "* * * 13 *", "* * * * 8",
-        "*/0 * * * *", "1-0 * * * *", "a b c d e", "0 0 30 2 *", "*\t* * * *", "٣ * * * *", "* * * * *\n",
+        "* * * *", "* * * * * *", "", "@reboot", "60 * * * *", "* 24 * * *", "* * 0 * *", "* * * 13 *", "* * * * 8",
+        "*/0 * * * *", "1-0 * * * *", "a b c d e", "0 0 30 2 *", "* *\n* * *", "٣ * * * *", "* * * * SAT-SUN/0",
         "0 0 * * " + "1," * 60 + "1",
     ],
 )  # fmt: skip
@@ -176,7 +176,7 @@ def test_an_expression_may_have_100_characters() -> None:
 
 
 @pytest.mark.parametrize(
-    "zone", ["", "Berlin", "europe/berlin", "Asia", "../etc/passwd", "/etc/localtime", "UTC+2", "\0"]
+    "zone", ["", "Berlin", "LocalTime", "Asia", "../etc/passwd", "/etc/localtime", "UTC+2", "\0"]
 )
 def test_what_is_no_time_zone_is_refused(zone: str) -> None:
     with pytest.raises(BadSchedule, match="time zone"):

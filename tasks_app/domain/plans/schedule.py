@@ -1,6 +1,6 @@
 """Computes when a plan fires. The clock is an argument.
 
-Cron expressions have exactly five fields and are read in a time zone:
+Cron expressions (`cron_syntax.py` has their spellings) are read in a time zone:
 - a local time that does not exist (clocks go forward) fires once, after the gap;
 - a local time that comes twice (clocks go back) fires once, the first time;
 - patterns whose minutes or hours begin with `*` go by instants: every one of them whose local time fits.
@@ -19,6 +19,7 @@ from zoneinfo import ZoneInfo, available_timezones
 from cronsim import CronSim, CronSimError
 
 from tasks_app import limits
+from tasks_app.domain.plans.cron_syntax import standard_form
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 
 TIMES_PER_CALL_MAX: Final = 5_000  # fire times that one call of `due` works through
@@ -53,11 +54,12 @@ class Cron:
     timezone: str
 
     def __post_init__(self) -> None:
-        expression = self.expression
-        if len(expression) > limits.CRON_LENGTH_MAX:
+        if len(self.expression) > limits.CRON_LENGTH_MAX:
             raise BadSchedule(f"must be at most {limits.CRON_LENGTH_MAX} characters long")
-        if not (expression.isascii() and expression.isprintable()) or len(expression.split()) != 5:
-            raise BadSchedule("must have exactly five fields, separated by blanks")
+        try:
+            expression = standard_form(self.expression)
+        except ValueError as error:
+            raise BadSchedule(str(error)) from None
         try:
             fires = next(iter(CronSim(expression, datetime(2000, 1, 1, tzinfo=UTC))), None)
         except CronSimError as error:
@@ -78,13 +80,13 @@ class Cron:
 
     def _moments_after(self, after: int) -> Iterator[int]:
         local = to_datetime(after).astimezone(_zone(self.timezone))
-        return (from_datetime(moment) for moment in CronSim(self.expression, local))
+        return (from_datetime(moment) for moment in CronSim(standard_form(self.expression), local))
 
     def _skipped(self, last: int, at: int) -> Iterator[int]:
         """Fire times that cronsim skips: it steps from full hour to full hour, even where the clock changed by less
         than an hour (Lord Howe). Only patterns that go by instants have any.
         """
-        if not any(part.startswith("*") for part in self.expression.split()[:2]):
+        if not any(part.startswith("*") for part in standard_form(self.expression).split()[:2]):
             return
         changed_at = _offset_changed_at(last, at, _zone(self.timezone))
         if changed_at is None:
@@ -184,16 +186,17 @@ def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) 
 
 
 @functools.cache
-def _zone_names() -> set[str]:
+def _zone_names() -> dict[str, str]:
+    """The names of the time zones, by their lower-case spelling."""
     # These two are files beside the zones whose meaning depends on the machine, and nodes must agree on a time.
-    return available_timezones() - {"localtime", "Factory"}
+    return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
 
 
 @functools.lru_cache(maxsize=1024)
 def _zone(name: str) -> tzinfo:
-    if name == "UTC":
+    if name.lower() == "utc":
         return UTC  # also where the machine has no zone files
     # The list comes first, so that a name that is a folder, or leads out of it, never reaches the file system.
-    if name not in _zone_names():
+    if name.lower() not in _zone_names():
         raise BadSchedule("is not the name of a time zone, such as Europe/Berlin or UTC")
-    return ZoneInfo(name)
+    return ZoneInfo(_zone_names()[name.lower()])

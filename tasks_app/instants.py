@@ -41,7 +41,7 @@ def parse_rfc3339(text: str) -> int:
     """
     match = _RFC3339.fullmatch(text)
     if match is None:
-        raise ValueError("must be an RFC 3339 time such as 2026-09-17T00:00:00Z, with at most 6 fractional digits")
+        raise ValueError(_format_fault(text))
     year, month, day, hour, minute, second, fraction, sign, offset_hour, offset_minute = match.groups()
     try:
         moment = datetime(int(year), int(month), int(day), int(hour), int(minute), int(second), tzinfo=UTC)
@@ -54,6 +54,14 @@ def parse_rfc3339(text: str) -> int:
         offset_us = (int(offset_hour) * 60 + int(offset_minute)) * 60 * US_PER_SECOND
         result += -offset_us if sign == "+" else offset_us
     return result
+
+
+def _format_fault(text: str) -> str:
+    if _RFC3339.fullmatch(text + "Z"):
+        return f"has no time zone; write {text}Z for UTC, or add an offset such as {text}+08:00"
+    if _RFC3339.fullmatch(text.replace(" ", "+")):
+        return "has a space in place of the + of its time zone offset; in a URL, write + as %2B"
+    return "must be an RFC 3339 time such as 2026-09-17T00:00:00Z, with at most 6 fractional digits"
 
 
 def format_rfc3339(at: int | datetime) -> str:

@@ -66,7 +66,19 @@ def test_a_time_names_one_instant(text: str, at_us: int):
     ],
 )
 def test_what_is_not_written_as_agreed_is_refused_with_a_sentence(text: str):
-    with pytest.raises(ValueError, match="must be|is not|has a"):
+    with pytest.raises(ValueError, match="must be|is not|has "):
+        parse_rfc3339(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("2026-12-27T08:30:00", "has no time zone; write 2026-12-27T08:30:00Z for UTC"),
+        ("2026-12-27T08:30:00 08:00", "as %2B"),
+    ],
+)
+def test_a_time_without_a_readable_zone_gets_specific_advice(text: str, advice: str):
+    with pytest.raises(ValueError, match=advice):
         parse_rfc3339(text)
 
 

@@ -2,7 +2,9 @@
 
 import argparse
 import contextlib
+import os
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -24,7 +26,7 @@ def limit(text: str) -> int:
 
 def limit_or_none(text: str) -> int | str:
     """A quota, or the word `none`, which lifts it."""
-    return NONE if text == NONE else limit(text)
+    return NONE if _is_none(text) else limit(text)
 
 
 def start_rate(text: str) -> tuple[int, int]:
@@ -35,7 +37,7 @@ def start_rate(text: str) -> tuple[int, int]:
 
 
 def start_rate_or_none(text: str) -> tuple[int, int] | str:
-    return NONE if text == NONE else start_rate(text)
+    return NONE if _is_none(text) else start_rate(text)
 
 
 def seconds(text: str) -> int:
@@ -48,10 +50,22 @@ def overlap_seconds(text: str) -> int:
 
 
 def actions(text: str) -> tuple[str, ...]:
-    names = tuple(part.strip() for part in text.split(","))
+    """Actions separated by commas, or by spaces as `orbit_credential list` prints them."""
+    names = tuple(text.lower().replace(",", " ").split())
+    if not names:
+        raise argparse.ArgumentTypeError("must name at least one action")
     if unknown := [name for name in names if name not in Action.values]:
         raise argparse.ArgumentTypeError(f"no such action: {', '.join(unknown)}; known are {', '.join(Action.values)}")
     return names
+
+
+def policy(text: str) -> str:
+    return text.strip().upper()
+
+
+def path(text: str) -> Path:
+    """Expands `~`, which a shell leaves alone in `--output=~/file`."""
+    return Path(os.path.expanduser(text))
 
 
 def given(options: dict[str, Any], names: Sequence[str], prefix: str = "") -> dict[str, Any]:
@@ -67,7 +81,12 @@ def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any
     return limits
 
 
+def _is_none(text: str) -> bool:
+    return text.strip().lower() == NONE
+
+
 def _whole(text: str, lowest: int, highest: int) -> int:
+    text = text.strip()
     if not (text.isascii() and text.isdigit()) or not lowest <= int(text) <= highest:
         raise argparse.ArgumentTypeError(f"must be a whole number from {lowest} to {highest}, not {text!r}")
     return int(text)

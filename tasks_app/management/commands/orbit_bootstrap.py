@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+from django.contrib.auth.models import User
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from tasks_app.domain import audit
@@ -10,10 +11,13 @@ from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS
 from tasks_app.domain.tenants.bootstrap import BootstrapOrder, Superuser, bootstrap
 from tasks_app.management import arguments
 from tasks_app.management.credential_files import write_credential_file
+from tasks_app.management.password_files import read_password
+from tasks_app.printable import printable_fault
 from tasks_app.states import Action, Policy
 
 ACTOR = audit.command("orbit_bootstrap")
 NAMESPACE_SETTINGS = ("environment", "policy", "default_priority", "resource_limit", "weekly_limit")
+USERNAME_LENGTH_MAX = 150  # of Django's user model
 
 
 class Command(BaseCommand):
@@ -27,7 +31,7 @@ class Command(BaseCommand):
         add("--application", required=True, metavar="A", help="name of the tenant")
         add("--namespace", required=True, metavar="N", help="name of its namespace")
         add("--environment", required=True, metavar="LABEL", help="for people, such as production")
-        add("--policy", choices=Policy.values, help="order of tasks, fixed for ever (AGED)")
+        add("--policy", type=arguments.policy, choices=Policy.values, help="order of tasks, fixed for ever (AGED)")
         add("--default-priority", type=int, metavar="P", help="STRICT: where nothing else says one (0)")
         add("--resource-limit", type=arguments.limit, metavar="N", help="per resource key (1)")
         add("--app-max-unfinished", type=arguments.limit, metavar="N", help="no limit unless given")
@@ -46,11 +50,19 @@ class Command(BaseCommand):
         add("--queue-scope", action="append", metavar="Q", help="confine the credential to this queue; may be repeated")
         add("--expires-in", type=arguments.seconds, metavar="SECONDS", help="never unless given")
         add("--superuser", metavar="NAME", help="a user of the admin site who may do everything")
-        add("--superuser-password-file", type=Path, metavar="F", help="its first line is the password")
-        add("--output", required=True, type=Path, metavar="FILE", help="where the credential goes; must not exist")
+        add("--superuser-password-file", type=arguments.path, metavar="F", help="its first line is the password")
+        add(
+            "--output",
+            required=True,
+            type=arguments.path,
+            metavar="FILE",
+            help="where the credential goes; must not exist",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         order = _order(options)
+        for warning in _likely_mistakes(order):
+            self.stderr.write(f"warning: {warning}")
         with arguments.as_command_errors():
             made = write_credential_file(options["output"], lambda: bootstrap(order, actor=ACTOR), actor=ACTOR)
         self.stdout.write(
@@ -79,15 +91,25 @@ def _order(options: dict[str, Any]) -> BootstrapOrder:
     )
 
 
+def _likely_mistakes(order: BootstrapOrder) -> list[str]:
+    """Values that are valid, but probably not what was meant."""
+    mistakes = [
+        f"--queue {name!r} is one queue with a comma in its name; repeat --queue to create several"
+        for name in order.queues
+        if "," in name
+    ]
+    if order.superuser is not None and order.superuser.password != order.superuser.password.strip():
+        mistakes.append("the password begins or ends with a space, which must be typed at the login too")
+    return mistakes
+
+
 def _superuser(name: str | None, password_file: Path | None) -> Superuser | None:
     if name is None and password_file is None:
         return None
     if name is None or password_file is None:
         raise CommandError("--superuser and --superuser-password-file go together")
-    try:
-        lines = password_file.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise CommandError(f"{password_file} cannot be read: {error}") from None
-    if not lines or not lines[0]:
-        raise CommandError(f"{password_file} has no password in its first line")
-    return Superuser(name, lines[0])
+    # The login form changes the name in the same way, so any other spelling could never log in.
+    name = User.normalize_username(name.strip())
+    if fault := printable_fault(name, length_max=USERNAME_LENGTH_MAX):
+        raise CommandError(f"--superuser {fault}")
+    return Superuser(name, read_password(password_file))

@@ -62,7 +62,9 @@ class Command(BaseCommand):
             "--never-expires", dest="expires_in", action="store_const", const=Expiry.NEVER, help="of the new one"
         )
         for verb in (issue, rotate):
-            verb.add_argument("--output", required=True, type=Path, metavar="FILE", help="must not exist; mode 0600")
+            verb.add_argument(
+                "--output", required=True, type=arguments.path, metavar="FILE", help="must not exist; mode 0600"
+            )
 
     def handle(self, *args: Any, **options: Any) -> None:
         verb = {"issue": _issue, "list": _list, "revoke": _revoke, "rotate": _rotate}[options["verb"]]

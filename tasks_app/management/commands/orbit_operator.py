@@ -1,7 +1,6 @@
 """`manage.py orbit_operator`: whose rows a user of the operators' site sees, and their second factor."""
 
 import io
-from pathlib import Path
 from typing import Any
 
 import qrcode
@@ -32,7 +31,7 @@ class Command(BaseCommand):
         give = verbs.add_parser("second-factor", help="from now on the login asks for a one-time code as well")
         take = verbs.add_parser("no-second-factor", help="the password is enough again, as for a lost authenticator")
         give.add_argument(
-            "--output", required=True, type=Path, metavar="FILE", help="where the secret goes; must not exist"
+            "--output", required=True, type=arguments.path, metavar="FILE", help="where the secret goes; must not exist"
         )
         for verb in (tie, untie, give, take):
             verb.add_argument("user", metavar="USER", help="name of the user")

@@ -27,17 +27,17 @@ def signal(
     """
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
+    identity = {"namespace_id": principal.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
+    records = IdempotencyRecord.objects.filter(**identity)
 
     def run(tx: Tx) -> None:
         caller = authorize(tx, principal, Action.TASKS_SIGNAL)
-        identity = {"namespace_id": caller.namespace_id, "operation": Operation.TASK_SIGNAL, "idempotency_key": key}
-        record = IdempotencyRecord.objects.select_for_update().filter(**identity).first()
-        if record is not None:
-            caller.require_queue(record.queue_id or "")
-            if bytes(record.digest) != digest:
-                raise IdempotencyConflict.about("idempotency_key", "was used with other content")
+        if _is_repeat(caller, records.select_for_update().first(), digest):
             return
         row, ledger = lock_own(tx, caller, task_id), Ledger(tx)
+        # A locking read of an absent key locks nothing: a call with the same key may have held the task until now.
+        if _is_repeat(caller, records.first(), digest):
+            return
         _deliver(ledger, row, name, payload)
         receipt = {"task_id": task_id, "queue_id": row.queue_id, "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
@@ -48,6 +48,16 @@ def signal(
     unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
     faults.point("signal.committed")
     telemetry.SIGNALS.inc()
+
+
+def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:
+    """Whether the key was used for this signal before. Raises PermissionDenied, IdempotencyConflict."""
+    if record is None:
+        return False
+    caller.require_queue(record.queue_id or "")
+    if bytes(record.digest) != digest:
+        raise IdempotencyConflict.about("idempotency_key", "was used with other content")
+    return True
 
 
 def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:

@@ -32,7 +32,7 @@ def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> 
     }
     found = caller(
         environ.get("REMOTE_ADDR", ""),
-        headers,
+        headers.items(),
         scheme=environ.get("wsgi.url_scheme", "http"),
         trusted_proxies=settings.ORBIT.trusted_proxies,
     )

@@ -18,7 +18,7 @@ from django.utils import timezone
 from django.views.decorators.cache import never_cache
 from django.views.decorators.http import require_GET
 
-from orbit_project.setting_values import Address
+from tasks_app.api.local_requests import is_local
 
 SECONDS_MAX: Final = 600
 SALT: Final = "orbit.one-time-login"
@@ -45,7 +45,7 @@ def make_link(base_url: str) -> str:
 @never_cache
 def one_time_login(request: HttpRequest) -> HttpResponse:
     """Log in by a link of `make_link` and go on to the operators' site; 404 for any invalid link."""
-    if not is_allowed() or not Address(request.META.get("REMOTE_ADDR", ""), 0).is_loopback:
+    if not is_allowed() or not is_local(request):
         raise Http404
     try:
         signed = signing.loads(request.GET.get("token", ""), salt=SALT, max_age=SECONDS_MAX)

@@ -1,10 +1,18 @@
 """Determines the address of a caller: the peer's, or what a trusted proxy says."""
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Final
 
 from orbit_project.setting_values import Network
+
+UNKNOWN_ADDRESS: Final = "unknown"  # a trusted proxy named a client, but not by an IP address
+_WITH_PORT: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](?::[0-9]{1,5})?|(?P<ipv4>[0-9.]+):[0-9]{1,5}")
+
+IpAddress = IPv4Address | IPv6Address
+Headers = Iterable[tuple[str, str]]
 
 
 @dataclass(frozen=True)
@@ -15,29 +23,53 @@ class Caller:
     scheme: str
 
 
-def caller(peer: str, headers: Mapping[str, str], *, scheme: str, trusted_proxies: Sequence[Network]) -> Caller:
-    """The caller of a request that arrived from `peer` with `headers` (lower-case names).
+def caller(peer: str, headers: Headers, *, scheme: str, trusted_proxies: Sequence[Network]) -> Caller:
+    """The caller of a request that arrived from `peer` with these header lines (lower-case names).
 
     `X-Forwarded-For` is read from its right end, where the nearest proxy wrote, and only as long as each writer is
-    trusted: what a client puts there itself stands further left and is never believed.
+    trusted. Entries that the client sent are further left and are never used.
     """
-    if not _is_trusted(peer, trusted_proxies):
-        return Caller(peer, scheme)
-    address = peer
-    for hop in reversed([part.strip() for part in headers.get("x-forwarded-for", "").split(",") if part.strip()]):
-        try:
-            ip_address(hop)
-        except ValueError:
+    address = _parse(peer)
+    if address is None:
+        return Caller(peer, scheme)  # a Unix socket
+    if not _is_trusted(address, trusted_proxies):
+        return Caller(str(address), scheme)
+    lines = list(headers)
+    proxy_count = 0
+    for entry in reversed(_entries(lines, "x-forwarded-for")):
+        address = _parse(entry)
+        proxy_count += 1
+        if address is None or not _is_trusted(address, trusted_proxies):
             break
-        address = hop
-        if not _is_trusted(hop, trusted_proxies):
-            break
-    forwarded_scheme = headers.get("x-forwarded-proto", "").strip().lower()
-    return Caller(address, forwarded_scheme if forwarded_scheme in ("http", "https") else scheme)
+    client = UNKNOWN_ADDRESS if address is None else str(address)
+    return Caller(client, _forwarded_scheme(lines, proxy_count) or scheme)
 
 
-def _is_trusted(address: str, trusted_proxies: Sequence[Network]) -> bool:
+def _forwarded_scheme(headers: Headers, proxy_count: int) -> str | None:
+    """The scheme that the outermost trusted proxy reported. Proxies either replace the header or append to it."""
+    from_proxies = _entries(headers, "x-forwarded-proto")[-max(proxy_count, 1) :]
+    scheme = from_proxies[0].lower() if from_proxies else None
+    return scheme if scheme in ("http", "https") else None
+
+
+def _entries(headers: Headers, name: str) -> list[str]:
+    """The entries of a comma-separated header. Several lines of it form one list (RFC 9110, section 5.3)."""
+    parts = (part.strip(" \t") for known, value in headers if known == name for part in value.split(","))
+    return [part for part in parts if part]
+
+
+def _parse(entry: str) -> IpAddress | None:
+    """The address in `ip`, `ipv4:port`, `[ipv6]` or `[ipv6]:port`, normalized so that one client has one spelling."""
+    match = _WITH_PORT.fullmatch(entry)
     try:
-        return any(ip_address(address) in network for network in trusted_proxies)
+        address = ip_address((match["ipv6"] or match["ipv4"]) if match else entry)
     except ValueError:
-        return False
+        return None
+    if isinstance(address, IPv6Address):
+        return address.ipv4_mapped or IPv6Address(address.packed)  # without its zone, which can be any text
+    return address
+
+
+def _is_trusted(address: IpAddress, trusted_proxies: Sequence[Network]) -> bool:
+    spellings = [address, IPv6Address(f"::ffff:{address}")] if isinstance(address, IPv4Address) else [address]
+    return any(spelling in network for spelling in spellings for network in trusted_proxies)

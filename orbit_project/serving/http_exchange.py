@@ -92,7 +92,7 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
         query=query.decode("ascii"),
         http_version=http_version,
         headers=headers,
-        caller=caller(peer.host, dict(headers), scheme="http", trusted_proxies=trusted_proxies),
+        caller=caller(peer.host, headers, scheme="http", trusted_proxies=trusted_proxies),
         server=(server.host, server.port),
     )
 

@@ -1,7 +1,6 @@
 """Views of probes and metrics. A node answers `/healthz`, and `/readyz` while it drains, before they are reached."""
 
 import hmac
-from ipaddress import ip_address
 from typing import Any
 
 from django.conf import settings
@@ -10,6 +9,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from tasks_app import readiness
 from tasks_app.api.errors import safe_only, unknown_path
+from tasks_app.api.local_requests import is_local
 from tasks_app.api.metrics import SHOWN
 
 
@@ -32,16 +32,9 @@ def ready(request: HttpRequest) -> HttpResponse:
 
 @safe_only
 def metrics(request: HttpRequest) -> HttpResponse:
-    """For Prometheus: open on loopback, elsewhere only with the token; without it the page does not exist."""
+    """For Prometheus: open to direct requests on loopback. All others need the token, or get a 404."""
     token, sent = settings.ORBIT.metrics_token, request.headers.get("Authorization", "")
     has_token = token is not None and hmac.compare_digest(sent.encode(), f"Bearer {token}".encode())
-    if not has_token and not _is_loopback(request.META.get("REMOTE_ADDR", "")):
+    if not has_token and not is_local(request):
         return unknown_path(request)
     return HttpResponse(generate_latest(SHOWN), content_type=CONTENT_TYPE_LATEST)
-
-
-def _is_loopback(address: str) -> bool:
-    try:
-        return ip_address(address).is_loopback
-    except ValueError:
-        return False

@@ -61,6 +61,7 @@ def test_a_changed_link_finds_nothing(link):
 
 def test_a_link_works_from_this_machine_only(link):
     assert status(link, REMOTE_ADDR="10.0.0.1") == 404
+    assert status(link, HTTP_X_FORWARDED_FOR="203.0.113.9") == 404
 
 
 def test_a_link_does_nothing_outside_debug(link, settings):

@@ -4,23 +4,31 @@ Its database is SQLite, or what ORBIT_DATABASE_URL names. Removing the folder is
 """
 
 import http.client
-import importlib.metadata
 import json
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Self
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 from orbit_sdk.contrib.django.connection import development_credentials, development_folder
+from orbit_sdk.contrib.django.server_source import (
+    SERVER_WHEEL,
+    NoServerSource,
+    ServerSource,
+    find_server_source,
+    sdk_fingerprint,
+)
+from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.version import VERSION
@@ -28,6 +36,8 @@ from orbit_sdk.version import VERSION
 START_SECONDS_MAX = 120.0
 STOP_SECONDS_MAX = 45.0
 USER = "orbit"
+PROGRAM = "orbit-server"
+SUPPLIED_SERVER = "server"  # a virtual environment in `.orbit` that the user creates; it is never modified
 
 
 class DevelopmentNode:
@@ -36,9 +46,10 @@ class DevelopmentNode:
     Use it in a `with`. Raises ConfigError if there is no server to start, or it does not start.
     """
 
-    def __init__(self, project: str) -> None:
+    def __init__(self, project: str, report: Callable[[str], None] = lambda message: None) -> None:
         self.folder = development_folder()
         self._project = project
+        self._report = report
         self._log = self.folder / "node.log"
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -108,25 +119,39 @@ class DevelopmentNode:
         return self._process
 
     def _server(self) -> list[str]:
-        """How Orbit's server is called: as installed here, or in the checkout that this SDK was installed from.
+        """Return the command that runs the server, installing the server first if there is none.
 
-        Else it is installed into an environment of its own: it needs other versions than the project, of Django too.
+        It gets a virtual environment of its own, because it may need another version of Django than the project.
         """
-        beside = Path(sys.executable).with_name("orbit-server")
-        installed = str(beside) if beside.exists() else shutil.which("orbit-server")
+        supplied = (self.folder / SUPPLIED_SERVER / "bin" / PROGRAM, Path(sys.executable).with_name(PROGRAM))
+        installed = next((str(path) for path in supplied if path.exists()), None) or shutil.which(PROGRAM)
         if installed is not None:
             return [installed]
-        checkout = _checkout()
-        if checkout is not None and (python := checkout / ".venv" / "bin" / "python").exists():
-            return [str(python), str(checkout / "manage.py")]
-        extra = "[mysql]" if os.environ.get("ORBIT_DATABASE_URL", "").startswith("mysql") else ""
-        programs = self.folder / f"server-{VERSION}{extra}" / "bin"
-        if not (programs / "orbit-server").exists():
-            package = f"orbit-server{extra}=={VERSION}" if checkout is None else f"{checkout}{extra}"
-            self._run([sys.executable, "-m", "venv", str(programs.parent)], os.environ, "making an environment")
-            pip = [str(programs / "python"), "-m", "pip", "install", "--no-input", package]
-            self._run(pip, os.environ, "installing Orbit's server")
-        return [str(programs / "orbit-server")]
+        environment = self.folder / f"server-{VERSION}{_server_extra()}"
+        program = environment / "bin" / PROGRAM
+        try:
+            source = find_server_source()
+        except NoServerSource as reason:
+            if program.exists():  # installed while the source was still available
+                return [str(program)]
+            advice = _how_to_supply_server(self.folder)
+            raise ConfigError(f"cannot find Orbit's server: {reason}.\n{advice}") from None
+        if source.checkout is not None and (python := source.checkout / ".venv" / "bin" / "python").exists():
+            return [str(python), str(source.checkout / "manage.py")]
+        stamp, fingerprint = environment / "sdk-fingerprint", sdk_fingerprint()
+        if not (program.exists() and stamp.exists() and stamp.read_text() == fingerprint):
+            self._install(source, environment)
+            stamp.write_text(fingerprint)
+        return [str(program)]
+
+    def _install(self, source: ServerSource, environment: Path) -> None:
+        self._report(f"installing the server from {source.url}")
+        venv = [sys.executable, "-m", "venv", "--clear", str(environment)]
+        self._run(venv, os.environ, "creating a virtual environment")
+        pip = [str(environment / "bin" / "python"), "-m", "pip", "install", "--no-input"]
+        if self._spawn([*pip, source.requirement(_server_extra())], os.environ).wait() != 0:
+            advice = _how_to_supply_server(self.folder)
+            raise ConfigError(f"installing Orbit's server from {source.url} failed; see {self._log}.\n{advice}")
 
     def _secret(self, name: str) -> str:
         path = self.folder / name
@@ -143,17 +168,20 @@ def _free_port(preferred: int | None) -> int:
     raise ConfigError("no loopback port is free")
 
 
-def _checkout() -> Path | None:
-    """The checkout that the SDK was installed from, as pip has noted it (PEP 610)."""
-    try:
-        noted = importlib.metadata.distribution("orbit-sdk").read_text("direct_url.json")
-    except importlib.metadata.PackageNotFoundError:
-        return None
-    url = urlsplit(json.loads(noted)["url"]) if noted else None
-    if url is None or url.scheme != "file":
-        return None
-    checkout = Path(unquote(url.path)).parent
-    return checkout if (checkout / "manage.py").exists() else None
+def _how_to_supply_server(folder: Path) -> str:
+    environment = shlex.quote(str(folder / SUPPLIED_SERVER))
+    wheel = shlex.quote(f"/path/to/{SERVER_WHEEL}{_server_extra()}")
+    return (
+        "Orbit is not published on a package index. Install the server from its wheel, or from a checkout or a git "
+        "URL in place of the wheel, and run this command again:\n"
+        f"    {shlex.quote(sys.executable)} -m venv {environment}\n"
+        f"    {environment}/bin/pip install {wheel}\n"
+        f"To use a node that is already running, set ORBIT_URL and {FILE_VARIABLE} instead."
+    )
+
+
+def _server_extra() -> str:
+    return "[mysql]" if os.environ.get("ORBIT_DATABASE_URL", "").strip().lower().startswith("mysql") else ""
 
 
 def _is_ready(url: str) -> bool:

@@ -57,17 +57,22 @@ class Command(BaseCommand):
 
     def _develop(self) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
+        if sys.platform == "win32":
+            raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         folder, credentials = connection.development_folder(), connection.development_credentials()
         # Node and worker have sessions of their own: SIGTERM and a closed terminal must unwind this process.
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
             self.stdout.write(f"orbit: making a node for development in {folder}, in a minute or two")
-        with DevelopmentNode(folder.parent.name) as node:
-            self.stdout.write(f"orbit: node {node.url}; its admin: user {USER}, password {node.password}")
-            self.stdout.flush()
+        with DevelopmentNode(folder.parent.name, self._report) as node:
+            self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             command = [sys.executable, *get_child_arguments()[1:]]
             run_reloading(command, folder.parent, {FILE_VARIABLE: str(credentials)})
+
+    def _report(self, message: str) -> None:
+        self.stdout.write(f"orbit: {message}")
+        self.stdout.flush()
 
     def _work(self, options: dict[str, Any]) -> None:
         tasks = ProjectTasks(options["backend"])

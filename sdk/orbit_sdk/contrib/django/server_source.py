@@ -1,0 +1,112 @@
+"""Finds the server package in the place that the SDK was installed from.
+
+Installers record that place in `direct_url.json` (PEP 610). Orbit is not published on a package index, so a package
+named `orbit-server` on an index is somebody else's code. Every requirement built here therefore includes a URL.
+"""
+
+import hashlib
+import importlib.metadata
+import json
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import Any
+from urllib.parse import quote, urlsplit
+from urllib.request import url2pathname
+
+from orbit_sdk.version import VERSION
+
+SERVER_WHEEL = f"orbit_server-{VERSION}-py3-none-any.whl"
+SERVER_SDIST = f"orbit_server-{VERSION}.tar.gz"
+
+
+class NoServerSource(Exception):
+    """The SDK's origin does not lead to the server. The message gives the reason."""
+
+
+@dataclass(frozen=True)
+class ServerSource:
+    """A location that pip can install the server from. `url` contains no password or token."""
+
+    url: str
+    checkout: Path | None = None
+
+    def requirement(self, extra: str = "") -> str:
+        return f"orbit-server{extra} @ {self.url}"
+
+
+def find_server_source() -> ServerSource:
+    """Return the source of the server that belongs to the installed SDK. Raises NoServerSource."""
+    record = _sdk_metadata("direct_url.json")
+    if not record:
+        raise NoServerSource("the installer did not record where the SDK came from (pip --find-links does not)")
+    try:
+        return _source_for(json.loads(record))
+    except (ValueError, KeyError, TypeError, AttributeError):
+        raise NoServerSource("the SDK's direct_url.json is not valid") from None
+
+
+def sdk_fingerprint() -> str:
+    """Return a value that changes when another build of the SDK is installed, even one with the same version."""
+    metadata = _sdk_metadata("direct_url.json") + _sdk_metadata("RECORD")
+    return hashlib.sha256(metadata.encode()).hexdigest()
+
+
+def _sdk_metadata(name: str) -> str:
+    try:
+        return importlib.metadata.distribution("orbit-sdk").read_text(name) or ""
+    except importlib.metadata.PackageNotFoundError:
+        return ""
+
+
+def _source_for(origin: dict[str, Any]) -> ServerSource:
+    url = _without_credentials(origin["url"])
+    subdirectory = origin.get("subdirectory") or ""
+    if urlsplit(origin["url"]).query:  # it may be a secret, and without it the URL may name other code
+        raise NoServerSource(f"the SDK was installed from {url} with a query string, which is not reused")
+    if "vcs_info" in origin:
+        # Older versions of pip reject a named `git+file` requirement whose URL has no host.
+        repository = url.replace("file:///", "file://localhost/", 1)
+        vcs, commit = origin["vcs_info"]["vcs"], origin["vcs_info"]["commit_id"]
+        return _in_same_tree(f"{vcs}+{repository}@{commit}", subdirectory)
+    if "archive_info" in origin and subdirectory:
+        return _in_same_tree(url, subdirectory)
+    parts = urlsplit(url)
+    if parts.scheme != "file":
+        raise NoServerSource(f"the SDK was downloaded as a single file from {url}")
+    path = Path(url2pathname(parts.path))
+    if "dir_info" in origin:
+        return _in_checkout((path / subdirectory).parent)
+    return _in_folder(path.parent)
+
+
+def _in_same_tree(url: str, sdk_directory: str) -> ServerSource:
+    """In a repository or an archive of one, the server is in the parent of the SDK's directory."""
+    if not PurePosixPath(sdk_directory).name:
+        raise NoServerSource(f"{url} contains only the SDK")
+    parent = PurePosixPath(sdk_directory).parent
+    return ServerSource(f"{url}#subdirectory={quote(str(parent))}" if parent.name else url)
+
+
+def _in_checkout(folder: Path) -> ServerSource:
+    # `manage.py` proves nothing: a Django project that keeps a copy of `sdk/` has one too.
+    if not (folder / "orbit_project" / "command.py").is_file():
+        raise NoServerSource(f"the SDK was installed from a directory in {folder}, which is not a checkout of Orbit")
+    return ServerSource(folder.as_uri(), checkout=folder)
+
+
+def _in_folder(folder: Path) -> ServerSource:
+    for name in (SERVER_WHEEL, SERVER_SDIST):
+        if (folder / name).is_file():
+            return ServerSource((folder / name).as_uri())
+    raise NoServerSource(f"the SDK was installed from a file in {folder}, but {SERVER_WHEEL} is not there")
+
+
+def _without_credentials(url: str) -> str:
+    """Remove what may be secret, because the URL appears in messages, pip's log and the process list.
+
+    An SSH user name is kept: it is needed to connect. In other URLs the user name is often a token.
+    """
+    parts = urlsplit(url)
+    user = f"{parts.username}@" if parts.scheme == "ssh" and parts.username else ""
+    host = parts.netloc.rpartition("@")[2]
+    return f"{parts.scheme}://{user}{host}{parts.path}"

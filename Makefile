@@ -21,7 +21,8 @@ help:
 	@echo "make check      lint, types, layers, migrations, published schemas"
 	@echo "make doctor     what is missing on this machine, and how to mend it"
 	@echo "make format     lay out the code"
-	@echo "make dist       the packages, built and tried   (make ranges: with the lowest and the newest versions)"
+	@echo "make dist       build the packages and test installing them from wheels and from git   (ARGS=wheels or ARGS=git)"
+	@echo "make ranges     test the SDK with the lowest and the newest versions of its dependencies"
 
 demo:
 	@$(PYTHON) -m tools.demo
@@ -57,7 +58,7 @@ schemas: env
 	@ORBIT_DEBUG=1 .venv/bin/python -m tools.schemas --write
 
 dist:
-	@$(PYTHON) -m tools.dist
+	@$(PYTHON) -m tools.dist $(ARGS)
 
 ranges:
 	@$(PYTHON) -m tools.ranges

@@ -43,12 +43,15 @@ def manage(
     *arguments: str | Path,
     log: Path,
     command: Command = CHECKOUT,
+    folder: Path = ROOT,
     cause: str | None = None,
     next_command: str = DOCTOR,
 ) -> str:
     """Run one of Orbit's commands with these settings alone, and return its output. Raises StepFailed."""
     clean = clean_environ(**environ)
-    return run_program([*command, *arguments], environ=clean, log=log, cause=cause, next_command=next_command)
+    return run_program(
+        [*command, *arguments], environ=clean, log=log, folder=folder, cause=cause, next_command=next_command
+    )
 
 
 def bootstrap_command(name: str, output: Path) -> tuple[str, ...]:
@@ -69,7 +72,9 @@ class Node:
         log_name: str = "server.txt",
         port: int = 0,
         command: Command = CHECKOUT,
+        folder: Path = ROOT,
     ) -> None:
+        self._folder = folder
         self.port = free_port(port)
         self.url = f"http://127.0.0.1:{self.port}"
         self.log = LOGS / log_name
@@ -79,7 +84,7 @@ class Node:
     def __enter__(self) -> Self:
         with emptied(self.log).open("wb") as log:
             self.process = subprocess.Popen(
-                self._command, env=self._environ, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                self._command, env=self._environ, cwd=self._folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         deadline = time.monotonic() + READY_SECONDS_MAX
         try:

@@ -26,14 +26,16 @@ def start_if_wanted() -> None:
         return
     try:
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
-        from opentelemetry.sdk.resources import Resource
+        from opentelemetry.sdk.resources import OTELResourceDetector, Resource
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as missing:
         raise CommandError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but {missing.name} is not installed: install requirements/otel.txt"
         ) from missing
-    # OTEL_SERVICE_NAME beats this; the span processor flushes at the end of the process.
-    provider = TracerProvider(resource=Resource({"service.name": "orbit"}).merge(Resource.create()))
+    # Attributes passed to `create` override OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES, so those are applied again.
+    resource = Resource.create({"service.name": "orbit", "service.version": VERSION})
+    provider = TracerProvider(resource=resource.merge(OTELResourceDetector().detect()))
+    # The span processor flushes at the end of the process.
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     tracing.start(provider.get_tracer("orbit", VERSION))

@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
-from orbit_project.traces import are_wanted
+from orbit_project.traces import are_wanted, start_if_wanted
+from tasks_app import tracing
+from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit
 from tests.support.python import run_python
@@ -42,6 +44,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.spans: list[Any] = []
+        self.resources: list[dict[str, Any]] = []
         self.bodies: list[bytes] = []
         receiver = self
 
@@ -52,6 +55,7 @@ class Receiver:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 receiver.bodies.append(body)
                 for resource in ExportTraceServiceRequest.FromString(body).resource_spans:
+                    receiver.resources.append(attributes(resource.resource))
                     receiver.spans += [span for scope in resource.scope_spans for span in scope.spans]
                 self.send_response(200)
                 self.end_headers()
@@ -113,6 +117,29 @@ def test_submit_claim_and_run_are_one_trace(receiver: Receiver, start_orbit_serv
     everything = b"".join(receiver.bodies)
     assert SECRET.encode() not in everything
     assert orbit.aged.token.encode() not in everything
+
+
+@pytest.mark.parametrize(
+    ("environ", "service"),
+    [
+        ({}, ("orbit", VERSION)),
+        ({"OTEL_SERVICE_NAME": ""}, ("orbit", VERSION)),
+        ({"OTEL_SERVICE_NAME": "jobs"}, ("jobs", VERSION)),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "service.name=jobs,service.version=7"}, ("jobs", "7")),
+        ({"OTEL_RESOURCE_ATTRIBUTES": "deployment.environment.name=test"}, ("orbit", VERSION)),
+    ],
+)
+def test_spans_name_the_service_unless_the_standard_variables_do(receiver, settings, monkeypatch, environ, service):
+    for name, value in {**receiver.environ, **environ}.items():
+        monkeypatch.setenv(name, value)
+    settings.TRACES_WANTED = True
+    tracers: list[Any] = []
+    monkeypatch.setattr(tracing, "start", tracers.append)
+    start_if_wanted()
+    tracers[0].start_span("example").end()
+    tracers[0].span_processor.shutdown()  # exports the span
+    (resource,) = receiver.resources
+    assert (resource["service.name"], resource["service.version"]) == service
 
 
 def attributes(span: Any) -> dict[str, Any]:

@@ -10,13 +10,19 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from datetime import UTC
+from email.utils import parsedate_to_datetime
 from enum import StrEnum
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 import httpcore2
 
 from tasks_app.name_lookup import addresses_of
+from tasks_app.release import VERSION
+
+USER_AGENT: Final = f"orbit/{VERSION}"
+RETRY_AFTER_SECONDS_MAX: Final = 3600
 
 _ssl_context = cache(ssl.create_default_context)
 
@@ -40,6 +46,7 @@ class Answer:
     body: bytes
     fault: CallFault | None
     elapsed_ms: int
+    retry_after_ms: int = 0  # the delay that the peer asked for with `Retry-After`
 
     @property
     def is_taken(self) -> bool:
@@ -65,9 +72,15 @@ def call_once(
     started = time.monotonic()
     backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
     status: int | None = None
+    asked_delay_ms = 0
     body = bytearray()
     fault: CallFault | None = None
-    headers = [("Accept", "application/json"), ("Accept-Encoding", "identity"), ("Connection", "close")]
+    headers = [
+        ("User-Agent", USER_AGENT),
+        ("Accept", "application/json"),
+        ("Accept-Encoding", "identity"),
+        ("Connection", "close"),
+    ]
     if token is not None:
         headers.append(("Authorization", f"Bearer {token}"))
     if content is not None:
@@ -78,7 +91,7 @@ def call_once(
             ssl_context=_ssl_context(), max_connections=1, max_keepalive_connections=0, network_backend=backend
         )
         with pool, pool.stream(method, url, headers=headers, content=content) as response:
-            status = response.status
+            status, asked_delay_ms = response.status, _retry_after_ms(response.headers)
             for piece in response.iter_stream():
                 body += piece
                 if len(body) > body_bytes_max:
@@ -95,7 +108,30 @@ def call_once(
         fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
     if fault is CallFault.TIMED_OUT and not backend.connected:
         fault = CallFault.NOT_CONNECTED
-    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms=round((time.monotonic() - started) * 1000))
+    elapsed_ms = round((time.monotonic() - started) * 1000)
+    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, asked_delay_ms)
+
+
+def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
+    """The delay that `Retry-After` asks for, up to `RETRY_AFTER_SECONDS_MAX`. 0 if it is missing, invalid or past."""
+    values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
+    asked = values.get(b"retry-after", "")
+    if asked.isdecimal():
+        seconds = float(asked)  # unlike `int`, it accepts any number of digits
+    elif (retry_at := _timestamp(asked)) is not None:
+        # The peer's `Date` is on the same clock as its `Retry-After`, even if that clock is wrong.
+        seconds = retry_at - (_timestamp(values.get(b"date", "")) or time.time())
+    else:
+        return 0
+    return round(min(max(seconds, 0), RETRY_AFTER_SECONDS_MAX) * 1000)
+
+
+def _timestamp(http_date: str) -> float | None:
+    try:
+        moment = parsedate_to_datetime(http_date)
+    except (ValueError, OverflowError):
+        return None
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
 
 
 class _DeadlineBackend(httpcore2.NetworkBackend):

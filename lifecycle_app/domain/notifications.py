@@ -89,7 +89,8 @@ def _send(due: Notification, url: str) -> None:
     if answer.is_taken:
         unit(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
     else:  # `due` was read before this attempt was counted
-        unit(lambda tx: row.update(next_attempt_at=tx.now_us + backoff_ms(due.attempts + 1) * US_PER_MS))
+        wait_ms = max(backoff_ms(due.attempts + 1), answer.retry_after_ms)
+        unit(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
     faults.point("lifecycle.notify.recorded")
     telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_taken else "FAILED").inc()
 

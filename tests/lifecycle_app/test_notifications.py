@@ -78,3 +78,13 @@ def test_without_a_receiver_nothing_piles_up_to_be_sent(site: Site):
 @in_turn(("attempts", "ms"), [(1, 1_000), (2, 2_000), (5, 16_000), (9, 256_000), (10, 300_000), (99, 300_000)])
 def test_back_off_doubles_up_to_five_minutes(attempts, ms):
     assert notifications.backoff_ms(attempts) == ms
+
+
+def test_a_notification_waits_for_retry_after(site: Site, receiver: Receiver):
+    receiver.answers, receiver.answer_headers = [503], {"Retry-After": "1200"}
+    site.submitted(7)
+    notifications.send_due()
+    time_passes(1000)
+    assert notifications.take_due() == []
+    time_passes(200)
+    assert len(notifications.take_due()) == 1

@@ -23,6 +23,7 @@ class Receiver:
     def __init__(self) -> None:
         self.got: list[Received] = []
         self.answers: list[int] = []
+        self.answer_headers: dict[str, str] = {}
         self.is_silent = False
         self._goes = threading.Event()
         receiver = self
@@ -33,7 +34,9 @@ class Receiver:
                 receiver.got.append(Received({name.lower(): value for name, value in self.headers.items()}, body))
                 if receiver.is_silent:
                     receiver._goes.wait(60)
-                self.send_response(receiver.answers.pop(0) if receiver.answers else 204)
+                self.send_response_only(receiver.answers.pop(0) if receiver.answers else 204)
+                for name, value in receiver.answer_headers.items():
+                    self.send_header(name, value)
                 self.send_header("Content-Length", "0")
                 self.end_headers()
 

@@ -62,6 +62,7 @@ class Delivery:
     answer: str
     ms: int
     is_taken: bool
+    retry_after_ms: int = 0
 
 
 def may_reach(address: str) -> bool:
@@ -103,7 +104,8 @@ def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at:
     )  # fmt: skip
     telemetry.WEBHOOKS.labels(result="taken" if answer.is_taken else "failed").inc()
     outcome = str(answer.status or answer.fault)
-    return Delivery(now_us, kind, data.get("task_id", ""), outcome, answer.elapsed_ms, answer.is_taken)
+    task_id = data.get("task_id", "")
+    return Delivery(now_us, kind, task_id, outcome, answer.elapsed_ms, answer.is_taken, answer.retry_after_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,19 +154,22 @@ def deliver(one: Due) -> None:
 
 
 def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
-    """The webhook's columns after a delivery. A failed one is retried with exponential back-off."""
-    recent = json.dumps([asdict(delivery), *json.loads(hook.recent)][:RECENT_MAX])
+    """The webhook's columns after a delivery. A failed one is retried with back-off, or after `Retry-After`."""
+    stored = asdict(delivery)
+    del stored["retry_after_ms"]  # during a rolling upgrade, older nodes cannot read an entry with unknown members
+    recent = json.dumps([stored, *json.loads(hook.recent)][:RECENT_MAX])
     if delivery.is_taken:
         return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
     failures = hook.failures + 1
     since = delivery.at if hook.failing_since is None else instants.from_datetime(hook.failing_since)
     is_hopeless = delivery.answer == _GONE or delivery.at - since > PAUSED_AFTER_SECONDS * US_PER_SECOND
+    backoff = backoff_ms(RETRY, failures, random.random())  # noqa: S311 - jitter
     return {
         "position": position - 1,
         "recent": recent,
         "failures": failures,
         "failing_since": since,
-        "wait_ms": backoff_ms(RETRY, failures, random.random()),  # noqa: S311 - jitter
+        "wait_ms": max(backoff, delivery.retry_after_ms),
         "paused_at": delivery.at if is_hopeless else None,
     }
 

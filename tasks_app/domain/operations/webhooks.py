@@ -15,9 +15,9 @@ from tasks_app.domain.tasks.event_feed import head_position
 from tasks_app.errors import AlreadyExists, FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX, WEBHOOKS_MAX
-from tasks_app.models import Queue, Webhook
+from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.printable import printable_fault
-from tasks_app.transactions import Tx, unit
+from tasks_app.transactions import Tx, unit, unit_with_insert
 
 OVERLAP_SECONDS: Final = 24 * 3600  # after a rotation both secrets sign
 
@@ -70,6 +70,8 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
     columns, secret = wanted.columns(namespace_id), new_secret()
 
     def run(tx: Tx) -> None:
+        # The lock keeps concurrent calls from passing the limit together.
+        Namespace.objects.select_for_update().get(namespace_id=namespace_id)
         if Webhook.objects.filter(webhook_id=key).exists():
             raise AlreadyExists("this page has made its webhook already; rotate its secret if nobody saw it")
         if Webhook.objects.filter(namespace_id=namespace_id).count() >= WEBHOOKS_MAX:
@@ -82,7 +84,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
         data = _audited(columns)
         audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=data)
 
-    unit(run)
+    unit_with_insert(run, unique="PRIMARY")
     return secret
 
 

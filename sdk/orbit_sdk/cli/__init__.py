@@ -1,5 +1,6 @@
 """The command `orbit` (extra `cli`)."""
 
+import io
 import sys
 
 
@@ -12,4 +13,6 @@ def main() -> None:
             raise
         print("orbit: the command line needs its extra: pip install 'orbit-sdk[cli]'", file=sys.stderr)
         sys.exit(2)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")  # a legacy encoding lacks most characters
     sys.exit(run(sys.argv[1:]))

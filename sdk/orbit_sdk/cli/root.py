@@ -5,11 +5,12 @@ from collections.abc import Sequence
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
-from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.cli.session import ExitCode, print_json, session
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
-from orbit_sdk.jsoncodec import encode_text
+from orbit_sdk.terminal_text import escape_line, escape_text
 from orbit_sdk.version import VERSION
 
 HELP = """Orbit on the command line.
@@ -19,7 +20,24 @@ Needs ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN). Of two priorities t
 Exit codes: 0 ok, 1 refused, 2 wrong usage, 3 the outcome is not known.
 """
 
-app = typer.Typer(help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None)
+# Typer does not export UsageError, and its module depends on Typer's version.
+_UsageError: Any = typer.BadParameter.__base__
+
+
+class _RootGroup(TyperGroup):
+    """Escapes usage errors before Typer prints them, because they quote arguments and the contents of files."""
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except _UsageError as error:
+            error.message = escape_text(error.message)
+            raise
+
+
+app = typer.Typer(
+    cls=_RootGroup, help=HELP, no_args_is_help=True, pretty_exceptions_enable=False, rich_markup_mode=None
+)
 app.command()(submitting.call)
 app.command()(submitting.submit)
 app.command()(submitting.batch)
@@ -57,7 +75,7 @@ def run(arguments: Sequence[str]) -> int:
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
     except OrbitError as error:
-        print(_error_text(error), file=sys.stderr)
+        _print_error(error)
         if isinstance(error, ConfigError | InvalidRequest):
             return ExitCode.USAGE
         return ExitCode.UNKNOWN if error.outcome_unknown or isinstance(error, WaitTimeout) else ExitCode.REFUSED
@@ -75,15 +93,18 @@ def _with_json_first(arguments: Sequence[str]) -> list[str]:
     return [*flag, *before, *arguments[end:]]
 
 
-def _error_text(error: OrbitError) -> str:
+def _print_error(error: OrbitError) -> None:
     if not session.json:
         details = error.details if isinstance(error, _Refusal) and len(error.details) > 1 else ()
-        return f"orbit: {error}" + "".join(f"\n  {detail.get('field')}: {detail.get('reason')}" for detail in details)
-    body: dict[str, Any] = {"code": type(error).__name__, "message": str(error)}
+        lines = [f"orbit: {error}", *(f"  {detail.get('field')}: {detail.get('reason')}" for detail in details)]
+        print("\n".join(map(escape_line, lines)), file=sys.stderr)
+        return
+    message = str(error).encode(errors="backslashreplace").decode()  # a file name need not be UTF-8
+    body: dict[str, Any] = {"code": type(error).__name__, "message": message}
     if isinstance(error, _Refusal):
         body = {"code": error.code, "message": error.message, "details": list(error.details)}
         if error.retry_after_ms is not None:
             body["retry_after_ms"] = error.retry_after_ms
     if isinstance(error, ApiError):
         body["status"] = error.status
-    return encode_text({"error": {**body, "outcome_unknown": error.outcome_unknown}})
+    print_json({"error": {**body, "outcome_unknown": error.outcome_unknown}}, sys.stderr)

@@ -1,10 +1,12 @@
 """The state that all commands share: the global options, the client, and how results are printed."""
 
+import codecs
 import enum
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any, TextIO, TypeVar
 
 from rich.console import Console
 from rich.text import Text
@@ -15,6 +17,7 @@ from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.jsoncodec import Numbers, decode, encode_text
 from orbit_sdk.queue_names import with_asked_names
+from orbit_sdk.terminal_text import escape_line, escape_text, escape_to_ascii
 from orbit_sdk.transport import HttpTransport
 from orbit_sdk.wire import Call, Request, Response
 
@@ -82,7 +85,7 @@ class Session:
             self.line(text)
 
     def show_json(self, data: Any = None) -> None:
-        print(encode_text(self.last_data if data is None else data), flush=True)
+        print_json(self.last_data if data is None else data, sys.stdout)
 
     def show_table(self, headers: Sequence[str], rows: Rows, *, data: Any = None) -> None:
         """Like `show`, with a table on a terminal and tab-separated lines anywhere else."""
@@ -101,12 +104,19 @@ class Session:
             self.line(f"more: --cursor {cursor}")
 
     def line(self, text: str) -> None:
-        self.console.print(Text(text), soft_wrap=True)
+        self.console.print(Text(escape_text(text)), soft_wrap=True)
 
     def spinner(self, text: str) -> AbstractContextManager[object]:
         """Shown on a terminal only, and on standard error, so that it never mixes with results."""
         errors = Console(stderr=True, highlight=False)
-        return errors.status(Text(text)) if errors.is_terminal and not self.json else nullcontext()
+        return errors.status(Text(escape_line(text))) if errors.is_terminal and not self.json else nullcontext()
+
+
+def print_json(value: Any, stream: TextIO) -> None:
+    """Print one line of JSON. It is pure ASCII unless the stream is UTF-8, so that no encoding changes its value."""
+    is_utf8 = codecs.lookup(stream.encoding or "utf-8").name == "utf-8"
+    escape = escape_line if is_utf8 else escape_to_ascii
+    print(escape(encode_text(value)), file=stream, flush=True)
 
 
 session = Session()

@@ -9,6 +9,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from orbit_sdk.terminal_text import escape_line
+
 _GAP = 2  # columns between two cells, and how far the lines of a block are indented
 NOTHING = "-"
 
@@ -18,7 +20,7 @@ def cell_text(value: object) -> str:
         return NOTHING
     if isinstance(value, datetime):
         return value.strftime("%Y-%m-%d %H:%M:%SZ")
-    return str(value).replace("\t", " ").replace("\n", " ")
+    return escape_line(str(value).replace("\t", " ").replace("\n", " "))
 
 
 def laid_out(headers: Sequence[str], rows: Iterable[Sequence[object]], *, width: int) -> RenderableType:

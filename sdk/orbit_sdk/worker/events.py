@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
+from orbit_sdk.terminal_text import escape_line
+
 logger = logging.getLogger("orbit_sdk.worker")
 
 # Changes of state: printed by `Worker.run`, and logged by a quiet worker.
@@ -66,4 +68,5 @@ class EventLog:
 
 
 def _format(template: str, fields: dict[str, Any]) -> str:
-    return template.format(**{name: ", ".join(one) if isinstance(one, list) else one for name, one in fields.items()})
+    values = {name: ", ".join(one) if isinstance(one, list) else one for name, one in fields.items()}
+    return escape_line(template.format(**values))  # error messages often quote a task's payload

@@ -27,11 +27,11 @@ def _show(plan: Plan) -> None:
         "schedule": " ".join(str(value) for value in schedule.values()),
         "paused": ("yes" if plan.paused else "no") + (f" ({plan.note})" if plan.note else ""),
         "revision": plan.revision,
-        "last fired": cell_text(plan.last_fired_at),
+        "last fired": plan.last_fired_at,
         "missed": plan.missed,
         "next": ", ".join(cell_text(moment) for moment in plan.next_fire_times) or "-",
     }
-    session.show("\n".join(f"{name + ':':<12}{value}" for name, value in lines.items()))
+    session.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
 
 
 @app.command("list")

@@ -25,10 +25,17 @@ def env() -> None:
     exports = {URL_VARIABLE: credentials.url}
     if credentials.path is not None:
         exports[FILE_VARIABLE] = str(credentials.path.absolute())
-    lines = [f"export {name}={shlex.quote(value)}" for name, value in exports.items()]
+    lines = [f"export {name}={_shell_word(value)}" for name, value in exports.items()]
     if credentials.path is None:
         lines.append(f"# {TOKEN_VARIABLE} is set, and not shown")
     session.show("\n".join(lines), data=exports)
+
+
+def _shell_word(value: str) -> str:
+    """Quote a value for a shell. Control characters are written as `$'\\x1b'`, which keeps the value intact."""
+    if value.isprintable():
+        return shlex.quote(value)
+    return "$'" + "".join(f"\\x{byte:02x}" for byte in os.fsencode(value)) + "'"
 
 
 @dataclass(frozen=True)

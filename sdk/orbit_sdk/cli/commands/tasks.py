@@ -171,7 +171,7 @@ def logs(
         lines = [line for log in found for line in log.text.split("\n")[:-1]]
         written = len(lines) + sum(log.dropped_lines for log in found)
         for line in lines[-(written - shown) :] if written > shown else []:
-            session.line(line)
+            session.line(line.removesuffix("\r"))
         if not follow or (polled_after_end and written <= shown):
             return
         shown = max(shown, written)

@@ -12,8 +12,16 @@ from orbit_sdk.app import App
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.terminal_text import escape_text
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
+
+
+class _EscapingFormatter(logging.Formatter):
+    """Escapes log messages and tracebacks, which often quote a task's payload."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_text(super().format(record))
 
 
 def worker(
@@ -33,7 +41,9 @@ def worker(
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
     found = load_worker_target(target)
     if not logging.getLogger().handlers:  # unless the loaded program has set up logging itself
-        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+        handler = logging.StreamHandler()
+        handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+        logging.basicConfig(level=logging.INFO, handlers=[handler])
         for noisy in ("httpx2", "orbit_sdk.worker"):  # they log each request and each connection
             logging.getLogger(noisy).setLevel(logging.WARNING)
     if isinstance(found, App):

@@ -5,6 +5,8 @@ import sys
 
 
 def main() -> None:
+    if sys.platform == "win32":
+        raise SystemExit("orbit: the server does not run on Windows. Use WSL 2 or a Linux container.")
     if _only_explains(sys.argv[1:]):
         # Help says the same whatever the settings are, also where there are none yet, or wrong ones.
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:

@@ -50,14 +50,23 @@ class Command(BaseCommand):
             self._move_to(address)
             self._run(Receiver(socket.socket(fileno=handover)), roles, drain_timeout)
             return
+        processes = processes or self._one_process_per_core()
         listener = _bind(address)
         self._move_to(Address(*listener.getsockname()[:2]))
         self._check_database()
-        processes = processes or len(os.sched_getaffinity(0))
         if processes == 1:
             self._run(listener, roles, drain_timeout)
         else:
             self._supervise(listener, roles, drain_timeout, processes)
+
+    def _one_process_per_core(self) -> int:
+        # Only some systems, Linux among them, report which cores this process may use.
+        cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+        if cores is None:
+            raise CommandError("--processes 0: this system does not report its cores; give the number of processes")
+        if cores > PROCESSES_MAX:
+            self.stderr.write(f"--processes 0: found {cores} cores; starting the maximum of {PROCESSES_MAX} processes")
+        return min(cores, PROCESSES_MAX)
 
     def _run(self, source: socket.socket | Receiver, roles: tuple[str, ...], drain_timeout: float) -> None:
         start_if_wanted()

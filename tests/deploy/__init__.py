@@ -1,0 +1,1 @@
+"""Runs the steps and the example files of the deployment guide."""

@@ -99,11 +99,11 @@ class Supervisor:
     async def _start(self, number: int, metrics: str) -> tuple[Sender, Process]:
         environ = {
             **os.environ,
-            # It is started as a module of the project, from any directory.
-            "PYTHONPATH": os.pathsep.join(filter(None, [str(settings.BASE_DIR), os.environ.get("PYTHONPATH")])),
             "ORBIT_NODE_ID": f"{settings.ORBIT.node_id}/{number}",
             "PROMETHEUS_MULTIPROC_DIR": metrics,
         }
+        if settings.IS_CHECKOUT:  # A checkout is not installed, and the node may run in any directory.
+            environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(settings.BASE_DIR), environ.get("PYTHONPATH")]))
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         theirs.setblocking(False)

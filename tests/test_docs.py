@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -127,7 +128,8 @@ def test_the_protocols_page_explains_every_message():
 
 def test_the_example_of_an_environment_file_is_a_valid_configuration():
     lines = (DEPLOY / "orbit.env.example").read_text().splitlines()
-    environ = dict(line.removeprefix("#").split("=", 1) for line in lines if re.match(r"#?ORBIT_[A-Z_]+=", line))
+    assignments = [line.removeprefix("#") for line in lines if re.match(r"#?ORBIT_[A-Z_]+=", line)]
+    environ = dict(word.split("=", 1) for word in shlex.split("\n".join(assignments)))
 
     assert load(environ).allowed_hosts == ("orbit.example.com", "127.0.0.1")
 

@@ -1,0 +1,55 @@
+"""Compares the guide's number of database connections with the threads that a node can have."""
+
+import re
+
+import pytest
+import yaml
+
+from tests.deploy.guide import DEPLOY, GUIDE
+from tests.support.server import manage
+
+[ADVISED] = map(int, re.findall(r"(\d+) database connections per process", GUIDE))
+# Outside pools and loops: the main thread, delivery to storage nodes, and asyncio's threads for start and stop.
+OTHER_THREADS = 4
+COUNT_THREADS = """
+import gc
+from orbit_project.serving.roles import ROLES, compose
+from tasks_app.periodic import Loop
+from tasks_app.threads import BoundedPool
+
+node = compose(ROLES, is_one_of_several=False)
+pools = [item for item in gc.get_objects() if type(item) is BoundedPool]
+loops = [item for item in gc.get_objects() if type(item) is Loop]
+print(sum(pool.threads for pool in pools) + len(loops))
+"""
+
+
+def _threads(**settings: str) -> int:
+    """Builds a node with all roles. It is not started, so it connects to nothing."""
+    arguments = ("shell", "--no-imports", "--command", COUNT_THREADS)
+    done = manage("sqlite:///unused.sqlite3", *arguments, ORBIT_NOTIFY_URL="http://127.0.0.1/unused", **settings)
+    return int(done.stdout) + OTHER_THREADS
+
+
+@pytest.fixture(scope="module")
+def default_threads() -> int:
+    return _threads()
+
+
+def test_the_advised_number_covers_every_thread_of_a_default_node(default_threads: int):
+    assert OTHER_THREADS < default_threads <= ADVISED
+
+
+def test_each_added_pool_thread_and_outbox_adds_one_connection_to_orbits_database(default_threads: int):
+    threads = _threads(
+        ORBIT_API_POOL="9", ORBIT_CONTROL_POOL="5", ORBIT_CLAIM_POOL="5", ORBIT_OUTBOXES="a/b=sqlite:///unused.sqlite3"
+    )
+
+    assert threads == default_threads + 4
+
+
+def test_the_compose_database_allows_the_advised_number_for_each_service():
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    [allowed] = re.findall(r"--max-connections=(\d+)", " ".join(services.pop("database")["command"]))
+
+    assert int(allowed) >= ADVISED * len(services)

@@ -9,13 +9,15 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
+from urllib.parse import urlsplit
 
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.jsoncodec import InvalidJson, decode
+from orbit_sdk.json_files import BOM, decode_file, parse_document
+from orbit_sdk.jsoncodec import InvalidJson
 from orbit_sdk.names import Id, is_id
 from orbit_sdk.states import Policy
-from orbit_sdk.typed_json import Misfit, Model, read
+from orbit_sdk.typed_json import Misfit, Model, ReadBy, read
 
 URL_VARIABLE = "ORBIT_URL"
 TOKEN_VARIABLE = "ORBIT_TOKEN"  # noqa: S105 (the name of a variable)
@@ -41,6 +43,40 @@ class QueueNames(dict[str, str]):
         return dict, (dict(self),)
 
 
+def _trimmed(value: str | None) -> str:
+    """Remove what files leave around a value: spaces, line ends (CRLF in an `.env` file) and a byte order mark."""
+    return (value or "").strip(f" \t\r\n\u00a0{BOM}")
+
+
+def _checked_url(text: str) -> str:
+    """Return the base URL with a lower-case scheme and no trailing slash. Raises ConfigError."""
+    scheme, separator, rest = _trimmed(text).partition("://")
+    if not separator or scheme.lower() not in ("http", "https"):
+        raise ConfigError(f"the URL must begin with http:// or https://, not {text!r}")
+    url = f"{scheme.lower()}://{rest}".rstrip("/")
+    if not url.isprintable():
+        character = next(one for one in url if not one.isprintable())
+        raise ConfigError(f"the URL contains the unprintable character {character!r}")
+    if "?" in url or "#" in url:
+        raise ConfigError("the URL must not contain ? or #")
+    if not _has_valid_address(url):
+        raise ConfigError("the URL needs a valid host and port, such as http://127.0.0.1:8080")
+    return url
+
+
+def _has_valid_address(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        host = (parts.hostname or "").encode("idna")
+        return bool(host) and b" " not in host and parts.port != 0
+    except ValueError:
+        return False
+
+
+def _policy_in_any_case(value: Any) -> Any:
+    return read(Policy, value.upper() if isinstance(value, str) else value, "")
+
+
 @dataclass(frozen=True)
 class _File(Model):
     """What `orbit_bootstrap` and `orbit_credential` write."""
@@ -48,7 +84,7 @@ class _File(Model):
     token: str = field(repr=False)
     url: str | None = None
     queues: Mapping[str, Id] = field(default_factory=dict)
-    policy: Policy | None = None
+    policy: Annotated[Policy | None, ReadBy(_policy_in_any_case)] = None
     application_id: str | None = None
     namespace_id: str | None = None
     credential_id: str | None = None
@@ -74,11 +110,12 @@ class Credentials:
     path: Path | None = None
 
     def __post_init__(self) -> None:
-        if not self.url.startswith(("http://", "https://")):
-            raise ConfigError(f"the URL must begin with http:// or https://, not {self.url!r}")
+        object.__setattr__(self, "url", _checked_url(self.url))
+        object.__setattr__(self, "token", _trimmed(self.token))
+        if self.token.startswith(("'", '"')):  # `docker run --env-file` keeps them
+            raise ConfigError("the token must not be in quotation marks")
         if _TOKEN.fullmatch(self.token) is None:
             raise ConfigError("the token must be printable ASCII without blanks (it is not shown here)")
-        object.__setattr__(self, "url", self.url.rstrip("/"))
 
     def queue_id(self, queue: str, *, place: str = "queue") -> str:
         """The id of a queue given by name or id. Raises InvalidRequest for a name that the credentials file lacks."""
@@ -108,14 +145,15 @@ class Credentials:
 
         Raises ConfigError, naming the file and what is wrong with it.
         """
-        place = Path(path)
+        place = Path(os.path.expanduser(path))  # no shell expands the ~ in a settings or `.env` file
         try:
-            file: _File = read(_File, decode(place.read_bytes()), "it")
+            document = parse_document(decode_file(place.read_bytes()))
+            file: _File = read(_File, document, "")
         except OSError as error:
             raise ConfigError(f"the credentials file {place} cannot be read: {error.strerror}") from None
         except (InvalidJson, Misfit) as error:
-            raise ConfigError(f"the credentials file {place}: {error}") from None
-        if not (address := url or file.url):
+            raise ConfigError(f"the credentials file {place}: {str(error).removeprefix('.')}") from None
+        if not (address := _trimmed(url) or file.url):
             raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} names no url")
         return cls(**{**vars(file), "url": address, "path": place})
 
@@ -124,14 +162,14 @@ class Credentials:
         """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN` (the file wins; its own url is used if ORBIT_URL
         is unset). Raises ConfigError, naming the variable that is missing."""
         values = os.environ if environ is None else environ
-        url = values.get(URL_VARIABLE)
-        if values.get(FILE_VARIABLE):
-            return cls.from_file(values[FILE_VARIABLE], url=url)
-        if not values.get(TOKEN_VARIABLE):
+        url, path, token = (_trimmed(values.get(name)) for name in (URL_VARIABLE, FILE_VARIABLE, TOKEN_VARIABLE))
+        if path:
+            return cls.from_file(path, url=url)
+        if not token:
             raise ConfigError(f"set {FILE_VARIABLE} (or {TOKEN_VARIABLE})")
         if not url:
             raise ConfigError(f"set {URL_VARIABLE}")
-        return cls(url=url, token=values[TOKEN_VARIABLE])
+        return cls(url=url, token=token)
 
     def read_again(self) -> Self:
         """The credentials as their file says now; the same ones if there is no file or it cannot be read."""

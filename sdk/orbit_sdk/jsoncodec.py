@@ -32,6 +32,14 @@ class InvalidJson(ValueError):
     """The text is not strict JSON, or the value cannot be written as JSON."""
 
 
+class JsonSyntaxError(InvalidJson):
+    """The text is malformed. `cause` has the position."""
+
+    def __init__(self, cause: json.JSONDecodeError) -> None:
+        super().__init__(cause)
+        self.cause = cause
+
+
 class Numbers(enum.Enum):
     EXACT = "exact"
     DECIMAL = "decimal"
@@ -72,7 +80,7 @@ def _decode(text: str, numbers: Numbers, parse_int: Callable[[str], int]) -> Any
     except RecursionError:
         raise InvalidJson("is nested too deeply") from None
     except json.JSONDecodeError as error:
-        raise InvalidJson(str(error)) from None
+        raise JsonSyntaxError(error) from None
     except InvalidJson:
         raise
     except ValueError:  # the only other one of the scanner: an integer with more digits than int() converts at once

@@ -73,10 +73,15 @@ class _Address:
 def _proxy_for(url: httpx2.URL) -> str | None:
     """The proxy that the environment names for this address."""
     proxies = getproxies()
-    proxy = proxies.get(url.scheme) or proxies.get("all")
+    proxy = proxies.get(url.scheme, "").strip() or proxies.get("all", "").strip()
     if not proxy or proxy_bypass(url.host):
         return None
-    return proxy if "://" in proxy else f"http://{proxy}"
+    address = proxy if "://" in proxy else f"http://{proxy}"
+    try:
+        httpx2.Proxy(address)
+    except (httpx2.InvalidURL, ValueError):  # their messages may quote the proxy's password
+        raise ConfigError(f"{url.scheme.upper()}_PROXY or ALL_PROXY is not a valid proxy URL") from None
+    return address
 
 
 def _received(answer: httpx2.Response) -> Response:

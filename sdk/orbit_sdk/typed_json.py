@@ -137,7 +137,7 @@ def _decimal(value: Any) -> Decimal:
 
 
 def _instant(value: Any) -> datetime:
-    text = _instance(str, "a str", value)
+    text = _instance(str, "a string", value)
     try:
         return parse_instant(text)
     except ValueError as error:
@@ -149,9 +149,9 @@ _PLAIN: Mapping[Any, Reader] = {
     object: _unchanged,
     None: partial(_instance, NoneType, "null"),
     NoneType: partial(_instance, NoneType, "null"),
-    str: partial(_instance, str, "a str"),
-    int: partial(_instance, int, "a int"),
-    bool: partial(_instance, bool, "a bool"),
+    str: partial(_instance, str, "a string"),
+    int: partial(_instance, int, "an integer"),
+    bool: partial(_instance, bool, "true or false"),
     float: _float,
     Decimal: _decimal,
     datetime: _instant,

@@ -82,10 +82,10 @@ class Config:
             raise ConfigError("Config.normal_reserved_slots must be an integer from 0")
         if self.normal_reserved_slots and self.policy is Policy.AGED:
             raise ConfigError("Config.normal_reserved_slots has no meaning in an AGED namespace")
-        if not self.submit_seconds >= 0:
-            raise ConfigError("Config.submit_seconds must not be negative")
-        if not self.drain_timeout >= 0:
-            raise ConfigError("Config.drain_timeout must not be negative")
+        _check_seconds(self.submit_seconds, "Config.submit_seconds")
+        _check_seconds(self.drain_timeout, "Config.drain_timeout")
+        _check_switch(self.outbox, "Config.outbox")
+        _check_mapping(self.queues, "Config.queues")
         for name, queue in self.queues.items():
             checked_name(name, "a queue's name")
             if not isinstance(queue, QueueConfig):
@@ -101,3 +101,23 @@ class Config:
         """`priority` if it is None or in range. Raises ConfigError; nothing is clamped."""
         lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
         return None if priority is None else checked_integer(priority, what, lowest, highest)
+
+
+def _check_seconds(value: Any, what: str) -> None:
+    try:
+        is_valid = value >= 0
+    except TypeError:
+        raise ConfigError(f"{what} must be a number of seconds, not {value!r}") from None
+    if not is_valid:
+        raise ConfigError(f"{what} must not be negative")
+
+
+def _check_switch(value: object, what: str) -> None:
+    """Refuse text such as "false" from an environment variable, which Python would treat as true."""
+    if isinstance(value, str) and value and value.strip().lower() not in ("1", "true", "yes", "on"):
+        raise ConfigError(f"{what} must be True or False, not the string {value!r}")
+
+
+def _check_mapping(value: object, what: str) -> None:
+    if not isinstance(value, Mapping):
+        raise ConfigError(f"{what} must be a dict of names and QueueConfig objects")

@@ -4,90 +4,149 @@ Whatever is wrong with them is wrong usage (`BadParameter`).
 """
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
 from typer import BadParameter
 
 from orbit_sdk.cli.session import session
-from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.cli.times import as_rfc3339
+from orbit_sdk.json_files import BOM, decode_file, parse_document
+from orbit_sdk.jsoncodec import InvalidJson, Numbers
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.typed_json import Misfit, read
 
+_ITEM_MEMBERS = {"idempotency_key", "task"}
 
-def parse_json(text: str, what: str, *, numbers: Numbers = Numbers.LITERAL) -> Any:
+
+def parse_json(text: str, what: str, *, numbers: Numbers = Numbers.LITERAL, first_line: int = 1) -> Any:
     try:
-        return decode(text, numbers=numbers)
+        return parse_document(text, numbers=numbers, first_line=first_line)
     except InvalidJson as error:
-        raise BadParameter(f"{what} {error}") from None
-
-
-def _read(path: Path) -> tuple[Any, Any]:
-    """A file (`-` is standard input) parsed twice: numbers as Python reads them, and as written (for the payload)."""
-    try:
-        text = (sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes()).decode("utf-8")
-    except OSError as error:
-        raise BadParameter(f"{path}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise BadParameter(f"{path} is not UTF-8") from None
-    return parse_json(text, str(path), numbers=Numbers.EXACT), parse_json(text, str(path))
+        raise BadParameter(f"{what}: {error}") from None
 
 
 def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
     """A task object with `--key`, or `{"idempotency_key", "task"}`."""
-    plain, literal = _read(path)
-    _check_object(plain, str(path))
-    if plain.keys() == {"idempotency_key", "task"}:
-        if key is not None and key != plain["idempotency_key"]:
-            raise BadParameter(f"{path} names the key {plain['idempotency_key']!r}, --key another one")
-        return str(plain["idempotency_key"]), _task(plain["task"], literal["task"], f"{path}: task")
+    plain, literal = _parse_twice(_read_text(path), _name(path))
+    _check_object(plain, _name(path))
+    if plain.keys() & _ITEM_MEMBERS:
+        item = _item(plain, literal, f"{_name(path)}: ")
+        if key is not None and key != item.key:
+            raise BadParameter(f"{_name(path)} names the key {item.key!r}, --key another one")
+        return item.key, item.task
     if key is None:
         raise BadParameter('give --key, or a file {"idempotency_key": …, "task": …}: the identity is yours to keep')
-    return key, _task(plain, literal, str(path))
+    return key, _task(plain, literal, f"{_name(path)}: task")
 
 
 def read_batch_file(path: Path) -> list[BatchItem]:
-    """`{"items": [{"idempotency_key", "task"}]}`, or just the list."""
-    plain, literal = _read(path)
+    """`{"items": [{"idempotency_key", "task"}]}`, just the list, or one item on each line (JSON Lines)."""
+    text, name = _read_text(path), _name(path)
+    lines = [(number, line) for number, line in enumerate(text.split("\n"), 1) if line.lstrip(BOM).strip()]
+    if lines and _is_item(lines[0][1]):
+        places = [(f"{name}, line {number}", number, line) for number, line in lines]
+        return [_item(*_parse_twice(line, place, number), f"{place}: ") for place, number, line in places]
+    plain, literal = _parse_twice(text, name)
     if isinstance(plain, dict):
+        if plain.keys() & _ITEM_MEMBERS:  # PowerShell's ConvertTo-Json writes a list of one item as that item
+            return [_item(plain, literal, f"{name}: ")]
         if plain.keys() != {"items"}:
-            raise BadParameter(f'{path} must be {{"items": […]}}')
+            raise BadParameter(f'{name} must be {{"items": […]}}, a list of items, or one item on each line')
         plain, literal = plain["items"], literal["items"]
     if not isinstance(plain, list):
-        raise BadParameter(f"{path}: items must be a list")
-    items = []
-    for index, item in enumerate(plain):
-        place = f"{path}: items[{index}]"
-        _check_object(item, place)
-        if item.keys() != {"idempotency_key", "task"}:
-            raise BadParameter(f"{place} must have idempotency_key and task, and nothing else")
-        items.append(BatchItem(item["idempotency_key"], _task(item["task"], literal[index]["task"], f"{place}.task")))
-    return items
+        raise BadParameter(f"{name}: items must be a list")
+    return [_item(item, literal[index], f"{name}: items[{index}].") for index, item in enumerate(plain)]
 
 
 def read_plan_file(path: Path) -> Any:
     """A plan's definition. Its task may be written as for `orbit submit`: the queue by name, versions left out."""
-    _, definition = _read(path)
-    _check_object(definition, str(path))
+    plain, definition = _parse_twice(_read_text(path), _name(path))
+    _check_object(plain, _name(path))
+    definition = _with_upper_case(definition, "misfire", "overlap")
     if isinstance(definition.get("task"), dict):
-        task = definition["task"] = {"handler_version": "v1", "payload_version": "v1", **definition["task"]}
-        if "queue" in task:
-            task["queue_id"] = session.credentials.queue_id(task.pop("queue"), place="definition.task.queue")
+        queue = _queue(plain["task"], f"{_name(path)}: task")
+        task = {"handler_version": "v1", "payload_version": "v1", **definition["task"]}
+        task.pop("queue", None)
+        task["queue_id"] = session.credentials.queue_id(queue, place="definition.task.queue")
+        if "retry" in task:
+            task["retry"] = _with_upper_case(task["retry"], "mode")
+        definition["task"] = task
     return definition
+
+
+def _name(path: Path) -> str:
+    return "standard input" if str(path) == "-" else str(path)
+
+
+def _read_text(path: Path) -> str:
+    try:
+        return decode_file(sys.stdin.buffer.read() if str(path) == "-" else path.read_bytes())
+    except OSError as error:
+        raise BadParameter(f"{_name(path)}: {error.strerror}") from None
+    except InvalidJson as error:
+        raise BadParameter(f"{_name(path)}: {error}") from None
+
+
+def _parse_twice(text: str, what: str, first_line: int = 1) -> tuple[Any, Any]:
+    """The document with numbers as Python reads them, and with numbers as written (for the payload)."""
+    plain = parse_json(text, what, numbers=Numbers.EXACT, first_line=first_line)
+    return plain, parse_json(text, what)
+
+
+def _is_item(line: str) -> bool:
+    """Whether the line is a complete batch item, rather than the start of a longer document."""
+    with suppress(InvalidJson):
+        value = parse_document(line)
+        return isinstance(value, dict) and bool(value.keys() & _ITEM_MEMBERS)
+    return False
+
+
+def _item(plain: Any, literal: Any, prefix: str) -> BatchItem:
+    """Read `{"idempotency_key", "task"}`. Messages put `prefix` before the name of a member."""
+    place = prefix.rstrip(".: ")
+    _check_object(plain, place)
+    if plain.keys() != _ITEM_MEMBERS:
+        raise BadParameter(f"{place} must have idempotency_key and task, and nothing else")
+    if type(plain["idempotency_key"]) not in (str, int):  # an integer, such as an order number, has one spelling
+        raise BadParameter(f"{prefix}idempotency_key must be a string")
+    return BatchItem(str(literal["idempotency_key"]), _task(plain["task"], literal["task"], f"{prefix}task"))
 
 
 def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
     _check_object(plain, place)
-    if ("queue" in plain) == ("queue_id" in plain):
-        raise BadParameter(f"{place}: give queue (a name) or queue_id, one of them")
-    members = {"queue" if name == "queue_id" else name: value for name, value in plain.items()}
+    members = {**plain, "queue": _queue(plain, place)}
+    members.pop("queue_id", None)
     if "payload" in literal:
         members["payload"] = literal["payload"]
+    if "retry" in members:
+        members["retry"] = _with_upper_case(members["retry"], "mode")
+    if isinstance(members.get("available_at"), str):
+        members["available_at"] = as_rfc3339(members["available_at"])
     try:
         return cast(SubmitTask, read(SubmitTask, members, place))
     except Misfit as error:
         raise BadParameter(str(error)) from None
+
+
+def _queue(task: dict[str, Any], place: str) -> str:
+    if ("queue" in task) == ("queue_id" in task):
+        raise BadParameter(f"{place}: give queue (a name) or queue_id, one of them")
+    member = "queue" if "queue" in task else "queue_id"
+    queue = task[member]
+    if not isinstance(queue, str):
+        raise BadParameter(f"{place}.{member} must be a string")
+    return queue
+
+
+def _with_upper_case(members: Any, *names: str) -> Any:
+    """Return a copy with the named choices in upper case. Values of the wrong type are left for validation."""
+    if not isinstance(members, dict):
+        return members
+    # A number kept as written is a subclass of str, and must stay a number.
+    return members | {name: members[name].strip().upper() for name in names if type(members.get(name)) is str}
 
 
 def _check_object(value: Any, place: str) -> None:

@@ -43,10 +43,13 @@ def load_task(spec: str) -> AppTask[Any, Any]:
 
 
 def _import(name: str) -> Any:
+    if not name or name.startswith(".") or "/" in name or "\\" in name:
+        raise BadParameter(f"{name!r} is not a module name: write shop.tasks for the file shop/tasks.py")
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
     if "DJANGO_SETTINGS_MODULE" in os.environ and importlib.util.find_spec("django") is not None:
+        os.environ["DJANGO_SETTINGS_MODULE"] = os.environ["DJANGO_SETTINGS_MODULE"].strip()  # CRLF in an `.env` file
         importlib.import_module("django").setup()  # else no module of the project that has models can be imported
     try:
         return importlib.import_module(name)

@@ -1,8 +1,30 @@
 """Options that commands of several groups take."""
 
+import math
+from threading import TIMEOUT_MAX
 from typing import Annotated
 
-from typer import Option
+from typer import BadParameter, Option
+
+
+def normalized_id(value: str) -> str:
+    """Accept an id in upper case, or with the line end of the file that it came from."""
+    return value.strip().lower()
+
+
+def checked_wait(seconds: float | None) -> float | None:
+    """Refuse NaN, which passes every range check. Infinity means no limit."""
+    if seconds is not None and math.isnan(seconds):
+        raise BadParameter("must be a number of seconds")
+    return seconds
+
+
+def checked_duration(seconds: float) -> float:
+    """Refuse NaN, and durations that are too long for the operating system's timers."""
+    if not seconds < TIMEOUT_MAX:
+        raise BadParameter(f"must be a number of seconds below {TIMEOUT_MAX:.0f}")
+    return seconds
+
 
 Key = Annotated[str, Option(help="Your idempotency key.")]
 Queue = Annotated[str | None, Option(help="Name or id.")]

@@ -1,5 +1,6 @@
 """The command `orbit` itself: global options, and exit codes for errors."""
 
+import os
 import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -8,6 +9,7 @@ import typer
 from typer.core import TyperGroup
 
 from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
+from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.session import ExitCode, print_json, session
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.terminal_text import escape_line, escape_text
@@ -60,7 +62,9 @@ def _version(value: bool) -> None:
 @app.callback()
 def root(
     json: Annotated[bool, typer.Option("--json", help="For programs; before or after the command.")] = False,
-    timeout: Annotated[float, typer.Option(min=0.1, metavar="SECONDS", help="For one request.")] = 30.0,
+    timeout: Annotated[
+        float, typer.Option(min=0.1, callback=checked_duration, metavar="SECONDS", help="For one request.")
+    ] = 30.0,
     version: Annotated[
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")
     ] = False,
@@ -71,6 +75,7 @@ def root(
 def run(arguments: Sequence[str]) -> int:
     """Run one command line and return its exit code."""
     try:
+        _check_encoding(arguments)
         app(args=_with_json_first(arguments), prog_name="orbit")
     except SystemExit as ended:
         return ended.code if isinstance(ended.code, int) else int(ended.code is not None)
@@ -83,6 +88,15 @@ def run(arguments: Sequence[str]) -> int:
         print(file=sys.stderr)
         return 128 + 2
     return ExitCode.OK
+
+
+def _check_encoding(arguments: Sequence[str]) -> None:
+    """Refuse arguments with bytes that Python could not decode. Only a file name may contain them."""
+    session.json = _with_json_first(arguments)[:1] == ["--json"]  # the error comes before the options are parsed
+    for position, argument in enumerate(arguments, 1):
+        is_undecodable = any("\ud800" <= character <= "\udfff" for character in argument)
+        if is_undecodable and not os.path.exists(argument.removeprefix("--file=")):
+            raise ConfigError(f"argument {position} is not valid {sys.getfilesystemencoding().upper()} text")
 
 
 def _with_json_first(arguments: Sequence[str]) -> list[str]:

@@ -106,6 +106,13 @@ class Session:
     def line(self, text: str) -> None:
         self.console.print(Text(escape_text(text)), soft_wrap=True)
 
+    def warn(self, message: str) -> None:
+        """Print a warning on standard error; with `--json`, as an object."""
+        if self.json:
+            print_json({"warning": {"message": message}}, sys.stderr)
+        else:
+            print(escape_line(f"orbit: warning: {message}"), file=sys.stderr)
+
     def spinner(self, text: str) -> AbstractContextManager[object]:
         """Shown on a terminal only, and on standard error, so that it never mixes with results."""
         errors = Console(stderr=True, highlight=False)

@@ -38,7 +38,7 @@ def test_a_handler_runs_in_a_child_that_is_used_again(served: FakeNode) -> None:
 def test_a_child_checks_a_typed_payload(served: FakeNode) -> None:
     error = served.report_of(served.submit("tell_pid", {"n": "one"})).error
 
-    assert error == wire.ErrorReport("INVALID_PAYLOAD", "payload.n must be a int", None)
+    assert error == wire.ErrorReport("INVALID_PAYLOAD", "payload.n must be an integer", None)
 
 
 def test_an_error_in_a_child_is_reported_like_any_other(served: FakeNode) -> None:

@@ -33,7 +33,7 @@ def replay(
     all_: Annotated[bool, Option("--all", help="Every dead letter of the queue.")] = False,
     limit: Annotated[int | None, Option(min=1, max=500, help="The oldest so many.")] = None,
     handler: str | None = None,
-    state: Annotated[list[TaskState] | None, Option(help="FAILED unless given.")] = None,
+    state: Annotated[list[TaskState] | None, Option(case_sensitive=False, help="FAILED unless given.")] = None,
     priority: NewPriority = None,
     key: Annotated[
         str | None, Option(help="Your idempotency key: the same key covers the same tasks. With --limit.")

@@ -1,19 +1,20 @@
 """`orbit plan …`: schedules."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from typer import Argument, Option, Typer
 
+from orbit_sdk.cli.cron_warnings import step_warnings
 from orbit_sdk.cli.documents import read_plan_file
-from orbit_sdk.cli.options import Key, Limit
+from orbit_sdk.cli.options import Key, Limit, normalized_id
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.models.plans import Plan
 
 app = Typer(help="Plans: schedules that submit tasks by themselves.", no_args_is_help=True)
 
-PlanId = Annotated[str, Argument(metavar="ID", help="The plan's id.")]
+PlanId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The plan's id.")]
 DefinitionFile = Annotated[Path, Option("-f", "--file", help="The definition, a JSON file; - is standard input.")]
 Note = Annotated[str | None, Option(help="Kept with the plan.")]
 
@@ -32,6 +33,11 @@ def _show(plan: Plan) -> None:
         "next": ", ".join(cell_text(moment) for moment in plan.next_fire_times) or "-",
     }
     session.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
+
+
+def _warn_about_steps(definition: dict[str, Any]) -> None:
+    for warning in step_warnings(definition["schedule"].get("cron") or ""):
+        session.warn(warning)
 
 
 @app.command("list")
@@ -53,14 +59,18 @@ def show(plan_id: PlanId) -> None:
 @app.command()
 def create(name: str, file: DefinitionFile) -> None:
     """Make a plan; its first version is active at once."""
-    _show(session.client.create_plan(name, read_plan_file(file)))
+    definition = read_plan_file(file)
+    _show(session.client.create_plan(name, definition))
+    _warn_about_steps(definition)
 
 
 @app.command("add-version")
 def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
     """Make the next version; it fires only once it is activated."""
-    version = session.client.create_plan_version(plan_id, read_plan_file(file))
+    definition = read_plan_file(file)
+    version = session.client.create_plan_version(plan_id, definition)
     session.show(f"version {version.version}")
+    _warn_about_steps(definition)
 
 
 @app.command()

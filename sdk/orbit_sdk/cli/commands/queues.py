@@ -9,7 +9,7 @@ from rich.live import Live
 from rich.text import Text
 from typer import Argument, BadParameter, Option, Typer
 
-from orbit_sdk.cli.options import Limit
+from orbit_sdk.cli.options import Limit, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import laid_out
 from orbit_sdk.models.queues import Queue, QueueStats
@@ -27,7 +27,9 @@ def status(
     by_priority: Annotated[bool, Option("--by-priority", help="Backlog per priority, most urgent first.")] = False,
     watch: Annotated[bool, Option("--watch", help="Again and again, until Ctrl-C.")] = False,
     queue: Annotated[list[str] | None, Option(help="Only these; may be given more than once.")] = None,
-    every: Annotated[float, Option(min=0.2, metavar="SECONDS", help="Between two looks with --watch.")] = 2.0,
+    every: Annotated[
+        float, Option(min=0.2, callback=checked_duration, metavar="SECONDS", help="Between two looks with --watch.")
+    ] = 2.0,
 ) -> None:
     """What stands in the queues."""
     if watch and (session.json or not session.console.is_terminal):

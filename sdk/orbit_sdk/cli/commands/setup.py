@@ -89,6 +89,10 @@ def _credentials(credentials: Credentials) -> Finding:
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
         answer = httpx2.get(f"{credentials.url}/readyz", timeout=10.0)
+    except (httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
+        fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
+        yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
+        return
     except httpx2.HTTPError as error:
         yield Finding("node", f"{credentials.url}: {error}", f"start the node, or set {URL_VARIABLE} to where it is")
         return

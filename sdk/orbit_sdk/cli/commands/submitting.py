@@ -10,13 +10,16 @@ from typer import Argument, BadParameter, Exit, Option
 from orbit_sdk.cli.commands.tasks import wait_and_exit
 from orbit_sdk.cli.documents import parse_json, read_batch_file, read_task_file
 from orbit_sdk.cli.loading import load_task
+from orbit_sdk.cli.options import checked_wait
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import BatchStatus
 
 Key = Annotated[str | None, Option("--key", help="Your idempotency key: store it, repeat it until it is known.")]
-Wait = Annotated[float | None, Option("--wait", min=0, metavar="SECONDS", help="Then wait for the end.")]
+Wait = Annotated[
+    float | None, Option("--wait", min=0, callback=checked_wait, metavar="SECONDS", help="Then wait for the end.")
+]
 TaskFile = Annotated[Path, Option("-f", "--file", help="A JSON file; - is standard input.")]
 BATCH_HEADERS = ("status", "task", "code", "message")
 
@@ -64,6 +67,8 @@ def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
 
 def batch(file: TaskFile) -> None:
     """Submit 1 to 32 independent tasks of a file.
+
+    The file is a JSON list, or has one item on each line.
 
     Each has its own answer. Exits with 0 if all were accepted, 1 if some were refused, 3 if some are not known or were
     not tried: repeat the same file then.

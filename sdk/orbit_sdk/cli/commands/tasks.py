@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final, NoReturn
 from typer import Argument, Exit, Option, Typer
 
 from orbit_sdk.cli.documents import parse_json
-from orbit_sdk.cli.options import Cursor, Key, Limit, NewPriority, Queue
+from orbit_sdk.cli.options import Cursor, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.jsoncodec import encode_text
@@ -15,7 +15,7 @@ from orbit_sdk.states import Decision, TaskState
 
 app = Typer(help="Read and steer one task.", no_args_is_help=True)
 
-TaskId = Annotated[str, Argument(metavar="ID", help="The task's id.")]
+TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The task's id.")]
 Reason = Annotated[str, Option(help="Goes into the audit.")]
 Revision = Annotated[str | None, Option(help="The revision that you saw; the current one if left out.")]
 LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it
@@ -90,7 +90,7 @@ def show(task_id: TaskId) -> None:
 @app.command("list")
 def list_(
     queue: Queue = None,
-    state: Annotated[list[TaskState] | None, Option(help="May be given more than once.")] = None,
+    state: Annotated[list[TaskState] | None, Option(case_sensitive=False, help="May be given more than once.")] = None,
     handler: str | None = None,
     priority: int | None = None,
     limit: Limit = 50,
@@ -104,7 +104,9 @@ def list_(
 
 
 @app.command()
-def wait(task_id: TaskId, timeout: Annotated[float | None, Option(min=0, metavar="SECONDS")] = None) -> None:
+def wait(
+    task_id: TaskId, timeout: Annotated[float | None, Option(min=0, callback=checked_wait, metavar="SECONDS")] = None
+) -> None:
     """Wait for the end: 0 SUCCEEDED, 1 any other end, 3 when time ran out or the outcome is UNKNOWN."""
     wait_and_exit(task_id, timeout)
 
@@ -185,7 +187,7 @@ def logs(
 @app.command()
 def reconcile(
     task_id: TaskId,
-    decision: Annotated[Decision, Option(help="What really happened, or RETRY.")],
+    decision: Annotated[Decision, Option(case_sensitive=False, help="What really happened, or RETRY.")],
     reason: Reason,
     revision: Annotated[str, Option(help="The revision that you saw and decided on.")],
     result: Annotated[str | None, Option(help="The result, as JSON (with SUCCEEDED, or of the step).")] = None,

@@ -122,6 +122,11 @@ class FailedPrecondition(OrbitError):
     default_message = "the object is not in a state that allows this"
 
 
+def limit_reached(limit: str, message: str, *, maximum: int, current: int) -> FailedPrecondition:
+    """The error for a limit on stored objects. Unlike an `Exhausted` error, it does not go away by waiting."""
+    return FailedPrecondition.about(limit, "is reached", message, maximum=maximum, current=current)
+
+
 class AlreadyExists(OrbitError):
     code = "ALREADY_EXISTS"
     default_message = "it exists already"

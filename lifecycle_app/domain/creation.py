@@ -103,9 +103,13 @@ class Generation:
 
     def _insert(self, tx: Tx) -> bool:
         tombstone = transitions.lock_intent(self.namespace_id, self.gid)
+        has_row = tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
+        if has_row:
+            # A locking read of an absent intent locks nothing: a concurrent create may have committed both since.
+            tombstone = transitions.lock_intent(self.namespace_id, self.gid)
         if tombstone is not None and tombstone.state != IntentState.DELETED:
             raise _already_exists(state=tombstone.state, operation_id=tombstone.operation_id)
-        if tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists():
+        if tombstone is None and has_row:
             raise _already_exists(state=IntentState.SUBMITTED.value)  # a row older than intents
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(

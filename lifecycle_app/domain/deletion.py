@@ -24,7 +24,8 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         task = LifecycleTask.objects.of(namespace_id, gid).select_for_update().first()
         if task is None:
             raise NotFound(ABSENT)
-        intent = intent or transitions.adopt(tx, task)
+        # A locking read of an absent intent locks nothing: whoever held the row until now may have added one.
+        intent = intent or transitions.lock_intent(namespace_id, gid) or transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
             raise FailedPrecondition(

@@ -59,6 +59,8 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     gids = sorted({entry.gid for entry in report.tasks})
     intents = _lock_by_gid(OperationIntent, node.namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
+    # A locking read of an absent intent locks nothing: whoever held such a row until now may have added one.
+    intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
     # A row without an intent cannot adopt the operation id of another generation.
     taken: set[str] = set()
     for batch in batches([one.operation_id for one in report.tasks if one.operation_id and one.gid not in intents]):

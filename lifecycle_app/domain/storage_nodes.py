@@ -7,15 +7,15 @@ from typing import Any
 from django.db.models import Case, Exists, OuterRef, Q, QuerySet, When
 
 from lifecycle_app.domain.ownership import Owner
-from lifecycle_app.limits import AWAY_SECONDS, GHOST_SECONDS, OWNER_SILENCE_SECONDS_MAX
+from lifecycle_app.limits import AWAY_SECONDS, GHOST_SECONDS, NAMESPACE_STORAGE_NODES_MAX, OWNER_SILENCE_SECONDS_MAX
 from lifecycle_app.models import LifecycleTask, StorageNode
 from lifecycle_app.states import StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import faults, ids
 from tasks_app.domain.tenants.credentials import Principal, authenticate
-from tasks_app.errors import PermissionDenied
+from tasks_app.errors import PermissionDenied, limit_reached
 from tasks_app.instants import US_PER_SECOND
-from tasks_app.models import Credential, Node
+from tasks_app.models import Credential, Namespace, Node
 from tasks_app.states import Action
 from tasks_app.transactions import Tx, reading, unit
 
@@ -46,7 +46,7 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
     """Records a new connection of the node `name` to this process; one that it had before is replaced.
 
     `principal` is what the transport was authenticated with; a token inside the identity must be of the same namespace.
-    Raises Unauthenticated, PermissionDenied.
+    Raises Unauthenticated, PermissionDenied, and FailedPrecondition for a new name at the limit of storage nodes.
     """
     namespace_id = principal.namespace_id
     if token:
@@ -55,6 +55,7 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
             raise PermissionDenied("the identity's token belongs to another namespace than the connection's")
 
     def run(tx: Tx) -> Connected:
+        _require_room(namespace_id, name)
         connection_id = ids.new_id(tx.now_us)
         columns = {
             "credential_id": principal.credential_id,
@@ -74,6 +75,18 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
     connected = unit(run)
     faults.point("lifecycle.connect.committed")
     return connected
+
+
+def _require_room(namespace_id: str, name: str) -> None:
+    nodes = StorageNode.objects.filter(namespace_id=namespace_id)
+    if nodes.filter(name=name).exists():
+        return
+    # The lock keeps concurrent connections from passing the limit together.
+    Namespace.objects.select_for_update().get(namespace_id=namespace_id)
+    count, most = nodes.exclude(name=name).count(), NAMESPACE_STORAGE_NODES_MAX
+    if count >= most:
+        message = f"the namespace has {count} storage nodes and the limit is {most}; reuse a name"
+        raise limit_reached("storage_nodes", message, maximum=most, current=count)
 
 
 def negotiated(connected: Connected, protocol: StorageProtocol) -> bool:

@@ -23,7 +23,7 @@ from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, Event, NodeSession, SessionState
 from lifecycle_app.states import StorageProtocol
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.errors import PermissionDenied, Unauthenticated
+from tasks_app.errors import FailedPrecondition, PermissionDenied, Unauthenticated
 from tasks_app.transactions import AWAY
 
 if TYPE_CHECKING:
@@ -170,6 +170,8 @@ class NodeConnection:
             return self._session.close(CloseReason.UNAUTHENTICATED, "the credential is not valid")
         except PermissionDenied:
             return self._session.close(CloseReason.FORBIDDEN, "the credential may not connect as this node")
+        except FailedPrecondition as refusal:
+            return self._session.close(CloseReason.FORBIDDEN, refusal.message)
         except AWAY:
             return self._session.close(*_DATABASE_AWAY)
         self.connected = connected

@@ -13,7 +13,8 @@ from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from typing import Any, Final
 
-from django.db.models import F, Sum
+from django.db.models import F, QuerySet, Sum, Window
+from django.db.models.functions import RowNumber
 
 from tasks_app import models, telemetry
 from tasks_app.domain.operations import attention, checks, statistics
@@ -183,9 +184,9 @@ def _observe(before: Observation) -> Observation:
     started = time.monotonic()
     with reading() as tx:
         now_us = tx.now_us
-        queues = attention.loads_of(Queue.objects.order_by("-unfinished", "queue_id")[:QUEUES_MAX])
-        tiers, uncounted = _tiers(tx, queues)
-        queues = _with_others_summed(_with_scheduled(tx, queues))
+        inspected, named_ids = _chosen_queues()
+        tiers, uncounted = _tiers(tx, inspected)
+        queues = _with_others_summed(_with_scheduled(tx, inspected), named_ids)
         drifts, drift_after = _drifts(tx, before)
     # A tier that the count did not reach may still be starving.
     unreached = [tier for tier in _not_among(before.starving, tiers) if tier.queue_id in uncounted]
@@ -200,12 +201,37 @@ def _observe(before: Observation) -> Observation:
         drifts=drifts,
         drift_after=drift_after,
         application_drifts=_application_drifts(),
-        left_out=max(0, Queue.objects.filter(unfinished__gt=0).count() - QUEUES_MAX),
+        left_out=_count_left_out(inspected),
         cut=sum(uncounted.values()),
         check_at=from_datetime(check["at"]) if check else None,
         check_faults=check.get("faults"),
         seconds=time.monotonic() - started,
     )
+
+
+def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
+    """The queues to inspect, longest first, and the ids of those that get series of their own."""
+    named = attention.loads_of(_in_turns(Queue.objects.all())[: min(QUEUES_NAMED, QUEUES_MAX)])
+    named_ids = {one.queue_id for one in named}
+    others = Queue.objects.exclude(queue_id__in=named_ids)
+    chosen = {one.queue_id: one for one in named}
+    for queues in (others.filter(unfinished__gt=0), others.filter(unfinished=0)):
+        chosen |= {one.queue_id: one for one in attention.loads_of(_in_turns(queues)[: QUEUES_MAX - len(chosen)])}
+    return sorted(chosen.values(), key=lambda one: (-one.unfinished, one.queue_id)), named_ids
+
+
+def _in_turns(queues: QuerySet[Queue]) -> QuerySet[Queue]:
+    """The longest queue of every application, then the second longest of each, and so on: however many queues an
+    application has, it cannot displace those of one that has fewer."""
+    longest_first = ("-unfinished", "queue_id")
+    turn = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
+    return queues.order_by(turn, *longest_first)
+
+
+def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
+    if len(inspected) < QUEUES_MAX:
+        return 0
+    return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for one in inspected if one.unfinished))
 
 
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
@@ -231,9 +257,11 @@ def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
     return found[::-1]
 
 
-def _with_others_summed(queues: Sequence[QueueLoad]) -> list[QueueLoad]:
+def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
     """A queue that is itself named `OTHER` goes into the sum too: no series may be there twice."""
-    named = [one for one in queues[:QUEUES_NAMED] if {one.application, one.namespace, one.queue} != {OTHER}]
+    named = [
+        one for one in queues if one.queue_id in named_ids and {one.application, one.namespace, one.queue} != {OTHER}
+    ]
     if rest := [one for one in queues if one not in named]:
         unfinished, running = sum(one.unfinished for one in rest), sum(one.running for one in rest)
         paused = any(one.paused for one in rest)

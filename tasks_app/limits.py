@@ -46,8 +46,11 @@ SIGNAL_PREFIX = "signal:"  # of the names of steps that are messages to the task
 SIGNAL_NAME_LENGTH_MAX = NAME_LENGTH_MAX - len(SIGNAL_PREFIX)
 SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
 WAIT_SIGNALS_MAX = 16  # that one wait may name
-STEPS_MAX = 1_000  # of a task
-STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together
+STEPS_MAX = 1_000  # of a task, not counting signals
+STEP_RESULTS_BYTES_MAX = 512 * KIB  # of all steps of a task together, not counting signals
+# Beyond these a task accepts only the signals that it is waiting for.
+SIGNALS_MAX = 1_000
+SIGNALS_BYTES_MAX = 320 * KIB  # of all signals of a task together, as they are sent to a worker
 
 # -- Batches
 BATCH_ITEMS_MIN, BATCH_ITEMS_MAX = 1, 32
@@ -64,6 +67,7 @@ CREDENTIAL_NAME_LENGTH_MAX = 64
 RETRY_AFTER_MS = 1_000
 
 # -- Queues
+NAMESPACE_QUEUES_MAX = 10_000
 QUEUE_WEIGHT_MIN, QUEUE_WEIGHT_MAX = 1, 100
 QUOTA_MAX = 2**53 - 1
 START_RATE_STARTS_MAX = 1_000_000
@@ -74,6 +78,9 @@ RESOURCE_LIMIT_MAX = 10_000
 CRON_LENGTH_MAX = 100
 NAMESPACE_PLANS_DEFAULT = 1000  # that are not paused
 NAMESPACE_PLANS_MAX = 1_000_000
+PAUSED_PLANS_MAX = 10_000  # of a namespace, unless its `max_plans` allows more:
+PAUSED_PLANS_PER_PLAN = 10  # so many for each plan that it may have running
+PLAN_VERSIONS_MAX = 10_000  # of a plan
 PLAN_INTERVAL_MS_MIN = 1_000
 PLAN_INTERVAL_MS_MAX = 366 * MS_PER_DAY
 MISFIRE_AFTER_MS = 5_000  # a fire time that is noticed later than this is a misfire
@@ -111,4 +118,5 @@ IDEMPOTENCY_DAYS = 90
 # The level of a bucket is counted in (start x microsecond); the largest bucket must fit a signed 64-bit column.
 assert START_RATE_STARTS_MAX * START_RATE_PER_MS_MAX * 1000 < 2**63
 assert PAYLOAD_BYTES_MAX < BODY_BYTES_MAX < BATCH_BODY_BYTES_MAX < FRAME_BYTES_MAX
+assert STEP_RESULTS_BYTES_MAX + SIGNALS_BYTES_MAX + SIGNAL_PAYLOAD_BYTES_MAX < FRAME_BYTES_MAX
 assert RETRY_MAX_BACKOFF_MS_DEFAULT <= RETRY_BACKOFF_MS_MAX

@@ -70,6 +70,7 @@ class PlanVersions(Endpoint):
         description="A version never changes, and fires once it is activated.",
         body="PlanVersionRequest",
         answers={201: Returns(shown(version=ref("PlanVersion")), "Made.")},
+        refusals=[409],
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         definition = read_definition(self.fields().required_node("definition"))

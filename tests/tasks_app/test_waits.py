@@ -114,10 +114,10 @@ def test_a_signal_is_taken_in_every_unfinished_state(tenant: Tenant, state: Task
     assert (f.state(task), f.events_of(task)[-1]) == (state, "SIGNALED")
 
 
-def test_a_task_whose_steps_are_at_their_limit_takes_no_signal(tenant: Tenant, running: Offer):
+def test_a_task_whose_steps_are_at_their_limit_still_takes_a_signal(tenant: Tenant, running: Offer):
     steps.record([StepItem(f.held(running), f"step {number}", StepEvent.DONE) for number in range(STEPS_MAX)])
-    with f.refused(FailedPrecondition):
-        f.signal(tenant, running, "approved")
+    f.signal(tenant, running, "approved")
+    assert f.wait(running, "approved").state is TaskState.READY
 
 
 def test_a_task_that_has_ended_takes_no_signal(tenant: Tenant, running: Offer):

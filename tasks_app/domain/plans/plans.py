@@ -19,7 +19,7 @@ from tasks_app.domain.plans.definitions import PlanDefinition, check_definition,
 from tasks_app.domain.plans.schedule import BadSchedule, Overlap, next_fire_times
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import FailedPrecondition, PermissionDenied, first_or_not_found
+from tasks_app.errors import FailedPrecondition, PermissionDenied, first_or_not_found, limit_reached
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
@@ -69,10 +69,12 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         require_name("name", name)
         check_definition(definition, caller.policy)
         _require_queue(caller, definition)
+        max_plans = _lock_max_plans(caller.namespace_id)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
             message = "a plan of this name exists already"
             raise errors.AlreadyExists.about("name", "is taken", message, plan_id=taken.plan_id)
-        _require_room(caller.namespace_id)
+        _require_room(caller.namespace_id, max_plans)
+        _require_few_paused(caller.namespace_id, max_plans)
         plan = Plan.objects.create(
             plan_id=ids.new_id(tx.now_us),
             namespace_id=caller.namespace_id,
@@ -98,6 +100,9 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
         check_definition(definition, caller.policy)
         plan, _ = _find(caller, plan_id, lock=True)
         _require_queue(caller, definition)
+        if plan.versions >= (most := limits.PLAN_VERSIONS_MAX):
+            message = f"the plan has {plan.versions} versions and the limit is {most}; pause it and create a new plan"
+            raise limit_reached("versions", message, maximum=most, current=plan.versions)
         version = plan.versions + 1
         _write(tx, actor, "plan.version", plan, {"versions": version}, data={"version": version})
         return plan.version_set.create(version=version, definition=definition.raw, created_at=plan.updated_at)
@@ -151,7 +156,7 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
         if plan.paused != paused:
             changes = {"paused": paused, "note": note, "next_fire_at": None}
             if not paused:
-                _require_room(plan.namespace_id)
+                _require_room(plan.namespace_id, _lock_max_plans(plan.namespace_id))
                 # Intervals keep their even steps; what passed meanwhile is neither fired nor missed.
                 anchor = from_datetime(plan.activated_at)
                 changes["next_fire_at"] = _next_fire_at(_readable(definition), tx.now_us, anchor)
@@ -171,16 +176,33 @@ def _require_queue(principal: Principal, definition: PlanDefinition) -> None:
     principal.require_queue(queue_id)
 
 
-def _require_room(namespace_id: str) -> None:
-    """Raises FailedPrecondition. The row of the namespace is locked, so that two plans cannot take the last place."""
-    most = Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
+def _lock_max_plans(namespace_id: str) -> int | None:
+    """Locks the row of the namespace, so that two plans cannot take the last place, and returns its limit."""
+    return Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
+
+
+def _require_room(namespace_id: str, max_plans: int | None) -> None:
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False).count()
-    if most is not None and count >= most:
-        raise FailedPrecondition(
-            f"the namespace has {count} plans that are not paused, and may have {most}; pause one, or have the operator"
-            " raise max_plans",
-            details=[{"field": "max_plans", "reason": "is reached", "maximum": most, "current": count}],
+    if max_plans is not None and count >= max_plans:
+        message = (
+            f"the namespace has {count} plans that are not paused, and may have {max_plans}; pause one, or have the"
+            " operator raise max_plans"
         )
+        raise limit_reached("max_plans", message, maximum=max_plans, current=count)
+
+
+def _require_few_paused(namespace_id: str, max_plans: int | None) -> None:
+    """Paused plans are limited when a plan is created, because pausing one must always be possible."""
+    if max_plans is None:
+        return
+    most = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
+    count = Plan.objects.filter(namespace_id=namespace_id, paused=True).count()
+    if count >= most:
+        message = (
+            f"the namespace has {count} paused plans and the limit is {most}; reuse one by adding a version, or have"
+            " the operator raise max_plans"
+        )
+        raise limit_reached("paused_plans", message, maximum=most, current=count)
 
 
 def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:

@@ -9,8 +9,8 @@ from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
-from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached
+from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
 from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.states import ENDS, Action, EventType, StepState
 from tasks_app.strict_json import canonical, parse_document
@@ -23,7 +23,7 @@ def signal(
     """Records the signal, unless the same key did so before. `payload` is JSON text.
 
     Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was signaled under another key),
-    FailedPrecondition (the task has ended, or its steps are at their limit).
+    FailedPrecondition (the task has ended, or has no room for the signal).
     """
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()
@@ -67,12 +67,28 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     book = steps.open_books(ledger.tx, [row], [step])[row.task_id]
     if step in book.steps:
         raise AlreadyExists.about("name", "was signaled before", "the task was given this signal before")
+    wait = waits.current(row)
+    is_awaited = wait is not None and name in json.loads(wait.signals)
+    if not is_awaited:
+        _require_room_for_early_signal(book, steps.entry_bytes(step, len(payload.encode())))
     try:
         book.put(step, StepState.SIGNAL, payload)
     except steps.StepRefused as refused:
         raise FailedPrecondition.about("name", refused.message, refused.message) from None
     changes = steps.write(ledger, [book])[row.task_id]
     ledger.note(row, event=EventType.SIGNALED, data={"signal": name}, changes=changes)
-    wait = waits.current(row)
-    if wait is not None and name in json.loads(wait.signals):
+    if is_awaited:
         waits.wake(ledger, row)
+
+
+def _require_room_for_early_signal(book: steps.Book, added_bytes: int) -> None:
+    """Steps and signals reach a worker in one frame. This limit keeps room in it for steps and awaited signals."""
+    advice = "send this signal again when the task waits for it"
+    count = book.counts[StepState.SIGNAL]
+    if count >= SIGNALS_MAX:
+        message = f"the task has {count} signals and the limit is {SIGNALS_MAX}; {advice}"
+        raise limit_reached("signals", message, maximum=SIGNALS_MAX, current=count)
+    taken = steps.bytes_of_signals(book.tx, book.row.task_id) if count else 0
+    if taken + added_bytes > SIGNALS_BYTES_MAX:
+        message = f"the task's signals would exceed the limit of {SIGNALS_BYTES_MAX} bytes; {advice}"
+        raise limit_reached("signal_bytes", message, maximum=SIGNALS_BYTES_MAX, current=taken)

@@ -20,14 +20,17 @@ from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
-from tasks_app.limits import FRAME_BYTES_MAX, KIB, STEP_RESULTS_BYTES_MAX, STEPS_MAX
+from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from tasks_app.models import Step, Task
 from tasks_app.states import EventType, Steps, StepState
 from tasks_app.transactions import Tx, idempotent_unit, insert_statement
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # in one answer to `start`; the steps of a single task always fit
-ENTRY_BYTES_SQL = "size + LENGTH(HEX(name)) / 2 + 64"  # of a step in a message, not counting escapes in its name
+_ENTRY_BYTES = 64  # of a step in a message, besides its name and result
+_ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
+_ESCAPES_SQL = "LENGTH(name) - LENGTH(REPLACE(REPLACE(name, CHAR(34), ''), CHAR(92), ''))"  # quotes and backslashes
+ENTRY_BYTES_SQL = f"size + LENGTH(HEX(name)) / 2 + {_ESCAPES_SQL} + {_ENTRY_BYTES}"  # of a step in a message
 _FINISHED = (StepState.DONE, StepState.SIGNAL)
 
 
@@ -105,7 +108,7 @@ class Book:
     row: TaskRow
     steps: dict[str, _Step] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)  # by state
-    size: int = 0
+    sizes: Counter[str] = field(default_factory=Counter)  # bytes of results, by state
     last_number: int = 0
     changed: set[str] = field(default_factory=set)
 
@@ -130,15 +133,19 @@ class Book:
         """Adds or changes a step. Raises StepRefused at a limit."""
         step, now_us = self.steps.get(name), self.tx.now_us
         size = 0 if result is None or result == "null" else len(result.encode())
+        is_new = step is None or step.state == StepState.UNDONE
+        if state in (StepState.OPEN, StepState.DONE):
+            self._require_budget(size, is_new=is_new)
         if state is not StepState.UNDONE:
-            self._require_room(size, is_new=step is None or step.state == StepState.UNDONE)
+            self._require_room_in_frame(entry_bytes(name, size) if is_new else size)
         if step is None:
             self.last_number += 1
             step = self.steps[name] = _Step(self.row.task_id, name, ids.new_id(now_us), self.last_number, state.value)
         else:
             self.counts[step.state] -= 1
+            self.sizes[step.state] -= step.size
         self.counts[state] += 1
-        self.size += size - step.size
+        self.sizes[state] += size
         if state is StepState.OPEN:
             step.begun_at = now_us
         step.state, step.size, step.result, step.attempt = state.value, size, result, self.row.attempts
@@ -146,18 +153,36 @@ class Book:
         self.changed.add(name)
         return step
 
-    def _require_room(self, size: int, *, is_new: bool) -> None:
-        if is_new and self.counts.total() - self.counts[StepState.UNDONE] >= STEPS_MAX:
+    def _require_budget(self, size: int, *, is_new: bool) -> None:
+        """Signals do not count: others send them, and `signals.py` limits them."""
+        if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
             raise StepRefused(LIMIT, f"a task has at most {STEPS_MAX} steps")
-        if self.size + size > STEP_RESULTS_BYTES_MAX:
+        if self.sizes[StepState.DONE] + size > STEP_RESULTS_BYTES_MAX:
             message = f"the results of a task's steps have at most {STEP_RESULTS_BYTES_MAX} bytes together"
             raise StepRefused(LIMIT, message)
-        # Only very many long names can fill a frame, so the names are read only when that is possible.
-        if is_new and self.size + size + 600 * self.counts.total() >= STEPS_BYTES_MAX:
-            sql = f"SELECT SUM({ENTRY_BYTES_SQL}) FROM orbit_step WHERE task_id = %s"
+
+    def _require_room_in_frame(self, added_bytes: int) -> None:
+        # The names are read only if the longest possible ones would fill the frame.
+        if added_bytes and self.sizes.total() + _ENTRY_BYTES_MAX * self.counts.total() + added_bytes > STEPS_BYTES_MAX:
+            sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s"
             ((taken,),) = self.tx.rows(sql, [self.row.task_id])
-            if int(taken) + size + 600 >= STEPS_BYTES_MAX:
-                raise StepRefused(LIMIT, "names and results of the steps would not fit into one message")
+            if int(taken) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
+                message = f"a task's steps and signals have at most {STEPS_BYTES_MAX} bytes together, names included"
+                raise StepRefused(LIMIT, message)
+
+    def _unwritten_bytes(self) -> int:
+        return sum(entry_bytes(name, self.steps[name].size) for name in self.changed)
+
+
+def entry_bytes(name: str, size: int) -> int:
+    """What `ENTRY_BYTES_SQL` gives for a step whose result has `size` bytes."""
+    return size + len(name.encode()) + name.count('"') + name.count("\\") + _ENTRY_BYTES
+
+
+def bytes_of_signals(tx: Tx, task_id: str) -> int:
+    """How much of a message to a worker the signals of a task take."""
+    sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
+    return int(tx.rows(sql, [task_id])[0][0])
 
 
 def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Book]:
@@ -173,7 +198,7 @@ def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[st
     for task_id, state, count, size, number in totals:
         book = books[task_id]
         book.counts[state] = int(count)
-        book.size += int(size)
+        book.sizes[state] = int(size)
         book.last_number = max(book.last_number, int(number))
     for step in (_Step(*values) for values in named):
         books[step.task_id].steps[step.name] = step

@@ -12,7 +12,14 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits.quotas import columns_of
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.domain.tenants.credentials import Principal, authorize
-from tasks_app.errors import AlreadyExists, PermissionDenied, RevisionConflict, first_or_not_found, require_length
+from tasks_app.errors import (
+    AlreadyExists,
+    PermissionDenied,
+    RevisionConflict,
+    first_or_not_found,
+    limit_reached,
+    require_length,
+)
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import to_datetime
 from tasks_app.json_fields import Faults
@@ -41,19 +48,27 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
     """A new queue of the credential's namespace.
 
     Raises InvalidArgument, AlreadyExists (with the `queue_id` that has the name), PermissionDenied for a credential
-    that is confined to a list of queues: it could not see the new one.
+    that is confined to a list of queues: it could not see the new one. FailedPrecondition at the limit of queues.
     """
 
     def run(tx: Tx) -> Queue:
         if authorize(tx, principal, Action.QUEUES_MANAGE).queue_scope is not None:
             raise PermissionDenied("a credential for a list of queues cannot make another queue")
-        return create_in(tx, principal.namespace_id, settings, actor=actor)
+        # The lock keeps concurrent calls from passing the limit together.
+        namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
+        count, most = Queue.objects.filter(namespace=namespace).count(), limits.NAMESPACE_QUEUES_MAX
+        # A name that is taken is reported before the limit: clients find their queues that way.
+        queue = create_in(tx, principal.namespace_id, settings, actor=actor)
+        if count >= most:
+            message = f"the namespace has {count} queues and the limit is {most}; use an existing queue"
+            raise limit_reached("queues", message, maximum=most, current=count)
+        return queue
 
     return unit_with_insert(run, unique="queue_name_unique")
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """The same inside a unit, for callers that need no credential."""
+    """The same inside a unit, for management commands: they need no credential, and the limit does not apply."""
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
     faults = _faults_of(values, Policy(namespace.policy))

@@ -72,7 +72,9 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         max_plans = _lock_max_plans(caller.namespace_id)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
             message = "a plan of this name exists already"
-            raise errors.AlreadyExists.about("name", "is taken", message, plan_id=taken.plan_id)
+            is_visible = _in_scope(caller, _definition(taken.plan_id, taken.active_version))
+            existing = {"plan_id": taken.plan_id} if is_visible else {}
+            raise errors.AlreadyExists.about("name", "is taken", message, **existing)
         _require_room(caller.namespace_id, max_plans)
         _require_few_paused(caller.namespace_id, max_plans)
         plan = Plan.objects.create(

@@ -80,7 +80,7 @@ def replay(
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
         traceparent=traceparent,
-        before_rows=lambda tx, task: _mark_replayed(tx, source_id, task, actor or principal.actor),
+        before_rows=lambda tx, task: _mark_replayed(tx, principal, source_id, task, actor or principal.actor),
         after_rows=lambda tx, task: _inherit(tx, source_id, task.task_id, mark),
         handler_ref=handler_ref,
     )
@@ -115,8 +115,9 @@ def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
     return lock(tx, [task_id, *Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)])
 
 
-def _mark_replayed(tx: Tx, source_id: str, task: TaskView, actor: Actor) -> None:
-    row = _lock_with_parent(tx, source_id).get(source_id)
+def _mark_replayed(tx: Tx, principal: Principal, source_id: str, task: TaskView, actor: Actor) -> None:
+    family = _lock_with_parent(tx, source_id)
+    row = family.get(source_id)
     if row is None:
         raise errors.NotFound("no such task")
     if row.replayed_as is not None:
@@ -125,6 +126,10 @@ def _mark_replayed(tx: Tx, source_id: str, task: TaskView, actor: Actor) -> None
     if row.state not in REPLAYABLE:
         message = f"a task that is {row.state.value} cannot be replayed"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
+    # The replay becomes a child of an unfinished parent, which then waits for it.
+    if any(one.state not in ENDS and not principal.in_scope(one.queue_id) for one in family.values()):
+        message = "the task has an unfinished parent in a queue outside the credential's scope"
+        raise errors.PermissionDenied.about("task_id", "has a parent outside the credential's scope", message)
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)

@@ -42,13 +42,14 @@ START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Ans
 
 @dataclass(slots=True)
 class Held:
-    """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds task and namespace."""
+    """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds the rest."""
 
     task_id: str
     attempt_id: str
     fencing_token: int
     namespace_id: str
     unsent: bool = False  # its claim started it, and the offer never left the node
+    queue_scope: frozenset[str] | None = None  # of the connection's credential; None: every queue
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,20 @@ from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.api.openapi import Parameter, add_components
-from tasks_app.json_schema import BOOLEAN, INTEGER, STRING, Schema, closed, integer, listed, one_of, ref, shown, text
+from tasks_app.json_schema import (
+    BOOLEAN,
+    INTEGER,
+    STRING,
+    Schema,
+    closed,
+    described,
+    integer,
+    listed,
+    one_of,
+    ref,
+    shown,
+    text,
+)
 from tasks_app.limits import REASON_LENGTH_MAX
 
 _GID: Final[Schema] = integer(limits.GID_MIN, limits.GID_MAX, description="Positive, 63 bits; unique in the namespace.")
@@ -32,7 +45,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     "Operation": shown(
         [
             *("name", "requester", "operation_id", "delete_operation_id", "status", "status_text", "progress"),
-            *("storage_node", "submitted_at", "evidence"),
+            *("storage_node", "submitted_at", "evidence", "contents_hidden"),
         ],
         gid=_GID,
         name=STRING,
@@ -50,6 +63,9 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         updated_at=ref("Instant"),
         submitted_at=ref("Instant"),
         evidence=listed(_EVIDENCE),
+        contents_hidden=described(
+            BOOLEAN, "Without `operations:read`: `name`, `requester` and `evidence` are left out."
+        ),
     ),
     "Favorite": shown(gid=_GID, requester=STRING, created_at=ref("Instant")),
     "OperationReconcileRequest": closed(
@@ -60,12 +76,13 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         reason=text(1, REASON_LENGTH_MAX),
     ),
     "Lookup": shown(
-        ["operation_id", "request", "status", "answer"],
+        ["operation_id", "request", "status", "answer", "contents_hidden"],
         found=BOOLEAN,
         operation_id={**ref("Id"), "description": "Which generation it knows, if it said so."},
         request=STRING,
         status=INTEGER,
         answer=STRING,
+        contents_hidden=described(BOOLEAN, "Without `operations:read`: `request`, `status` and `answer` are left out."),
     ),
 }
 add_components(COMPONENTS)

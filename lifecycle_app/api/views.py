@@ -1,6 +1,7 @@
 """Views of `/v1/operations`: create, list, read, delete and reconcile operations."""
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final
 
@@ -32,7 +33,20 @@ _OPERATION: Final = shown(operation=ref("Operation"))
 _GID: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 
 
-class Operations(Endpoint):
+class _OperationChange(Endpoint):
+    """An endpoint with a method that responds with an operation but needs only `operations:write`."""
+
+    def shown(self, intent: OperationIntent) -> dict[str, Any]:
+        return self.readable(_document(intent), contents=("name", "requester", "evidence"))
+
+    def readable(self, document: dict[str, Any], *, contents: Collection[str]) -> dict[str, Any]:
+        """The document, without the members `contents` unless the credential has `operations:read`."""
+        if self.principal.may(Action.OPERATIONS_READ):
+            return document
+        return {name: value for name, value in document.items() if name not in contents} | {"contents_hidden": True}
+
+
+class Operations(_OperationChange):
     @operation(
         "create_operation",
         action=Action.OPERATIONS_WRITE,
@@ -65,7 +79,7 @@ class Operations(Endpoint):
                 raise
             intent = generation.as_unknown()  # the caller must get UNKNOWN, not "try again"
         headers = {"Location": f"/v1/operations/{gid}"}
-        return self.answer({"operation": _document(intent)}, status=201 if is_submitted else 202, headers=headers)
+        return self.answer({"operation": self.shown(intent)}, status=201 if is_submitted else 202, headers=headers)
 
     @operation(
         "list_operations",
@@ -87,7 +101,7 @@ class Operations(Endpoint):
         )
 
 
-class Operation(Endpoint):
+class Operation(_OperationChange):
     @operation(
         "get_operation",
         action=Action.OPERATIONS_READ,
@@ -113,10 +127,10 @@ class Operation(Endpoint):
     def delete(self, request: Request, gid: str) -> HttpResponse:
         namespace_id, number = self.principal.namespace_id, _gid_of(gid)
         deletion.request_delete(namespace_id, number, actor=self.actor)
-        return self.answer({"operation": _document(operations.get(namespace_id, number))}, status=202)
+        return self.answer({"operation": self.shown(operations.get(namespace_id, number))}, status=202)
 
 
-class OperationReconcile(Endpoint):
+class OperationReconcile(_OperationChange):
     @operation(
         "reconcile_operation",
         action=Action.OPERATIONS_WRITE,
@@ -141,10 +155,11 @@ class OperationReconcile(Endpoint):
         looked_up = reconciliation.reconcile(verdict, upstream=configured_upstream(), actor=self.actor)
         data: dict[str, Any] = {"operation": None}  # if it was released, as if it had never been asked for
         with suppress(NotFound):
-            data["operation"] = _document(operations.get(namespace_id, number))
+            data["operation"] = self.shown(operations.get(namespace_id, number))
         if looked_up is not None:
             named = {} if looked_up.operation_id is None else {"operation_id": looked_up.operation_id}
-            data["lookup"] = {"found": looked_up.found, **named, **looked_up.evidence}
+            lookup = {"found": looked_up.found, **named, **looked_up.evidence}
+            data["lookup"] = self.readable(lookup, contents=looked_up.evidence.keys())
         return self.answer(data)
 
 

@@ -111,11 +111,16 @@ _SHOWN_TASK: Final[Mapping[str, Schema]] = {
     "yields": _POSITIVE,
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
+    "contents_hidden": described(
+        BOOLEAN, "Without `tasks:read`: `payload` is null, `result` and `error` are left out."
+    ),
 }
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key finished_at result error cancel_requested"
-    " replayed_from replayed_as plan_id parent_task_id yields waiting"
+    " replayed_from replayed_as plan_id parent_task_id yields waiting contents_hidden"
 ).split()
+_NOT_IN_SUMMARY: Final = ("payload", "waiting", "contents_hidden")
+_PAYLOAD_HIDDEN: Final = described(BOOLEAN, "Without `plans:read`: `definition.task.payload` is null.")
 
 _WAITING: Final[Mapping[str, Schema]] = {
     "reason": one_of(reason.value for reason in Reason),
@@ -135,7 +140,9 @@ _LOG: Final = shown(
 )
 _CRON: Final = closed(
     ["cron", "timezone"],
-    cron=text(9, limits.CRON_LENGTH_MAX, description="Five fields, read in the time zone."),
+    cron=text(
+        6, limits.CRON_LENGTH_MAX, description="Five fields or a shortcut such as @daily, read in the time zone."
+    ),
     timezone=text(1, 64, description="A name such as Europe/Berlin or UTC."),
 )
 _INTERVAL_MS: Final = integer(
@@ -166,7 +173,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "Waiting": shown(**_WAITING),
     "TaskSummary": shown(
         _OPTIONAL_OF_TASK,
-        **{name: schema for name, schema in _SHOWN_TASK.items() if name not in ("payload", "waiting")},
+        **{name: schema for name, schema in _SHOWN_TASK.items() if name not in _NOT_IN_SUMMARY},
     ),
     "BatchRequest": closed(
         ["items"],
@@ -280,7 +287,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "PlanActivation": closed(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
     "PlanNote": closed(note=_REASON),
     "Plan": shown(
-        ["blocked"],
+        ["blocked", "contents_hidden"],
         plan_id=ref("Id"),
         name=ref("Name"),
         active_version=_POSITIVE,
@@ -308,8 +315,15 @@ COMPONENTS: Final[dict[str, Schema]] = {
             "description": "Why it fires nothing although it is not paused. An unfinished task (`overlap` is SKIP) is"
             " looked for where one plan is asked for, not in lists.",
         },
+        contents_hidden=_PAYLOAD_HIDDEN,
     ),
-    "PlanVersion": shown(version=_POSITIVE, definition=ref("PlanDefinition"), created_at=ref("Instant")),
+    "PlanVersion": shown(
+        ["contents_hidden"],
+        version=_POSITIVE,
+        definition=ref("PlanDefinition"),
+        created_at=ref("Instant"),
+        contents_hidden=_PAYLOAD_HIDDEN,
+    ),
     "Firing": shown(
         ["task_id", "error"],
         fire_time=ref("Instant"),

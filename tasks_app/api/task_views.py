@@ -2,7 +2,7 @@
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from django.conf import settings
@@ -10,9 +10,9 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
-from tasks_app.api import waits
+from tasks_app.api import visibility, waits
 from tasks_app.api.context import CLIENT_GONE, header_values
-from tasks_app.api.documents import batch_document, receipt_document, step_document, task_document, task_summary
+from tasks_app.api.documents import batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
@@ -47,7 +47,7 @@ class TaskEndpoint(Endpoint):
         """Without `task` it is read: a repeat shows the task as it is now, if it is still kept."""
         task = task or reads.find(self.principal, receipt.task_id)
         data = {
-            "task": None if task is None else task_document(task, self.principal.policy),
+            "task": None if task is None else visibility.task(self.principal, task),
             "receipt": receipt_document(receipt),
         }
         if receipt.deduplicated:
@@ -71,7 +71,7 @@ class TaskEndpoint(Endpoint):
         task = reads.find(self.principal, task_id)
         if task is None:
             raise NotFound("the task was changed, and pruned before it could be shown")
-        return self.answer({"task": task_document(task, self.principal.policy), **more})
+        return self.answer({"task": visibility.task(self.principal, task), **more})
 
 
 class Tasks(TaskEndpoint):
@@ -122,11 +122,12 @@ class Tasks(TaskEndpoint):
             [state.value for state in narrowed.states], narrowed.handler, narrowed.priority, narrowed.resource_key,
             narrowed.created_from, narrowed.created_to, narrowed.dead,
         ]  # fmt: skip
-        return self.answer_page(
-            binding,
-            lambda limit, before: reads.page(self.principal, narrowed, limit=limit, before=before),
-            lambda task: task_summary(task, self.principal.policy),
-        )
+
+        def read(limit: int, before: str | None) -> tuple[Sequence[TaskView], str | None]:
+            found, last = reads.page(self.principal, narrowed, limit=limit, before=before)
+            return visibility.tasks(self.principal, found), last
+
+        return self.answer_page(binding, read, lambda task: task_summary(task, self.principal.policy))
 
 
 class TaskBatch(TaskEndpoint):
@@ -172,7 +173,7 @@ class Task(Endpoint):
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
         reason = waiting.why(task_id) if task.state in WAITING else None
-        response = self.answer_with_etag({"task": task_document(task, self.principal.policy, waiting=reason)})
+        response = self.answer_with_etag({"task": visibility.task(self.principal, task, why=reason)})
         if seen is None:
             seen = waits.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:

@@ -78,7 +78,9 @@ def outlet() -> Outlet:
 @pytest.fixture
 async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     """A connection whose handshake is done."""
-    principal = SimpleNamespace(policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c")
+    principal = SimpleNamespace(
+        policy=Policy.AGED, namespace_id="n", application_id="a", credential_id="c", queue_scope=None
+    )
     dispatcher = SimpleNamespace(
         register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
     )

@@ -138,7 +138,7 @@ class AttemptMessages:
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
         for item in valid:
-            item.held.namespace_id = self.principal.namespace_id
+            item.held.namespace_id, item.held.queue_scope = self.principal.namespace_id, self.principal.queue_scope
             if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.held.task_id = attempt.task_id
         results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())

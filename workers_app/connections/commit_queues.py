@@ -112,12 +112,12 @@ def _located(verb: Callable[[Sequence[T]], list[Result]]) -> Unit[T, Result]:
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Looks up the tasks of attempts that their connection does not hold. One that is not found is answered LOST."""
-    unknown: dict[str, list[Held]] = defaultdict(list)
+    unknown: dict[tuple[str, frozenset[str] | None], list[Held]] = defaultdict(list)
     for item in items:
         if item.held.task_id == UNKNOWN_TASK:
-            unknown[item.held.namespace_id].append(item.held)
-    for namespace_id, missing in unknown.items():
-        tasks = attempts.locate(namespace_id, [held.attempt_id for held in missing])
+            unknown[item.held.namespace_id, item.held.queue_scope].append(item.held)
+    for (namespace_id, queue_scope), missing in unknown.items():
+        tasks = attempts.locate(namespace_id, [held.attempt_id for held in missing], queue_scope)
         for held in missing:
             held.task_id = tasks.get(held.attempt_id, UNKNOWN_TASK)
     return items

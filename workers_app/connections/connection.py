@@ -381,7 +381,8 @@ class WorkerConnection:
                 if attempt.is_running:
                     telemetry.attempt_started(self._attempts.starter.session_id, attempt.attempt_id, attempt.task_id)
                 capability = self._capabilities[offer.task.handler_ref]
-                await self._outlet.send(server_messages.offer(offer, capability, self.principal.policy))
+                frame = server_messages.offer(offer, capability, self.principal.policy, self.principal.queue_scope)
+                await self._outlet.send(frame)
         finally:
             self._is_delivering = False
             self._slots.taken()

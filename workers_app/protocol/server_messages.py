@@ -86,8 +86,10 @@ def welcome(
     return _text(members | _present(log_bytes_max=log_bytes_max))
 
 
-def offer(claimed: Offer, capability: Capability, policy: Policy) -> str:
+def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: frozenset[str] | None = None) -> str:
+    """The parent is named only if its queue is in `queue_scope`, that of the worker's credential (None: all)."""
     task = claimed.task
+    may_see_parent = queue_scope is None or claimed.parent_queue_id in queue_scope
     is_running = task.state is TaskState.RUNNING  # the claim has started it already
     lease_until = _when(task.lease_until)
     head = _present(
@@ -109,7 +111,7 @@ def offer(claimed: Offer, capability: Capability, policy: Policy) -> str:
         deadline_at=None if task.deadline_at is None else _when(task.deadline_at),
         attempt_timeout_ms=task.attempt_timeout_ms,
         resource_key=claimed.resource_key,
-        parent_task_id=task.parent_task_id,
+        parent_task_id=task.parent_task_id if may_see_parent else None,
         traceparent=claimed.traceparent,
     )
     return _splice(head, "task", _splice(members, "payload", claimed.payload))

@@ -38,9 +38,11 @@ _ERROR_MESSAGES = {
 }
 
 
-def locate(namespace_id: str, attempt_ids: Sequence[str]) -> dict[str, str]:
-    """attempt_id -> task_id of attempts that have started; for a connection that did not start them itself."""
+def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
+    """attempt_id -> task_id of attempts that have started in the scope; for a connection that does not hold them."""
     started = Attempt.objects.filter(attempt_id__in=attempt_ids, task__namespace_id=namespace_id)
+    if queue_scope is not None:
+        started = started.filter(task__queue_id__in=sorted(queue_scope))
     return dict(started.values_list("attempt_id", "task_id"))
 
 

@@ -105,13 +105,19 @@ def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: 
     """Cancels a task and its unfinished descendants, except UNKNOWN ones. Returns the number of descendants.
 
     Raises as `cancel` does; PermissionDenied, before any change, if a descendant's queue is out of scope. The task
-    itself is canceled first, so that it gets no further children.
+    itself is canceled first, so that it gets no further children. A descendant that is submitted to a queue out of
+    scope after the check is left alone.
     """
     for _, queue_id in _unfinished_descendants(principal, task_id):
         principal.require_queue(queue_id)
     cancel(principal, task_id, revision=revision, reason=reason, actor=actor)
     canceled: set[str] = set()
-    while left := [child for child, _ in _unfinished_descendants(principal, task_id) if child not in canceled]:
+
+    def remaining() -> list[str]:
+        descendants = _unfinished_descendants(principal, task_id)
+        return [child for child, queue_id in descendants if child not in canceled and principal.in_scope(queue_id)]
+
+    while left := remaining():
         for first in range(0, len(left), CANCEL_BATCH):
             batch = left[first : first + CANCEL_BATCH]
             unit(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))

@@ -101,6 +101,7 @@ class Offer:
     payload_version: str
     resource_key: str | None
     traceparent: str | None
+    parent_queue_id: str | None = None  # None without a parent, or if that was pruned
 
 
 @dataclass(frozen=True, slots=True)
@@ -423,7 +424,8 @@ def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[
     sql = (
         f"SELECT {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
-        f" traceparent FROM orbit_task WHERE task_id IN ({dialect.placeholders(chosen)})"
+        " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
+        f" FROM orbit_task WHERE task_id IN ({dialect.placeholders(chosen)})"
         f" AND state = 'READY' AND lane IN (0, 1) ORDER BY task_id"
         f"{dialect.for_update(tx.connection, skip_locked=True)}"
     )
@@ -431,7 +433,7 @@ def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[
     # The clock again: since the gates were read, another attempt may have ended, or a deadline have passed.
     rows, now, *found = tx.queries((sql, sorted(place)), tx.now_query(), *credential)
     tx.saw_now(now[0][0], again=True)
-    offers = [Offer(from_columns(row[:-4]), *row[-4:]) for row in rows]
+    offers = [Offer(from_columns(row[:-5]), *row[-5:]) for row in rows]
     return sorted(offers, key=lambda offer: place[offer.task.task_id]), consumer_of(tx, found[0]) if found else None
 
 

@@ -54,6 +54,8 @@ class TaskView:
     error: str | None = None
 
 
+_ID_TIME_DIGITS: Final = 16  # the time and a counter; the rest of an id is random
+
 # In the order of the view.
 _COLUMNS: Final = (
     "t.task_id, t.queue_id, h.handler, h.handler_version, t.payload_version, {payload}, t.priority, t.state,"
@@ -125,7 +127,7 @@ def page(
         if wanted.parent_task_id is not None:
             found, last = _children(tx, wanted, plan, limit=limit, before=before)
         else:
-            found, last = _search(tx, plan, before=before, count=limit + 1)
+            found, last = _search(tx, plan, before=before, count=limit + 1, is_scoped=principal.queue_scope is not None)
             if len(found) > limit:
                 found, last = found[:limit], found[limit - 1]
         if not found:
@@ -167,7 +169,7 @@ def _children(
     return found, found[-1] if len(rows) > len(found) else None
 
 
-def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int) -> tuple[list[str], str | None]:
+def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int, is_scoped: bool) -> tuple[list[str], str | None]:
     """Up to `count` ids, newest first, and the id at which the search stopped if it took too long.
 
     If the second index finds few rows, all of them are read. Otherwise the first is walked stretch by stretch, so that
@@ -184,6 +186,9 @@ def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int) -> tuple[lis
     ends_at = time.monotonic() + LIST_SECONDS_MAX
     while True:
         edge = _ids(tx, plan.walk_index, walk, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
+        if edge and is_scoped:
+            # The edge may become a cursor, which the caller can decode, and it may be a task outside the scope.
+            edge = [edge[0][:_ID_TIME_DIGITS].ljust(len(edge[0]), "0")]
         stretch = [*walk, ("t.task_id >= %s", edge)] if edge else walk
         found += _ids(tx, plan.walk_index, stretch + plan.rest, count - len(found))
         if not edge or len(found) == count:

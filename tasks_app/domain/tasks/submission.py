@@ -265,9 +265,12 @@ def _judge(tx: Tx, seen: _Seen, submission: Submission, fault: OrbitError | None
         raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     principal.require_queue(request.queue_id)
     if record is not None:
-        raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", task_id=record[1])
+        _, task_id, queue_id, _ = record
+        holder = {"task_id": task_id} if principal.in_scope(queue_id) else {}
+        raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", **holder)
     if (fault := time_fault(request, tx.now_us)) is not None:
         raise fault
+    _require_parent_in_scope(seen, request)
     task = _new_task(tx, submission, _priority(tx, seen, request))
     if submission.before_rows is not None:
         submission.before_rows(tx, task)
@@ -308,6 +311,14 @@ def _receipt_of(principal: Principal, record: Sequence[Any], wanted: bytes) -> R
         return None
     principal.require_queue(queue_id)
     return Receipt(task_id, queue_id, created_at, deduplicated=True)
+
+
+def _require_parent_in_scope(seen: _Seen, request: SubmitRequest) -> None:
+    """A parent waits for its children, so adding one is a change to the parent. Raises PermissionDenied."""
+    parent, principal = seen.parents.get(request.parent_task_id or ""), seen.principal
+    if parent is not None and parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
+        message = "the parent's queue is outside the credential's scope"
+        raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
 
 
 def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:

@@ -56,8 +56,9 @@ class Principal:
         return self.queue_scope is None or queue_id in self.queue_scope
 
     def require_queue(self, queue_id: str) -> None:
+        """The error does not name the queue: the caller may have named only a task or a plan in it."""
         if not self.in_scope(queue_id):
-            detail = {"field": "queue_id", "reason": "outside the credential's scope", "queue_id": queue_id}
+            detail = {"field": "queue_id", "reason": "outside the credential's scope"}
             raise PermissionDenied("the queue is outside the credential's scope", details=[detail])
 
 

@@ -167,6 +167,7 @@ def test_the_trace_of_the_submit_is_stored_with_the_task(caller: Caller):
     assert factories.row(answer.data["task"]["task_id"]).traceparent == answer.headers["traceparent"]
 
 
-def test_a_caller_that_may_only_submit_sees_the_task_it_made(tenant: Tenant):
+def test_a_caller_that_may_only_submit_sees_the_task_it_made_without_its_payload(tenant: Tenant):
     caller = Caller.of(tenant, actions=[Action.TASKS_SUBMIT])
-    assert caller.submit().expect(201).data["task"]["payload"] == {"n": 1}
+    task = caller.submitted()
+    assert (task["state"], task["payload"], task["contents_hidden"]) == ("READY", None, True)

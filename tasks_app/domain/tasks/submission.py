@@ -26,7 +26,7 @@ from tasks_app.domain.tenants.credentials import Principal, authorize, current_q
 from tasks_app.errors import OrbitError
 from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.limits import PAYLOAD_BYTES_MAX
-from tasks_app.models import Operation
+from tasks_app.models import IdempotencyRecord, Operation
 from tasks_app.states import Action, EventType, Lane, Policy, TaskState
 from tasks_app.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
 from tasks_app.transactions import CommitOutcomeUnknown, Query, Refused, Tx, insert_statement, unit, violated
@@ -141,6 +141,8 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
             outcomes = unit(run, on_unknown=resolve)
         except Refused as refused:
             return list(refused.args[0])
+        except _KeyTaken:
+            continue
         except _ReferencesMissing as missing:
             handlers, keys = missing.args
             if handlers:
@@ -181,6 +183,7 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
             taken[task.queue_id] += 1
             new[submission.key] = (submission, task)
         outcomes.append(accepted)
+    _recheck_refused_keys(tx, seen, checked, outcomes)
     if all(isinstance(outcome, OrbitError) for outcome in outcomes):
         raise Refused(outcomes)
     if new:
@@ -190,6 +193,22 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
                 submission.after_rows(tx, task)
         faults.point("accept.before_commit")
     return outcomes
+
+
+class _KeyTaken(Exception):
+    """Another request committed one of the keys after this transaction had read them. It must run again."""
+
+
+def _recheck_refused_keys(tx: Tx, seen: "_Seen", checked: Sequence[_Checked], outcomes: Sequence[Outcome]) -> None:
+    """Raises _KeyTaken. A locking read of an absent key locks nothing, so a concurrent request with the same key may
+    have committed since, and may be the very reason for the refusal: it took the last place in the queue, say."""
+    if not tx.is_mysql:
+        return  # SQLite has one writer at a time
+    refused = [one for (one, _), outcome in zip(checked, outcomes, strict=False) if isinstance(outcome, OrbitError)]
+    if keys := [one.key for one in refused if one.key not in seen.records]:
+        records = IdempotencyRecord.objects.filter(namespace_id=seen.principal.namespace_id)
+        if records.filter(operation=refused[0].operation, idempotency_key__in=keys).exists():
+            raise _KeyTaken
 
 
 class _Queue(NamedTuple):

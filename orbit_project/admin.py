@@ -1,7 +1,41 @@
-"""Removes admin pages that other packages register and that would show or edit secrets."""
+"""Removes or restricts the admin pages that other packages register."""
+
+from typing import Any
 
 from django.contrib import admin
+from django.contrib.auth.admin import GroupAdmin, UserAdmin
+from django.contrib.auth.models import Group, User
+from django.http import HttpRequest
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
 
-admin.site.unregister([StaticDevice, TOTPDevice])
+from tasks_app.admin.tenants import application_ids
+
+admin.site.unregister([StaticDevice, TOTPDevice])  # these would show and edit secrets
+admin.site.unregister([User, Group])
+
+
+class GlobalAdmin(admin.ModelAdmin):
+    """Closed to users who are tied to applications: they could create or take over an account that is not tied."""
+
+    def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        return application_ids(request) is None and super().has_view_permission(request, obj)
+
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        return application_ids(request) is None and super().has_add_permission(request)
+
+    def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        return application_ids(request) is None and super().has_change_permission(request, obj)
+
+    def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
+        return application_ids(request) is None and super().has_delete_permission(request, obj)
+
+
+@admin.register(User)
+class GlobalUserAdmin(GlobalAdmin, UserAdmin):
+    """Django's pages for users."""
+
+
+@admin.register(Group)
+class GlobalGroupAdmin(GlobalAdmin, GroupAdmin):
+    """Django's pages for groups."""

@@ -9,6 +9,7 @@ from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import SHOWN, NodeStatus
+from tasks_app.admin.json_viewer import HIDDEN
 from tasks_app.admin.verbs import Words
 from tasks_app.instants import parse_rfc3339, to_datetime
 
@@ -38,6 +39,7 @@ _FACTS: dict[str, Words] = {
     "owner": _("Orbit node"),
     "recovered_by": _("Recovered by"),
 }
+_PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
 _VALUES: dict[tuple[str, object], Words] = {
     ("found", True): _("yes"),
     ("found", False): _("no"),
@@ -61,7 +63,9 @@ class Line(NamedTuple):
     facts: list[tuple[Words, Words]]
 
 
-def line(entry: Entry) -> Line:
+def line(entry: Entry, *, may_read_payload: bool) -> Line:
+    if not may_read_payload:
+        entry = {name: HIDDEN if name in _PAYLOAD_FACTS else value for name, value in entry.items()}
     kind: str = entry["kind"]
     facts: list[tuple[Words, Words]] = [(_FACTS[name], _value(name, entry[name])) for name in _FACTS if name in entry]
     place = 1 if "request" in entry else 0

@@ -11,6 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from lifecycle_app.admin.decisions import DECISION_VERBS, node_name
 from lifecycle_app.admin.evidence import line
 from lifecycle_app.admin.pages import status_shown
+from lifecycle_app.domain.reconciliation import Right as LifecycleRight
 from lifecycle_app.domain.upkeep import unknown_intents
 from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent, StorageNode
@@ -19,7 +20,7 @@ from lifecycle_app.statuses import DisplayStatus
 from tasks_app.admin import start_page
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import only_own
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operations.operators import Operator, Right
 
 start_page.add_tile(
     "intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent"
@@ -76,6 +77,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
+    payload_fields = ("evidence", "tombstone")
     verbs = DECISION_VERBS
     panel_template = "admin/lifecycle_app/operationintent/evidence.html"
     evidence_template = "admin/lifecycle_app/operationintent/decide.html"
@@ -110,9 +112,11 @@ class OperationIntentAdmin(OrbitModelAdmin):
         return node_name(intent)
 
     def panel(self, target: OperationIntent, operator: Operator) -> dict[str, Any]:
+        # An operator who decides about the intent needs all of the evidence.
+        may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
         return {
             "intent": target,
             "status": self.shown_status(target),
             "node": node_name(target),
-            "evidence": [line(entry) for entry in entries_of(target.evidence)],
+            "evidence": [line(entry, may_read_payload=may_read) for entry in entries_of(target.evidence)],
         }

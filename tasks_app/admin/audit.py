@@ -16,6 +16,8 @@ from django.views.decorators.http import require_GET
 
 from tasks_app.admin import filters
 from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.control_characters import escape_controls
+from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.verbs import operator_of_request
 from tasks_app.domain.operations import attention
@@ -52,6 +54,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
     search_help_text = _("The id of what was acted on, a user or credential, an action or a request id, whole")
     unindexed_search = ("=actor", "=action", "=request_id")
+    payload_members = {"data": "answer"}  # the response of the lifecycle upstream
     list_before_template = "orbit/audit_export.html"
 
     def find(self, request: HttpRequest, term: str) -> list[Any]:
@@ -63,11 +66,14 @@ class AuditEntryAdmin(OrbitModelAdmin):
 
     def export_view(self, request: HttpRequest, form: str) -> StreamingHttpResponse:
         """Everything that the list shows under the same search and filters, oldest first."""
-        if not operator_of_request(request).may(Right.EXPORT_AUDIT):
+        operator = operator_of_request(request)
+        if not operator.may(Right.EXPORT_AUDIT):
             raise PermissionDenied
         if form not in _CONTENT_TYPES:
             raise Http404
         rows = _rows(self.listed(request))
+        if not operator.may(Right.READ_PAYLOAD):
+            rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)
         lines = _csv_lines(rows) if form == "csv" else map(_json_line, rows)
         headers = {"Content-Disposition": f'attachment; filename="orbit-audit.{form}"'}
         return StreamingHttpResponse(lines, content_type=_CONTENT_TYPES[form], headers=headers)
@@ -94,4 +100,4 @@ def _safe_cell(value: Any) -> str:
 
 
 def _json_line(row: dict[str, Any]) -> str:
-    return json.dumps(row, ensure_ascii=False, default=datetime.isoformat) + "\n"
+    return escape_controls(json.dumps(row, ensure_ascii=False, default=datetime.isoformat)) + "\n"

@@ -25,6 +25,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
 from tasks_app.admin import refusals
+from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, mark_indexed
 from tasks_app.admin.start_page import forget_needs
 from tasks_app.admin.tenants import only_own
@@ -76,6 +77,7 @@ class OrbitModelAdmin(ModelAdmin):
     rare_fields: tuple[str, ...] = ()  # columns that are folded away below the others
     field_groups: tuple[tuple[Any, tuple[str, ...]], ...] = ()  # titles, and the columns under them
     payload_fields: tuple[str, ...] = ()  # columns that only the right to read payloads shows
+    payload_members: Mapping[str, str] = {}  # JSON columns, each with a member that needs the same right
     change_form_outer_before_template = "orbit/panel.html"
 
     verbs: ClassVar[Sequence[Verb]] = ()
@@ -88,6 +90,14 @@ class OrbitModelAdmin(ModelAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return only_own(request, super().get_queryset(request), self.tenant_path)
+
+    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
+        """The row, without the `payload_members` that the user may not read. Admin pages never save a row."""
+        row = super().get_object(request, object_id, from_field)
+        if row is not None and self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
+            for column, member in self.payload_members.items():
+                setattr(row, column, with_member_hidden(getattr(row, column), member))
+        return row
 
     # -- Lists: pages by primary key (see `paging.py`)
 
@@ -103,7 +113,7 @@ class OrbitModelAdmin(ModelAdmin):
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
         """No filter on a column that the user may not see: what it finds would give the values away."""
         column = lookup.partition("__")[0]
-        if column in self.payload_fields:
+        if column in self.payload_fields or column in self.payload_members:
             return operator_of_request(request).may(Right.READ_PAYLOAD)
         return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
 
@@ -190,7 +200,7 @@ class OrbitModelAdmin(ModelAdmin):
             buttons = [
                 (verb, self.verb_address(target, verb), _fresh_form(verb, target) if verb.is_at_once else None)
                 for verb in self.verbs
-                if operator.may(verb.right) and verb.fits(target)
+                if verb.is_open_to(operator) and verb.fits(target)
             ]
             extra_context = {
                 "target": target,
@@ -237,6 +247,8 @@ class OrbitModelAdmin(ModelAdmin):
         if target is None:
             messages.warning(request, _("It is not there any more."))
             return redirect(self.address("changelist"))
+        if not chosen.is_open_to(operator_of_request(request)):
+            raise PermissionDenied
         form = chosen.form(request.POST, target=target) if request.method == "POST" else _fresh_form(chosen, target)
         return self._act(request, chosen, form) if form.is_valid() else self._verb_page(request, chosen, form)
 

@@ -4,6 +4,7 @@ The text is cut into tokens and only white space between them is chosen anew; no
 12345678901234567890.10 is shown as 12345678901234567890.10.
 """
 
+import json
 import re
 from itertools import pairwise
 from typing import Final
@@ -12,6 +13,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString, mark_safe
 
 SHOWN_CHARACTERS_MAX: Final = 20_000
+HIDDEN: Final = "***"
 _TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 
@@ -32,6 +34,14 @@ def laid_out(text: str) -> str:
 def highlighted(text: str) -> SafeString:
     """The laid-out text as HTML, each token in the colour of its kind."""
     return mark_safe(_TOKEN.sub(_coloured, laid_out(text)))  # noqa: S308 - all but white space is escaped
+
+
+def with_member_hidden(text: str | None, member: str) -> str | None:
+    """A JSON object that Orbit wrote, with `HIDDEN` in place of the value of `member`."""
+    members = json.loads(text) if text else {}
+    if members.get(member) is None:
+        return text
+    return json.dumps({**members, member: HIDDEN}, ensure_ascii=False, separators=(",", ":"))
 
 
 def _coloured(match: re.Match[str]) -> str:

@@ -110,6 +110,7 @@ def _set_limits(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     _("The quotas hold for all its namespaces together. Nothing that is held is taken away."),
     right=Right.SET_APPLICATION_QUOTAS,
     form=QuotasForm,
+    is_global=True,
     seen=lambda application: f"{application.max_unfinished} · {application.max_running}",
 )
 def _set_quotas(operator: Operator, application: Application, data: FormData) -> Outcome:

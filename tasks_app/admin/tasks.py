@@ -262,7 +262,7 @@ class AttemptAdmin(OrbitModelAdmin):
     search_help_text = _("An attempt id, a task id, a worker's name or a session id, whole")
     unindexed_search = ("=worker_name", "=session_id")
     hidden_fields = ("report_digest",)
-    payload_fields = ("result", "error", "late_report")
+    payload_fields = ("result", "error", "late_report", "progress_message")
 
 
 @admin.register(Event)
@@ -271,6 +271,7 @@ class EventAdmin(OrbitModelAdmin):
     list_filter = ("type", filters.MadeFilter)
     search_fields = ("=event_id", "=task_id")
     search_help_text = _("An event id or a task id, whole")
+    payload_members = {"data": "message"}  # the text of a progress report
 
 
 @admin.register(IdempotencyRecord)

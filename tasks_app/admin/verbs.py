@@ -83,6 +83,10 @@ class Verb:
     seen: Callable[[Any], str] = field(default=lambda target: "")
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a page: it asks nothing, and can be taken back
+    is_global: bool = False  # refused to operators who are tied to applications
+
+    def is_open_to(self, operator: Operator) -> bool:
+        return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
 
 
 class Verbs(list[Verb]):

@@ -155,7 +155,8 @@ class WebhookAdmin(OrbitModelAdmin):
     list_display = ("name", "namespace", "host", "ends", "status")
     list_filter = (FailingFilter,)
     search_fields = ("=name", "=webhook_id")
-    hidden_fields = ("secret", "old_secret", "recent", "states")
+    # The path or query of a URL is often a secret. Only the form that changes a webhook shows it.
+    hidden_fields = ("url", "secret", "old_secret", "recent", "states")
     rare_fields = ("webhook_id", "queue_ids", "position", "next_at", "since", "old_secret_until", "failures")
     panel_template = "orbit/webhook.html"
     verbs = VERBS
@@ -178,6 +179,7 @@ class WebhookAdmin(OrbitModelAdmin):
         recent = [Delivery(**one) for one in json.loads(target.recent)]
         return {
             "status": self.status(target),
+            "host": self.host(target),
             "ends": self.ends(target),
             "queues": Queue.objects.filter(queue_id__in=target.queue_ids.split()).order_by("name"),
             "deliveries": [(to_datetime(one.at), one, _answer(one)) for one in recent],

@@ -369,3 +369,15 @@ def test_every_decision_is_explained_in_chinese_too(site: Site, operator: User, 
         assert english not in page
     with translation.override("zh-hans"):
         assert str(verb.title) in page
+
+
+def test_a_viewer_does_not_see_what_the_upstream_sent(intent: OperationIntent):
+    evidence = '[{"kind":"SUBMIT","at":"2026-01-01T00:00:00Z","status":502,"answer":"card-4111"}]'
+    OperationIntent.objects.filter(pk=intent.pk).update(evidence=evidence)
+    viewer = client_of(user("view_operationintent"))
+    page = text(viewer.get(detail_address(intent)))
+    assert "502" in page
+    assert "card-4111" not in page
+    assert viewer.get(reverse(LIST), {"evidence__contains": "card"}).status_code == 400
+    for right in ("read_payload", "reconcile_operationintent"):
+        assert "card-4111" in text(client_of(user("view_operationintent", right)).get(detail_address(intent)))

@@ -110,10 +110,15 @@ def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor:
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
-    """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision."""
+    """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
+
+    Quotas protect tenants from each other, so an operator who is tied to applications gets PermissionDenied.
+    """
     operator.require(Right.SET_APPLICATION_QUOTAS)
-    if operator.application_ids is not None and seen.pk not in operator.application_ids:
-        raise errors.NotFound("no such application")
+    if operator.application_ids is not None:
+        if seen.pk not in operator.application_ids:
+            raise errors.NotFound("no such application")
+        raise errors.PermissionDenied("an operator who is tied to applications cannot change their quotas")
 
     def run(tx: Tx) -> None:
         now = Application.objects.select_for_update().get(pk=seen.pk)

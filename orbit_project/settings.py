@@ -59,6 +59,7 @@ MIDDLEWARE = [
     "orbit_project.operators_site.middleware.PageSessionMiddleware",
     "orbit_project.operators_site.middleware.PageLocaleMiddleware",
     "django.middleware.common.CommonMiddleware",
+    "tasks_app.admin.control_characters.EscapeControlsMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "orbit_project.operators_site.middleware.PageAuthenticationMiddleware",
     "orbit_project.operators_site.middleware.PageMessageMiddleware",

@@ -50,6 +50,9 @@ INSTALLED_APPS = [
     "drf_spectacular",
     "drf_spectacular_sidecar",
 ]
+# The development commands in tools/ are not packaged. An editable installation has the folder but cannot import it.
+if IS_CHECKOUT and (BASE_DIR / "tools").is_dir() and BASE_DIR in [Path(entry).resolve() for entry in sys.path]:
+    INSTALLED_APPS.append("tools")
 
 MIDDLEWARE = [
     "tasks_app.api.middleware.RequestContextMiddleware",

@@ -54,7 +54,12 @@ class Outbox:
 
     def __init__(self, place: OutboxPlace) -> None:
         self._place = place
-        self._databases = ConnectionHandler({"default": database_settings(place.database, base=settings.BASE_DIR)})
+        database = database_settings(place.database, base=settings.BASE_DIR)
+        if place.database.engine != "sqlite":
+            # Every statement commits by itself, so the level changes no result. Unlike READ COMMITTED, it also works
+            # on a server with binlog_format=STATEMENT.
+            database["OPTIONS"]["isolation_level"] = "repeatable read"
+        self._databases = ConnectionHandler({"default": database})
 
     def send(self) -> bool:
         """Send some of what is due; whether there may be more."""

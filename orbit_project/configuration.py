@@ -139,9 +139,7 @@ class Configuration:
     outboxes: tuple[OutboxPlace, ...] = _setting(
         values.OUTBOX_LIST, None, "outboxes of Django projects that this node's maintenance sends by itself"
     )
-    channel_layer_url: str | None = _setting(
-        values.REDIS_URL, None, "optional Redis for hints and live pages; never for truth"
-    )
+    channel_layer_url: str | None = _setting(values.IGNORED, None, "accepted and ignored; Orbit uses no channel layer")
     reservation_ms: int = _ms(10_000, 100, HOUR_MS, "how long an offer stands before it returns")
     lease_ms: int = _ms(30_000, 300, 24 * HOUR_MS, "how long a running attempt holds without a renewal")
     scan_cycle_ms: int = _ms(1_000, 10, 60_000, "the claim scheduler's cycle")

@@ -161,12 +161,7 @@ def _parse_web_url(value: str) -> str:
 WEB_URL: Final = Kind(
     "http://host/… or https://host/…, without user, query or fragment", _parse_web_url, found=without_password
 )
-REDIS_URL: Final = Kind(
-    "redis://host:port/n or rediss://…",
-    lambda value: _parse_url(value, ("redis", "rediss")),
-    show=without_password,
-    found=without_password,
-)
+IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
 
 DATABASE_URL: Final = Kind(
     "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&unix_socket=…]",

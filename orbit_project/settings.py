@@ -100,10 +100,6 @@ SILENCED_SYSTEM_CHECKS = [
 ]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-# -- Live pages and hints; never truth
-_REDIS = {"BACKEND": "channels_redis.core.RedisChannelLayer", "CONFIG": {"hosts": [ORBIT.channel_layer_url]}}
-CHANNEL_LAYERS = {"default": _REDIS if ORBIT.channel_layer_url else {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
-
 # -- HTTP
 REST_FRAMEWORK = {
     "DEFAULT_SCHEMA_CLASS": "drf_spectacular.openapi.AutoSchema",

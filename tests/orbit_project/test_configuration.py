@@ -203,7 +203,6 @@ def test_lists_are_parsed_item_by_item():
         ("ORBIT_UPSTREAM_URL", "ftp://host"),
         ("ORBIT_UPSTREAM_URL", "https://user@host"),
         ("ORBIT_NOTIFY_URL", "/relative"),
-        ("ORBIT_CHANNEL_LAYER_URL", "amqp://host"),
         ("ORBIT_NODE_ID", " node"),
         ("ORBIT_NODE_ID", "n" * 65),
         ("ORBIT_NODE_ID", "n\u200bode"),
@@ -215,6 +214,11 @@ def test_lists_are_parsed_item_by_item():
 )
 def test_malformed_values_are_refused(name, text):
     assert name in problems_of({**PRODUCTION, name: text})
+
+
+@pytest.mark.parametrize("url", ["redis://:hunter2@cache/0", "redis://cache/0?password=hunter2", "hunter2"])
+def test_the_channel_layer_url_is_accepted_and_never_shown(url):
+    assert "hunter2" not in str(load({**PRODUCTION, "ORBIT_CHANNEL_LAYER_URL": url}).describe())
 
 
 def test_an_empty_value_of_an_optional_setting_means_none():

@@ -10,15 +10,16 @@ import pytest
 from tasks_app import limits
 from tasks_app.attempt_items import Answer, StepEvent, StepItem
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import observation
+from tasks_app.domain.operations import observation, webhooks
 from tasks_app.domain.plans import plans
 from tasks_app.domain.tasks import signals, steps
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.errors import AlreadyExists, FailedPrecondition
+from tasks_app.ids import new_id
 from tasks_app.limits import KIB
-from tasks_app.models import Plan, Queue
+from tasks_app.models import Plan, Queue, Webhook
 from tasks_app.states import TaskState
 from tasks_app.transactions import reading
 from tests.tasks_app import factories as f
@@ -26,6 +27,8 @@ from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant
 from tests.tasks_app.test_observation import look_again, queue_with
 from tests.tasks_app.test_plans import definition, make
+from tests.tasks_app.test_webhooks import ANNA
+from tests.tasks_app.test_webhooks import make as make_webhook
 
 
 def create_queue(tenant: Tenant, name: str) -> Queue:
@@ -170,3 +173,16 @@ def test_an_application_gets_the_names_that_no_other_needs(tenant: Tenant, monke
     busy = [queue_with(tenant, size) for size in (4, 3, 2, 1)]
     idle = f.make_tenant().queue_id
     assert {queue.queue_id for queue in look_again().queues} == {*busy[:3], idle, ""}
+
+
+def test_concurrent_calls_do_not_pass_the_limit_of_webhooks(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(webhooks, "WEBHOOKS_MAX", 2)
+    answers = together([partial(make_webhook, tenant, "https://example.com/")] * 6)
+    assert Counter(map(type, answers)) == {Webhook: 2, FailedPrecondition: 4}
+
+
+def test_a_webhook_form_sent_many_times_at_once_makes_one_webhook(tenant: Tenant):
+    wanted, key = webhooks.Subscription("shop", "https://example.com/", ("FAILED",)), new_id(f.now())
+    namespace_ids = [tenant.namespace_id, f.make_tenant().namespace_id] * 3
+    answers = together([partial(webhooks.make, ANNA, one, wanted, key=key) for one in namespace_ids])
+    assert Counter(map(type, answers)) == {str: 1, AlreadyExists: 5}

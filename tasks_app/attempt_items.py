@@ -164,10 +164,13 @@ class FinishItem(Item):
         return None if self.error is None else error_json(self.error.code, self.error.message, self.error.details)
 
 
-def error_json(code: str, message: str, details: str | None = None) -> str:
-    """The stored form of an error; `details` is spliced in as it was written, so that its digits survive."""
-    head = json.dumps({"code": code, "message": message}, ensure_ascii=False)
-    return head if details is None else f'{head[:-1]}, "details": {details}}}'
+def error_json(code: str, message: str, details: str | None = None, *, cause: str | None = None) -> str:
+    """The stored form of an error. `details` and `cause` (another error) are JSON text, and keep their digits."""
+    text = json.dumps({"code": code, "message": message}, ensure_ascii=False)
+    for name, raw in (("details", details), ("cause", cause)):
+        if raw is not None:
+            text = f'{text[:-1]}, "{name}": {raw}}}'
+    return text
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,6 +45,8 @@ from orbit_sdk.models.plans import Firing, Plan, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
 from orbit_sdk.models.tasks import (
     Accepted,
+    Attempt,
+    LateReport,
     Receipt,
     RetryPolicy,
     Step,
@@ -86,6 +88,7 @@ __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "OrbitClient", "Retr
 
 # What comes back
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
+__all__ += ["Attempt", "LateReport"]
 __all__ += ["Firing", "Operation", "Plan", "PlanVersion", "Queue", "QueueStats", "Receipt", "Reconciliation", "Step"]
 __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]
 __all__ += ["BatchStatus", "Decision", "EventType", "OperationDecision", "OperationState", "Policy", "RetryMode"]

@@ -77,6 +77,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
 
     task_events = _iterable(OrbitClient.task_events)
     task_steps = _awaitable(OrbitClient.task_steps)
+    task_attempts = _iterable(OrbitClient.task_attempts)
     task_logs = _awaitable(OrbitClient.task_logs)
     events = _awaitable(OrbitClient.events)
     follow_events = _iterable(OrbitClient.follow_events)

@@ -23,7 +23,7 @@ from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
-from orbit_sdk.models.tasks import Accepted, Step, SubmitTask, Task, TaskSummary
+from orbit_sdk.models.tasks import Accepted, Attempt, Step, SubmitTask, Task, TaskSummary
 from orbit_sdk.repeating import Script, until_ended, until_known
 from orbit_sdk.states import Decision, OperationDecision, OperationState, RetryPriority, TaskState
 from orbit_sdk.transport import HttpTransport, Transport
@@ -218,6 +218,12 @@ class OrbitClient(BaseClient[Transport]):
     def task_steps(self, task_id: str) -> list[Step]:
         """The recorded steps of a task, in the order in which they were first recorded."""
         return self.call(get(_task_path(task_id, "/steps"), one(list[Step], "items")))
+
+    def task_attempts(
+        self, task_id: str, *, page_size: int | None = None, cursor: str | None = None
+    ) -> Iterator[Attempt]:
+        """The attempts of a task, oldest first, each with the error that its worker reported."""
+        return self._items(page(_task_path(task_id, "/attempts"), Attempt, page_size, cursor))
 
     def task_logs(self, task_id: str) -> tuple[AttemptLog, ...]:
         """What the task's handler wrote with `ctx.log`, by attempt, oldest first."""

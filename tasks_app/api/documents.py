@@ -1,5 +1,6 @@
 """Turns domain objects into the JSON documents of the API."""
 
+import json
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
@@ -16,10 +17,10 @@ from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import Receipt
 from tasks_app.domain.tasks.waiting import Waiting
 from tasks_app.instants import format_rfc3339
-from tasks_app.models import Event, PlanFiring, PlanVersion, Queue, Step
+from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
 from tasks_app.retries import RetryPolicy
 from tasks_app.states import Policy, RetryMode, StepState, TaskState
-from tasks_app.strict_json import parse_document
+from tasks_app.strict_json import Node, parse_document
 
 Document = dict[str, Any]
 
@@ -32,11 +33,16 @@ def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = N
 
 def task_summary(task: TaskView, policy: Policy) -> Document:
     """A task in a list: without `payload`, `error.details` and, unless it was asked for, `result`."""
-    error = None
-    if task.error is not None:
-        members = parse_document(task.error).members()
-        error = {name: RawJson(members[name].raw) for name in ("code", "message") if name in members}
+    error = None if task.error is None else _error_summary(parse_document(task.error))
     return _task(task, policy, payload=None, error=error, waiting=None)
+
+
+def _error_summary(error: Node) -> Document:
+    members = error.members()
+    summary: Document = {name: RawJson(members[name].raw) for name in ("code", "message") if name in members}
+    if "cause" in members:
+        summary["cause"] = _error_summary(members["cause"])
+    return summary
 
 
 def receipt_document(receipt: Receipt) -> Document:
@@ -80,6 +86,33 @@ def step_document(step: Step) -> Document:
         "done_at": _instant(step.done_at),
         "attempt": step.attempt,
         "decided_by": step.decided_by,
+    }
+    return _present(members)
+
+
+def attempt_document(attempt: Attempt) -> Document:
+    members = {
+        "attempt_id": attempt.attempt_id,
+        "attempt": attempt.number,
+        "state": attempt.state,
+        "worker_name": attempt.worker_name,
+        "started_at": format_rfc3339(attempt.started_at),
+        "finished_at": _instant(attempt.finished_at),
+        "error": _raw(attempt.error),
+        "late_report": _late_report(attempt),
+    }
+    return _present(members)
+
+
+def _late_report(attempt: Attempt) -> Document | None:
+    if attempt.late_report is None:
+        return None
+    report = json.loads(attempt.late_report)  # its result and error are strings of JSON text
+    members = {
+        "outcome": report["outcome"],
+        "received_at": _instant(attempt.late_report_at),
+        "result": _raw(report.get("result")),
+        "error": _raw(report.get("error")),
     }
     return _present(members)
 

@@ -29,7 +29,7 @@ from tasks_app.json_schema import (
     text,
 )
 from tasks_app.models import FiringStatus
-from tasks_app.states import REPLAYABLE, EventType, RetryPriority, TaskState
+from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
 
 _ANY: Final[Schema] = {"description": "Any JSON value, kept digit for digit."}
 # Spelled out: generators turn a bare "object" into a type without members.
@@ -169,7 +169,14 @@ COMPONENTS: Final[dict[str, Schema]] = {
         max_backoff_ms=_BACKOFF,
         multiplier=integer(limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX),
     ),
-    "TaskError": shown(["details"], code=STRING, message=STRING, details=_ANY),
+    "TaskError": shown(
+        ["details", "cause"],
+        code=STRING,
+        message=STRING,
+        details=_ANY,
+        cause=described(ref("ReportedError"), "The worker's error, if Orbit replaced it with its own."),
+    ),
+    "ReportedError": shown(["details"], code=STRING, message=STRING, details=_ANY),
     "Waiting": shown(**_WAITING),
     "TaskSummary": shown(
         _OPTIONAL_OF_TASK,
@@ -211,6 +218,20 @@ COMPONENTS: Final[dict[str, Schema]] = {
         done_at=ref("Instant"),
         attempt=_COUNT,
         decided_by=described(STRING, "Who said that it happened, where its worker did not."),
+    ),
+    "Attempt": shown(
+        ["finished_at", "error", "late_report"],
+        attempt_id=ref("Id"),
+        attempt=_POSITIVE,
+        state=one_of(AttemptState.values),
+        worker_name=STRING,
+        started_at=ref("Instant"),
+        finished_at=ref("Instant"),
+        error=ref("ReportedError"),
+        late_report=described(ref("LateReport"), "Arrived after the attempt had ended, and changed nothing."),
+    ),
+    "LateReport": shown(
+        ["result", "error"], outcome=STRING, received_at=ref("Instant"), result=_ANY, error=ref("ReportedError")
     ),
     "TaskEvent": shown(
         cursor=STRING,

@@ -12,12 +12,22 @@ from rest_framework.request import Request
 from tasks_app import limits
 from tasks_app.api import visibility, waits
 from tasks_app.api.context import CLIENT_GONE, header_values
-from tasks_app.api.documents import batch_document, receipt_document, step_document, task_summary
+from tasks_app.api.documents import attempt_document, batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.schema_components import PRIORITY, STATE
-from tasks_app.domain.tasks import batches, cancellation, children, reads, reconciliation, signals, steps, waiting
+from tasks_app.domain.tasks import (
+    attempt_history,
+    batches,
+    cancellation,
+    children,
+    reads,
+    reconciliation,
+    signals,
+    steps,
+    waiting,
+)
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
@@ -192,6 +202,24 @@ class TaskSteps(Endpoint):
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
+
+
+class TaskAttempts(Endpoint):
+    @operation(
+        "list_task_attempts",
+        action=Action.TASKS_READ,
+        summary="List the attempts of a task, oldest first",
+        description="Each with the error that its worker reported. A page ends early if the reports are large: "
+        "continue while there is a `next_cursor`.",
+        parameters=[LIMIT, CURSOR],
+        answers={200: Returns(page(ref("Attempt")), "A page.")},
+    )
+    def get(self, request: Request, task_id: str) -> HttpResponse:
+        return self.answer_page(
+            ["task attempts", self.principal.namespace_id, task_id],
+            lambda limit, after: attempt_history.page(self.principal, task_id, limit=limit, after=after),
+            attempt_document,
+        )
 
 
 class TaskCancel(TaskEndpoint):

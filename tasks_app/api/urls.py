@@ -34,6 +34,7 @@ urlpatterns = [
     path("v1/tasks/<segment:task_id>:replay", replay_views.TaskReplay.as_view()),
     path("v1/tasks/<segment:task_id>:dismiss", replay_views.TaskDismiss.as_view()),
     path("v1/tasks/<segment:task_id>/steps", task_views.TaskSteps.as_view()),
+    path("v1/tasks/<segment:task_id>/attempts", task_views.TaskAttempts.as_view()),
     path("v1/tasks/<segment:task_id>/events", event_views.TaskEvents.as_view()),
     path("v1/tasks/<segment:task_id>/logs", event_views.TaskLogs.as_view()),
     path("v1/events", event_views.Feed.as_view()),

@@ -110,11 +110,36 @@ class Receipt(Model):
 
 @dataclass(frozen=True)
 class TaskError(Model):
-    """The error that a task's handler reported."""
+    """The error of a task. If it is Orbit's own, such as STEP_UNKNOWN, `cause` is the one that the worker reported."""
 
     code: str
     message: str
     details: Any = None  # left out in lists
+    cause: "TaskError | None" = None
+
+
+@dataclass(frozen=True)
+class LateReport(Model):
+    """A worker's report that arrived after its attempt had ended. It did not change the task."""
+
+    outcome: str
+    received_at: datetime
+    result: Any = None
+    error: TaskError | None = None
+
+
+@dataclass(frozen=True)
+class Attempt(RawModel):
+    """One start of a task. `state` is RUNNING, the outcome that the worker reported, or LOST."""
+
+    attempt_id: Id
+    attempt: int
+    state: str
+    worker_name: str
+    started_at: datetime
+    finished_at: datetime | None = None
+    error: TaskError | None = None
+    late_report: LateReport | None = None
 
 
 @dataclass(frozen=True)
@@ -176,12 +201,16 @@ class TaskSummary(RawModel):
 
 @dataclass(frozen=True)
 class Task(TaskSummary):
-    """A task with everything that it carries. `raw` is the object as the API gave it."""
+    """A task with everything that it carries. `raw` is the object as the API gave it.
+
+    If the credential lacks `tasks:read`, `contents_hidden` is true and `payload`, `result` and `error` are None.
+    """
 
     payload: Any = None
     result: Any = None
     waiting: Waiting | None = None
     retry: Mapping[str, Any] = field(default_factory=dict)
+    contents_hidden: bool = False
 
 
 @dataclass(frozen=True)

@@ -101,7 +101,9 @@ class InMemoryOrbit(OrbitClient):
         """A worker was lost in the middle of a task that is not safe to repeat."""
         with self.store.lock:
             task = self.store.task(task_id)
-            task.attempts = max(1, task.attempts)
+            if not task.attempts:
+                self.store.begin_attempt(task)
+            self.store.end_attempt(task, "LOST")
             self.store.move(task, TaskState.UNKNOWN)
 
     def die_after(self, step: str) -> None:
@@ -145,8 +147,7 @@ class InMemoryOrbit(OrbitClient):
                 if not ready:
                     break
                 task, handler = min(ready, key=lambda pair: self._claim_order(pair[0]))
-                task.attempts += 1
-                self.store.move(task, TaskState.RUNNING, "STARTED")
+                self.store.start(task)
             self._run(task, handler)
             ran += 1
         return ran
@@ -246,6 +247,8 @@ class _MemoryTransport:
                 return _task(store.task(task_id))
             case "GET /v1/tasks/{id}/steps":
                 return _steps(store.task(task_id))
+            case "GET /v1/tasks/{id}/attempts":
+                return _page(store.task(task_id).history, query)
             case "GET /v1/tasks/{id}/events":
                 task = store.task(task_id)
                 return _page([event for event in store.events if event["task_id"] == task.task_id], query)

@@ -75,6 +75,19 @@ class TaskRow:
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
     wait: dict[str, Any] | None = None
+    history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
+
+
+def _error_of(report: Report) -> dict[str, Any] | None:
+    if report.code is None:
+        return None
+    details = {} if report.details is None else {"details": decode(report.details, numbers=Numbers.LITERAL)}
+    return {"code": report.code, "message": report.message, **details}
+
+
+def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
+    message = "a step had begun, and nobody knows whether it happened"
+    return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
 
 
 class Store:
@@ -185,8 +198,25 @@ class Store:
         own = {"cursor": f"{len(self.events) + 1:08}", "type": event, "created_at": now, "data": {}}
         self.events.append({**as_json(task, Event), **own})
 
+    def start(self, task: TaskRow) -> None:
+        self.begin_attempt(task)
+        self.move(task, TaskState.RUNNING, "STARTED")
+
+    def begin_attempt(self, task: TaskRow) -> None:
+        task.attempts += 1
+        attempt = {"attempt_id": secrets.token_hex(16), "attempt": task.attempts, "worker_name": "in-memory"}
+        task.history.append({**attempt, "state": "RUNNING", "started_at": format_instant(self.now())})
+
+    def end_attempt(self, task: TaskRow, state: str, error: dict[str, Any] | None = None) -> None:
+        """Record the end of the running attempt, if there is one."""
+        if task.history and task.history[-1]["state"] == "RUNNING":
+            task.history[-1] |= without_none(
+                {"state": state, "finished_at": format_instant(self.now()), "error": error}
+            )
+
     def finish(self, task: TaskRow, report: Report) -> None:
         """End an attempt, by the table of docs/task-lifecycle.md."""
+        self.end_attempt(task, report.outcome, _error_of(report))
         if report.outcome == "WAITING":
             task.wait = wait = decode(report.wait or "{}")
             task.available_at = parse_instant(wait["until"]) if "until" in wait else self.now() + _NEVER
@@ -194,14 +224,15 @@ class Store:
             self.move(task, TaskState.SCHEDULED, "WAITING")
         elif report.outcome in ("SUCCEEDED", "CANCELED"):
             task.result = decode(report.result or "null", numbers=Numbers.LITERAL)
+            task.error = None
             self.move(task, TaskState(report.outcome))
         else:
             self._fail(task, report)
 
     def _fail(self, task: TaskRow, report: Report) -> None:
-        task.error = {"code": report.code, "message": report.message}
-        if report.details is not None:
-            task.error["details"] = decode(report.details, numbers=Numbers.LITERAL)
+        task.error = _error_of(report)
+        if task.open_step is not None and report.outcome != "UNKNOWN":
+            task.error = _step_unknown(task.open_step, cause=task.error)
         retry = task.retry
         may_retry = retry["mode"] == "SAFE" and report.retryable and task.attempts < task.max_attempts
         if report.outcome == "UNKNOWN" or task.open_step is not None:
@@ -216,8 +247,9 @@ class Store:
 
     def lose_worker(self, task: TaskRow) -> None:
         """End an attempt whose worker died. Recorded steps stay; an operator must decide about an open one."""
+        self.end_attempt(task, "LOST")
         if task.open_step is not None:
-            task.error = {"code": "STEP_UNKNOWN", "message": "a step had begun", "details": {"step": task.open_step}}
+            task.error = _step_unknown(task.open_step)
         if task.open_step is not None or task.retry["mode"] != "SAFE":
             self.move(task, TaskState.UNKNOWN)
         elif task.attempts < task.max_attempts:

@@ -14,7 +14,7 @@ from typing import Any
 from orbit_sdk import limits
 from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.instants import seconds_of
-from orbit_sdk.jsoncodec import InvalidJson, encode_text, place_of_fault
+from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
 from orbit_sdk.names import checked_name
 from orbit_sdk.worker.logs import printable
 
@@ -170,6 +170,8 @@ def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trace
         return Report("WAITING", wait=encode_text(error.wait))
     if isinstance(error, Unknown):
         known: dict[str, Any] = {} if error.step is None else {"step": error.step}
+        if isinstance(error.__cause__, Fail) and (details_of_cause := _details(error.__cause__.details)) is not None:
+            known["details"] = decode(details_of_cause, numbers=Numbers.LITERAL)
         if with_traceback and error.__cause__ is not None:
             known["traceback"] = cut_traceback(error.__cause__)
         return Report("UNKNOWN", code=error.code, message=clean_message(error.message), details=_details(known or None))

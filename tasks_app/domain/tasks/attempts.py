@@ -377,11 +377,11 @@ def _apply_ending(
 ) -> None:
     """Moves a RUNNING task as its ending says. `item` is the worker's report, if there is one."""
     error, error_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
-    # Orbit's own error may replace the worker's, which stays on the attempt.
+    # Orbit's own error may replace the worker's, which becomes its cause.
     if ending.error_code and (error is None or ending.state is TaskState.FAILED or ending.error_code == STEP_UNKNOWN):
         error_code = ending.error_code
         details = steps.open_step_as_details(row.task_id) if error_code == STEP_UNKNOWN else None
-        error = error_json(error_code, _ERROR_MESSAGES[error_code], details)
+        error = error_json(error_code, _ERROR_MESSAGES[error_code], details, cause=error)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
     if ending.state is TaskState.SUCCEEDED:
         changes |= {"result": (item and item.result) or "null", "error": None, "error_code": None}

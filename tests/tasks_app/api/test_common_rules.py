@@ -67,6 +67,7 @@ CASES = [
     Case("POST", "/v1/tasks:batch", Action.TASKS_SUBMIT, 200, batch),
     Case("GET", "/v1/tasks", Action.TASKS_READ, 200),
     *(Case("GET", "/v1/tasks/{task}" + part, Action.TASKS_READ, 200) for part in ("", "/events", "/steps", "/logs")),
+    Case("GET", "/v1/tasks/{task}/attempts", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, {"name": "approved"}, key="k"),
     CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
     Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),

@@ -1,0 +1,31 @@
+"""Reads the attempts of a task, with the errors and late reports that workers sent for them."""
+
+from typing import Final
+
+from django.db.models.functions import Coalesce, Length
+
+from tasks_app.domain.tasks.rows import require_own
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.limits import KIB
+from tasks_app.models import Attempt
+
+PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt whose reports reach this many characters
+
+
+def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
+    """Up to `limit` attempts, oldest first, and the number to continue after (None at the end).
+
+    Raises NotFound, PermissionDenied.
+    """
+    require_own(principal, task_id)
+    later = Attempt.objects.filter(task_id=task_id, number__gt=after or 0).order_by("number")
+    reports_length = Coalesce(Length("error"), 0) + Coalesce(Length("late_report"), 0)
+    lengths = list(later.values_list("number", reports_length)[: limit + 1])
+    numbers: list[int] = []
+    total = 0
+    for number, length in lengths[:limit]:
+        numbers.append(number)
+        total += length
+        if total >= PAGE_REPORTS_LENGTH_MAX:
+            break
+    return list(later.filter(number__in=numbers)), numbers[-1] if len(lengths) > len(numbers) else None

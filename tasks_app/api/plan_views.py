@@ -5,7 +5,8 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api.documents import firing_document, plan_document, plan_version_document
+from tasks_app.api import visibility
+from tasks_app.api.documents import firing_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
@@ -32,7 +33,7 @@ class Plans(Endpoint):
         name, definition = fields.required_string("name"), read_definition(fields.required_node("definition"))
         made = plans.create(self.principal, name, definition, actor=self.actor)
         address = f"/v1/plans/{made.plan.plan_id}"
-        return self.answer({"plan": plan_document(made)}, status=201, headers={"Location": address})
+        return self.answer({"plan": visibility.plan(self.principal, made)}, status=201, headers={"Location": address})
 
     @operation(
         "list_plans",
@@ -45,8 +46,8 @@ class Plans(Endpoint):
     def get(self, request: Request) -> HttpResponse:
         return self.answer_page(
             ["plans", self.principal.namespace_id],
-            lambda limit, after: plans.page(self.principal, limit=limit, after=after),
-            plan_document,
+            lambda limit, after: visibility.plans(self.principal, plans.page(self.principal, limit=limit, after=after)),
+            lambda plan: visibility.plan(self.principal, plan),
         )
 
 
@@ -59,7 +60,7 @@ class Plan(Endpoint):
         answers={200: Returns(_PLAN, "The plan as it is.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
-        return self.answer({"plan": plan_document(plans.get(self.principal, plan_id))})
+        return self.answer({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
 
 
 class PlanVersions(Endpoint):
@@ -75,7 +76,7 @@ class PlanVersions(Endpoint):
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         definition = read_definition(self.fields().required_node("definition"))
         version = plans.add_version(self.principal, plan_id, definition, actor=self.actor)
-        return self.answer({"version": plan_version_document(version)}, status=201)
+        return self.answer({"version": visibility.plan_version(self.principal, version)}, status=201)
 
     @operation(
         "list_plan_versions",
@@ -89,7 +90,7 @@ class PlanVersions(Endpoint):
         return self.answer_page(
             ["plan versions", self.principal.namespace_id, plan_id],
             lambda limit, after: plans.versions(self.principal, plan_id, limit=limit, after=after),
-            plan_version_document,
+            lambda version: visibility.plan_version(self.principal, version),
         )
 
 
@@ -105,7 +106,9 @@ class PlanFirings(Endpoint):
     def get(self, request: Request, plan_id: str) -> HttpResponse:
         return self.answer_page(
             ["plan firings", self.principal.namespace_id, plan_id],
-            lambda limit, before: plans.firings(self.principal, plan_id, limit=limit, before=before),
+            lambda limit, before: visibility.firings(
+                self.principal, plans.firings(self.principal, plan_id, limit=limit, before=before)
+            ),
             firing_document,
         )
 
@@ -124,7 +127,7 @@ class PlanActivate(Endpoint):
         fields = self.fields()
         version, revision = fields.required_integer("version"), revision_of(fields)
         plan = plans.activate(self.principal, plan_id, version=version, revision=revision, actor=self.actor)
-        return self.answer({"plan": plan_document(plan)})
+        return self.answer({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanPause(Endpoint):
@@ -138,7 +141,7 @@ class PlanPause(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.pause(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
-        return self.answer({"plan": plan_document(plan)})
+        return self.answer({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanResume(Endpoint):
@@ -153,7 +156,7 @@ class PlanResume(Endpoint):
     )
     def post(self, request: Request, plan_id: str) -> HttpResponse:
         plan = plans.resume(self.principal, plan_id, note=self.fields().string("note"), actor=self.actor)
-        return self.answer({"plan": plan_document(plan)})
+        return self.answer({"plan": visibility.plan(self.principal, plan)})
 
 
 class PlanTrigger(TaskEndpoint):

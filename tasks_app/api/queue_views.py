@@ -5,6 +5,7 @@ from typing import Any, Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
+from tasks_app.api import visibility
 from tasks_app.api.documents import queue_document, statistics_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
@@ -119,7 +120,7 @@ class QueueStats(Endpoint):
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         found = statistics.of_queue(self.principal, queue_id)
         head = None if found.head_task_id is None else waiting.why(found.head_task_id)
-        return self.answer({"stats": statistics_document(found, head)})
+        return self.answer({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
 
 
 def _settings(fields: Fields) -> dict[str, Any]:

@@ -4,16 +4,20 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import pytest
+
 from tasks_app.domain.plans.firing import trigger
 from tasks_app.domain.tasks import batches, replays
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
+from tasks_app.transactions import Tx
 from tests.tasks_app import factories as f
-from tests.tasks_app.concurrency import together
+from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.factories import Tenant
 from tests.tasks_app.test_plans import make
 
 CALLERS = 10
+ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")
 
 
 def at_once(call: Callable[[], Any]) -> list[Any]:
@@ -113,3 +117,34 @@ def test_one_cancel_sent_many_times_at_once_cancels_once(tenant: Tenant):
     task_id = f.submit(tenant)
     rows = at_once(partial(f.cancel, tenant, task_id, revision=1))
     assert {(row.state, row.revision) for row in rows} == {(TaskState.CANCELED, 2)}
+
+
+@ROW_LOCKS
+def test_a_submit_gets_the_receipt_of_its_key_that_filled_the_queue_between_two_reads(
+    tenant: Tenant, monkeypatch: pytest.MonkeyPatch
+):
+    f.change_queue(tenant, max_unfinished=1)
+    send_together, first = Tx.queries, []
+
+    def let_the_other_call_commit_after_the_keys_are_read(tx: Tx, *queries: Any) -> list[Any]:
+        monkeypatch.setattr(Tx, "queries", send_together)
+        results = []
+        for sql, params in queries:
+            results.append(tx.rows(sql, params))
+            if "orbit_idempotency_record" in sql:
+                first.append(beside(partial(f.submit, tenant, key="k")).result())
+        return results
+
+    monkeypatch.setattr(Tx, "queries", let_the_other_call_commit_after_the_keys_are_read)
+    receipt = f.accept(tenant, key="k").receipt
+    assert ([receipt.task_id], receipt.deduplicated) == (first, True)
+
+
+@ROW_LOCKS
+def test_one_key_for_different_replays_of_one_task_at_once_is_a_conflict(tenant: Tenant):
+    (source,) = failed_tasks(tenant, 1)
+    replay = partial(replays.replay, tenant.principal, source, key="k")
+    with holding("orbit_task", "task_id = %s", [source]):
+        calls = [beside(partial(replay, priority=priority)) for priority in (1, 2)]
+        await_lock_wait(at_least=2)
+    assert conflicts([call.outcome() for call in calls]) == 1

@@ -25,7 +25,7 @@ class Command(BaseCommand):
         parser.add_argument("--output", default="var/bench", help="directory of results.json and results.md")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        # The bench needs the test support and the SDK, which an installed server does without.
+        # Imported here because it needs the development dependencies, which `--help` does not.
         from bench.run import run
 
         names = list(options["workloads"]) or list(WORKLOADS)

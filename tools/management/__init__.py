@@ -1,0 +1,1 @@
+"""Management commands for development, available only in a checkout."""

@@ -465,6 +465,19 @@ def test_a_worker_serves_all_queues_and_tasks_of_the_project(orbit: InMemoryOrbi
     assert project.follow_settled
 
 
+def test_the_policy_may_be_in_any_letter_case(no_orbit: None) -> None:
+    assert not [found for found in findings(POLICY=" strict") if isinstance(found, Error)]
+    with override_settings(TASKS=settings_of(POLICY=" strict")):
+        assert task_backends["default"].policy is Policy.STRICT
+
+
+def test_a_blank_token_counts_as_not_set(no_orbit: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    unset = findings()
+    monkeypatch.setenv("ORBIT_TOKEN", "\r")
+
+    assert findings() == unset
+
+
 def test_the_policy_may_be_given(orbit: InMemoryOrbit) -> None:
     with override_settings(TASKS=settings_of(POLICY="STRICT")):
         assert task_backends["default"].policy is Policy.STRICT

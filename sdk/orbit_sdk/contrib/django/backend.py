@@ -85,17 +85,20 @@ class OrbitBackend(compat.BaseTaskBackend):
     def policy(self) -> Policy:
         """Makes no request, because `enqueue` needs it."""
         if "POLICY" in self.options:
-            return Policy(self.options["POLICY"])
+            return Policy(self._policy_name())
         try:
             return self.client.credentials.policy or Policy.AGED
         except ConfigError:
             return Policy.AGED  # a web process may do without credentials
 
+    def _policy_name(self) -> str:
+        return str(self.options.get("POLICY", Policy.AGED)).strip().upper()
+
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:
         unknown = sorted(self.options.keys() - {"URL", "CREDENTIALS_FILE", "POLICY"})
         if unknown:
             yield self._error(f"OPTIONS has no {', '.join(unknown)}: known are URL, CREDENTIALS_FILE and POLICY")
-        if self.options.get("POLICY", Policy.AGED) not in list(Policy):
+        if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
         if is_configured(self.options):
             yield from self.check_connection()

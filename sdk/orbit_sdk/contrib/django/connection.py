@@ -23,7 +23,7 @@ def development_credentials() -> Path:
 
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment name an Orbit, so that `manage.py orbit` needs no node of its own."""
-    in_environment = os.environ.get(FILE_VARIABLE) or os.environ.get(TOKEN_VARIABLE)
+    in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
     return bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
 
 

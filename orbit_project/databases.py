@@ -1,9 +1,10 @@
 """Builds Django's DATABASES from `ORBIT_DATABASE_URL`, with the session settings of every connection."""
 
+import ssl
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project.database_urls import DatabaseUrl
+from orbit_project.database_urls import TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
 from tasks_app.databases import time_limits
 
 CONNECT_SECONDS: Final = 5
@@ -32,7 +33,6 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
             },
         }
     option = url.option
-    files = {name.removeprefix("ssl_"): path for name, path in option.items() if name.startswith("ssl_")}
     return {
         **common,
         "ENGINE": "tasks_app.databases.mysql",
@@ -51,6 +51,32 @@ def database_settings(url: DatabaseUrl, *, base: Path) -> dict[str, Any]:
                 f"SET time_zone = '+00:00', sql_mode = '{SQL_MODE}',"
                 f" innodb_lock_wait_timeout = {time_limits.MYSQL_LOCK_SECONDS}, {time_limits.SESSION}"
             ),
-            **({"ssl": files} if files else {}),
+            **_tls_options(url),
         },
     }
+
+
+def _tls_options(url: DatabaseUrl) -> dict[str, Any]:
+    """The arguments of mysqlclient for the TLS options of the URL."""
+    if url.ssl_mode is None:
+        return {}
+    files = {name.removeprefix("ssl_"): path for name, path in url.options if name in TLS_FILE_OPTIONS}
+    if url.ssl_mode in VERIFYING_SSL_MODES and "ca" not in files:
+        files |= _system_authorities()
+    # With MariaDB Connector/C, mysqlclient passes PREFERRED on as "no TLS" unless a file is given. That library's
+    # REQUIRED is what PREFERRED means elsewhere: it uses TLS if the server offers it.
+    mode = "REQUIRED" if url.ssl_mode == "PREFERRED" and _uses_mariadb_connector() else url.ssl_mode
+    return {"ssl_mode": mode, **({"ssl": files} if files else {})}
+
+
+def _system_authorities() -> dict[str, str]:
+    """The system's trust store. Without one, libmysqlclient refuses to verify, and MariaDB Connector/C 3.4 sends the
+    login to a server whose certificate it does not trust."""
+    paths = ssl.get_default_verify_paths()
+    return {"ca": paths.cafile} if paths.cafile else {"capath": paths.capath or paths.openssl_capath}
+
+
+def _uses_mariadb_connector() -> bool:
+    import MySQLdb  # noqa: PLC0415  (an optional dependency)
+
+    return str(MySQLdb.get_client_info()).startswith("3.")

@@ -164,7 +164,7 @@ WEB_URL: Final = Kind(
 IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
 
 DATABASE_URL: Final = Kind(
-    "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&unix_socket=…]",
+    "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&ssl_mode=…&unix_socket=…]",
     parse_database_url,
     found=without_password,
 )

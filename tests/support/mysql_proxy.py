@@ -10,7 +10,8 @@ happened.
         …
         assert proxy.commits[-1].committed
 
-Standard library only. TLS and compression would hide the packets: a client that asks for either is refused.
+Standard library only. With `tls` it terminates the clients' TLS and talks to the server in clear text. Without it, a
+client that asks for TLS is refused, as is one that asks for compression.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import contextlib
 import ctypes
 import re
 import socket
+import ssl
 import struct
 import sys
 import threading
@@ -28,12 +30,15 @@ from dataclasses import dataclass
 from enum import Enum
 from urllib.parse import urlsplit
 
+from tests.support import mysql_tls
+
 _ATTACH_FILTER = 26  # SO_ATTACH_FILTER of Linux
 _COM_QUERY = 0x03
 _OK, _ERR = 0x00, 0xFF
 _FULL = 1114  # ER_RECORD_FILE_FULL: the table cannot grow
 _CLIENT_COMPRESS, _CLIENT_SSL = 0x20, 0x800
 _MORE_RESULTS = 0x0008
+_FAST_AUTH_SUCCESS = b"\x01\x03"  # caching_sha2_password; an OK packet follows
 _COMMIT = re.compile(rb"(?:^|;)\s*COMMIT\s*;?\s*$", re.IGNORECASE)
 _BEGIN = re.compile(rb"^\s*(?:START\s+TRANSACTION|BEGIN)\b", re.IGNORECASE)
 _MANUAL = re.compile(rb"^\s*SET\s+autocommit\s*=\s*0\b", re.IGNORECASE)
@@ -87,7 +92,16 @@ class MysqlProxy:
 
     `remember`: how many commits it keeps in mind; None: all of them."""
 
-    def __init__(self, host: str, port: int, *, unix_socket: str | None = None, remember: int | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        unix_socket: str | None = None,
+        remember: int | None = None,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self.tls = tls
         self._server = (host, port)
         self._unix_socket = unix_socket
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=512)
@@ -224,6 +238,7 @@ class _Connection:
     def __init__(self, proxy: MysqlProxy, client: socket.socket, server: socket.socket) -> None:
         self._proxy = proxy
         self._client, self._server = client, server
+        self._stream: socket.socket | mysql_tls.TlsStream = client  # the client's packets, decrypted
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._in_transaction = False
         self._said = b""  # in the transaction
@@ -233,8 +248,32 @@ class _Connection:
         self.refusal = 0  # the error that answers every statement
 
     def start(self) -> None:
-        for target in (self._forward_client, self._forward_server):
-            threading.Thread(target=self._guarded, args=(target,), name="mysql-proxy-connection", daemon=True).start()
+        self._spawn(self._serve)
+
+    def _spawn(self, target: Callable[[], None]) -> None:
+        threading.Thread(target=self._guarded, args=(target,), name="mysql-proxy-connection", daemon=True).start()
+
+    def _serve(self) -> None:
+        if self._proxy.tls is not None:
+            self._log_in_over_tls(self._proxy.tls)
+        self._spawn(self._forward_server)
+        self._forward_client()
+
+    def _log_in_over_tls(self, context: ssl.SSLContext) -> None:
+        from_server = _Packets(self._server)
+        self._client.sendall(mysql_tls.with_tls_offered(from_server.expect()))
+        self._client.recv(mysql_tls.SSL_REQUEST_BYTES, socket.MSG_WAITALL)
+        self._stream = mysql_tls.TlsStream(self._client, context)
+        from_client = _Packets(self._stream)
+        login = mysql_tls.without_tls_requested(from_client.expect())
+        self._server.sendall(mysql_tls.renumbered(login, -1))
+        while True:
+            answer = from_server.expect()
+            self._stream.sendall(mysql_tls.renumbered(answer, +1))
+            if answer[4] in (_OK, _ERR):
+                return
+            if answer[4:] != _FAST_AUTH_SUCCESS:
+                self._server.sendall(mysql_tls.renumbered(from_client.expect(), -1))
 
     def close(self, how: How = How.CLOSE) -> None:
         self._proxy._forget(self)
@@ -261,7 +300,7 @@ class _Connection:
     # -- client to server
 
     def _forward_client(self) -> None:
-        packets = _Packets(self._client)
+        packets = _Packets(self._stream)
         while (packet := packets.next()) is not None and not self._is_silent:
             sequence, payload = packet[3], packet[4:]
             if sequence == 1:
@@ -274,7 +313,7 @@ class _Connection:
                 self._proxy.rows_refused += 1
             if refusal and asks:
                 error = struct.pack("<BH", _ERR, refusal) + b"#HY000refused by the proxy"
-                self._client.sendall(len(error).to_bytes(3, "little") + b"\x01" + error)
+                self._stream.sendall(len(error).to_bytes(3, "little") + b"\x01" + error)
                 continue
             commit = self._commit_in(payload) if asks else None
             if commit is not None and commit.loss is not None and commit.loss.when is When.BEFORE:
@@ -325,12 +364,12 @@ class _Connection:
                     continue  # an answer to an earlier statement of the script: lost with the rest
             if self._proxy.packets_left == 0:
                 self._proxy.packets_left = sys.maxsize
-                self._client.sendall(passed)
+                self._stream.sendall(passed)
                 return
             self._proxy.packets_left -= 1
             passed += packet
             if not packets.has_next():  # each row is a packet: they go on together
-                self._client.sendall(passed)
+                self._stream.sendall(passed)
                 passed.clear()
         if self._expected is not None and self._expected.loss is not None:
             self._lose(self._expected.loss)
@@ -353,7 +392,7 @@ def _drop_packets(ours: socket.socket) -> None:
 class _Packets:
     """What comes from a socket, packet by packet, each with its header."""
 
-    def __init__(self, source: socket.socket) -> None:
+    def __init__(self, source: socket.socket | mysql_tls.TlsStream) -> None:
         self._source, self._bytes, self._at = source, b"", 0
 
     def has_next(self) -> bool:
@@ -362,6 +401,12 @@ class _Packets:
 
     def _end(self) -> int:
         return self._at + 4 + int.from_bytes(self._bytes[self._at : self._at + 3], "little")
+
+    def expect(self) -> bytes:
+        packet = self.next()
+        if packet is None:
+            raise ConnectionResetError("the peer closed the connection during the login")
+        return packet
 
     def next(self) -> bytes | None:
         """None when the peer has closed."""

@@ -1,5 +1,6 @@
 """Fixtures of the domain tests: interleavings that are forced, answers that are lost."""
 
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -11,6 +12,7 @@ from tasks_app import faults, hints
 from tasks_app.domain.plans import firing
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.hints import Hint
+from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside
@@ -85,15 +87,29 @@ def points(monkeypatch: pytest.MonkeyPatch) -> Iterator[Points]:
     assert not armed.never_passed, "nothing was tried there"
 
 
-@pytest.fixture
-def proxy(database: None) -> Iterator[MysqlProxy]:
-    """A proxy between this process and the server; the verbs of the test go through it, its looks at rows too."""
+@pytest.fixture(scope="session")
+def proxy_certificate(tmp_path_factory: pytest.TempPathFactory) -> IssuedCertificate:
+    return CertificateAuthority(tmp_path_factory.mktemp("proxy")).issue("127.0.0.1")
+
+
+@pytest.fixture(params=["clear text", "TLS"])
+def proxy(database: None, request: pytest.FixtureRequest, proxy_certificate: IssuedCertificate) -> Iterator[MysqlProxy]:
+    """A proxy between this process and the server; the verbs of the test go through it, its looks at rows too.
+
+    Each test runs with and without TLS, because the driver reports a lost connection with different error codes.
+    """
     settings = connection.settings_dict
-    real = {name: settings[name] for name in ("HOST", "PORT")}
+    real = {name: settings[name] for name in ("HOST", "PORT", "OPTIONS")}
+    options = {name: value for name, value in real["OPTIONS"].items() if not name.startswith("ssl")}
+    tls = None
+    if request.param == "TLS":
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(proxy_certificate.certificate, proxy_certificate.key)
+        options.update(ssl={"ca": str(proxy_certificate.authority)}, ssl_mode="VERIFY_IDENTITY")
     unix_socket = real["HOST"] if real["HOST"].startswith("/") else None
-    with MysqlProxy(real["HOST"], int(real["PORT"] or 3306), unix_socket=unix_socket) as between:
+    with MysqlProxy(real["HOST"], int(real["PORT"] or 3306), unix_socket=unix_socket, tls=tls) as between:
         connection.close()
-        settings.update(HOST=between.host, PORT=str(between.port))
+        settings.update(HOST=between.host, PORT=str(between.port), OPTIONS=options)
         try:
             yield between
         finally:

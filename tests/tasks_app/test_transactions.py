@@ -401,7 +401,7 @@ def test_a_database_that_stays_away_is_told_at_once(tenant: Tenant, proxy: Mysql
 
 
 @SERVER
-@pytest.mark.parametrize("code", [1047, 1290, 1836], ids=["cut off", "a replica now", "read-only"])
+@pytest.mark.parametrize("code", [1047, 1290, 1836, 1792, 1015, 1036, 3989, 3796])
 def test_a_server_that_takes_no_changes_is_left_at_once_by_units_reads_and_the_orm(
     tenant: Tenant, proxy: MysqlProxy, code: int
 ):
@@ -530,7 +530,7 @@ def test_many_writers_are_served_one_after_the_other_without_an_error(tenant: Te
 
 
 def test_which_errors_mean_a_lost_connection():
-    lost = [InterfaceError(0, ""), *(OperationalError(code, "") for code in (2006, 2013, 1927, 4031))]
+    lost = [InterfaceError(0, ""), *(OperationalError(code, "") for code in (2006, 2013, 2026, 5014, 1927, 3169, 4031))]
     others = [OperationalError(1213, "deadlock"), OperationalError(1153, "too large"), OperationalError("is locked")]
     assert [error for error in lost + others if transactions.is_lost(error)] == lost
 

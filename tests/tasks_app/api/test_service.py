@@ -70,7 +70,7 @@ def test_a_server_that_takes_no_changes_makes_a_node_unready_unless_another_one_
     proxy.demote(1047)
     assert database() is None, "a new connection leads to another server"
     proxy.demote(1047, to_another=False)
-    assert database() == "the database does not answer (OperationalError)"
+    assert database() == "the database refuses writes (error 1047)"
 
 
 def test_migrations_that_are_missing_make_a_node_unready_until_they_are_applied(client: Client, monkeypatch):

@@ -245,6 +245,7 @@ def error_code(error: Exception) -> int:
 
 
 # Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
+# The messages are English on every server, because each session sets lc_messages.
 _BROKEN = re.compile(
     r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
     r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB

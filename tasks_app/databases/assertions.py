@@ -1,5 +1,6 @@
-"""Checks at start that the database server keeps what Orbit promises: version, isolation, durability, character set."""
+"""Checks at start that the database server keeps what Orbit promises: version, settings, tables and character set."""
 
+import logging
 import re
 from typing import Any
 
@@ -7,21 +8,40 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from tasks_app.databases.storage_engines import tables_without_innodb
+
+logger = logging.getLogger(__name__)
+
 MARIADB_VERSION_MIN = (10, 6)
 MYSQL_VERSION_MIN = (8, 0, 17)  # the first with utf8mb4_0900_bin; CHECK is enforced from 8.0.16
 SQLITE_VERSION_MIN = (3, 37)
 SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on the disk before it is answered
+PAGE_BYTES_MIN = 16 * 1024
+PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 
-def require_sound(connection: BaseDatabaseWrapper) -> None:
-    """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers."""
-    faults = server_faults(connection)
+def require_sound(connection: BaseDatabaseWrapper, *, before_migration: bool = False) -> None:
+    """Raises ImproperlyConfigured with a line for each fault; OperationalError if no server answers.
+
+    `before_migration` leaves out the faults that `migrate` fixes.
+    """
+    faults = _setting_faults(connection) if before_migration else server_faults(connection)
     if faults:
         raise ImproperlyConfigured("the database is not as it must be:\n" + "\n".join(f"- {fault}" for fault in faults))
 
 
 def server_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """One sentence for each version or setting of the server that would break a guarantee."""
+    """One sentence for each version, setting or kind of table that would break a guarantee."""
+    faults = _setting_faults(connection)
+    if tables := tables_without_innodb(connection):
+        faults.append(
+            f"these tables do not use InnoDB and have no transactions: {', '.join(tables)}."
+            " Run manage.py migrate to convert them"
+        )
+    return faults
+
+
+def _setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
     return _sqlite_faults(connection) if connection.vendor == "sqlite" else _mysql_faults(connection)
 
 
@@ -51,7 +71,34 @@ def _mysql_faults(connection: BaseDatabaseWrapper) -> list[str]:
             f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. Set it to"
             " 1, or say ORBIT_ACCEPT_RELAXED_DURABILITY=1 if losing the last second is wanted"
         )
-    return faults + _character_set_faults(connection)
+    return faults + _fixed_setting_faults(connection) + _character_set_faults(connection)
+
+
+def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
+    """Settings that only an administrator can change. Not every server has all of them."""
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW SESSION VARIABLES")
+        variables = dict(cursor.fetchall())
+    faults = []
+    is_logged = variables.get("log_bin") == "ON" and variables.get("sql_log_bin") == "ON"
+    if is_logged and variables.get("binlog_format") == "STATEMENT":
+        faults.append(
+            "binlog_format is STATEMENT, so InnoDB refuses every write at the isolation level READ COMMITTED."
+            " Set it to ROW or MIXED"
+        )
+    enforced_engine = variables.get("enforce_storage_engine")
+    if enforced_engine and enforced_engine != "InnoDB":
+        faults.append(
+            f"enforce_storage_engine is {enforced_engine}, but Orbit needs InnoDB. Unset it or set it to InnoDB"
+        )
+    packet_bytes = int(variables["max_allowed_packet"])
+    if packet_bytes < PACKET_BYTES_ADVISED:
+        # Not a fault: an installation with small payloads works.
+        logger.warning(
+            "max_allowed_packet is %d bytes, so large payloads and results may fail. Set it to 16M or more",
+            packet_bytes,
+        )
+    return faults
 
 
 def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:

@@ -7,9 +7,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.core.management.commands.migrate import Command as DjangoMigrate
 from django.db import OperationalError, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.assertions import require_sound
 from tasks_app.databases.migration_lock import MigrationLockTimeout, migration_lock
+from tasks_app.databases.storage_engines import convert_to_innodb, tables_without_innodb
 from tasks_app.databases.time_limits import long_statements
 
 
@@ -17,7 +19,7 @@ class Command(DjangoMigrate):
     def execute(self, *args: Any, **options: Any) -> str | None:
         """The checks, which come first, ask the database too; and tables take its character set when they are made."""
         try:
-            require_sound(connections[options["database"]])
+            require_sound(connections[options["database"]], before_migration=True)
         except (ImproperlyConfigured, OperationalError) as error:
             raise CommandError(f"the database cannot be used: {error}") from error
         return super().execute(*args, **options)
@@ -28,6 +30,19 @@ class Command(DjangoMigrate):
         say_waiting = partial(self.stderr.write, "another process migrates this database; waiting for it")
         try:
             with long_statements(connection), migration_lock(connection, waiting=say_waiting):
+                self._convert_tables(connection, options)
                 super().handle(*args, **options)
         except MigrationLockTimeout:
             raise CommandError("another process has been migrating this database for too long") from None
+
+    def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
+        tables = tables_without_innodb(connection)
+        if tables and options["check_unapplied"]:
+            raise CommandError(f"these tables must be converted to InnoDB: {', '.join(tables)}")
+        for table in tables:
+            if options["plan"] or options["fake"]:
+                self.stdout.write(f"{table} must be converted to InnoDB")
+                continue
+            if options["verbosity"] >= 1:
+                self.stdout.write(f"Converting {table} to InnoDB")
+            convert_to_innodb(connection, table)

@@ -26,8 +26,9 @@ from django.db.backends.mysql import base as mysql_base
 from django.db.backends.mysql import schema as mysql_schema
 from MySQLdb import OperationalError
 
-from tasks_app.databases import time_limits
+from tasks_app.databases import session, time_limits
 from tasks_app.databases.error_codes import LOST_CODES
+from tasks_app.databases.storage_engines import TABLE_OPTIONS
 from tasks_app.databases.time_limits import MYSQL_LOCK_SECONDS
 
 IDLE_SECONDS_BEFORE_PING = 3.0
@@ -38,6 +39,8 @@ _PLAIN_READ = re.compile(r"\s*\(?\s*SELECT\b(?!.*\bFOR\s+UPDATE\b)", re.IGNORECA
 
 
 class DatabaseSchemaEditor(mysql_schema.DatabaseSchemaEditor):
+    sql_create_table = f"{mysql_schema.DatabaseSchemaEditor.sql_create_table} {TABLE_OPTIONS}"
+
     def _iter_column_sql(self, *args: Any, **kwargs: Any) -> Iterator[str]:
         # Django writes COMMENT before GENERATED ALWAYS, which the servers refuse: a comment goes last.
         parts = list(super()._iter_column_sql(*args, **kwargs))  # type: ignore[misc]
@@ -133,6 +136,12 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
     is_lost = False  # not to be used again, once the transaction in which that was found out has ended
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
     _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as set in the session; for the next transaction
+
+    def get_connection_params(self) -> dict[str, Any]:
+        params = super().get_connection_params()
+        configured = params.get("init_command")  # a SET statement
+        params["init_command"] = f"{configured}, {session.ASSIGNMENTS}" if configured else f"SET {session.ASSIGNMENTS}"
+        return params
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = MYSQL_LOCK_SECONDS

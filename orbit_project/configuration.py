@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from orbit_project import setting_values as values
 from orbit_project.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.setting_text import HIDDEN
+from orbit_project.setting_text import HIDDEN, InvalidValue, trimmed
 from orbit_project.setting_values import Address, Kind, Network, OutboxPlace
 from tasks_app import limits
 
@@ -62,11 +62,15 @@ class Variable:
     def default_text(self) -> str:
         return self.default_note or ("none" if self.default is None else self.default)
 
-    def problem(self, text: str) -> str:
+    def problem(self, text: str, error: ValueError) -> str:
         """What to report of a text that cannot be parsed."""
         expected = self.kind.expected + (f" ({self.unit})" if self.unit else "")
         found = f"{len(text)} characters (not shown)" if self.secret else self.kind.found(text)
-        return _problem(self.name, expected, found)
+        problem = _problem(self.name, expected, found)
+        if len(text.splitlines()) > 1:
+            return f"{problem}. The value contains a line break: check the file's quotes and line endings."
+        # Other errors come from libraries, whose messages may quote a secret.
+        return f"{problem}. {error}" if isinstance(error, InvalidValue) else problem
 
 
 def _setting(
@@ -174,7 +178,9 @@ class Configuration:
         values.choice("console", "json"), None, "how log lines are written", default_note="console in debug, else json"
     )
     log_level: str = _setting(
-        values.choice("DEBUG", "INFO", "WARNING", "ERROR"), "INFO", "the least grave lines written"
+        values.choice("DEBUG", "INFO", "WARNING", "ERROR", aliases={"warn": "WARNING"}),
+        "INFO",
+        "the least grave lines written",
     )
     metrics_token: str | None = _setting(
         values.text(16, 512), None, "bearer token for /metrics from elsewhere than loopback", secret=True
@@ -255,15 +261,17 @@ def load(environ: Mapping[str, str]) -> Configuration:
     Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
     """
     problems = list(_unknown_names(environ))
+    # The first name in a file may carry the file's byte order mark. A name that is written exactly takes precedence.
+    texts = {trimmed(name): text for name, text in environ.items()} | dict(environ)
     given: dict[str, Any] = {}
     for variable in VARIABLES:
-        text = environ.get(variable.name)
-        if text is None or (text == "" and variable.default is None):
-            continue  # `ORBIT_NODE_ADDR=` in a compose file means "none"
+        text = variable.kind.clean(texts.get(variable.name, ""))
+        if not text:
+            continue  # `ORBIT_NODE_ADDR=` in a compose file means "not set"
         try:
             given[variable.attribute] = variable.kind.parse(text)
-        except ValueError:
-            problems.append(variable.problem(text))
+        except ValueError as error:
+            problems.append(variable.problem(text, error))
     if problems:
         raise ConfigurationError("\n".join(problems))
     return _complete(given)
@@ -304,6 +312,8 @@ def default_node_id(address: Address) -> str:
 
 def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
     for name in sorted(environ.keys() - BY_NAME.keys() - FOREIGN_NAMES):
+        if trimmed(name) in BY_NAME.keys() | FOREIGN_NAMES:
+            continue
         if name.startswith(PREFIX) and not name.startswith(FOREIGN_PREFIXES):
             near = difflib.get_close_matches(name, BY_NAME, n=1)
             yield _problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")

@@ -5,13 +5,21 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-from orbit_project.setting_text import host_and_port
+from orbit_project.setting_text import InvalidValue, host_and_port
 
+MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 TLS_FILE_OPTIONS: Final = ("ssl_ca", "ssl_cert", "ssl_key")
 MYSQL_OPTIONS: Final = (*TLS_FILE_OPTIONS, "ssl_mode", "unix_socket")
 VERIFYING_SSL_MODES: Final = ("VERIFY_IDENTITY", "VERIFY_CA")
 # MySQL's REQUIRED is left out: MariaDB Connector/C accepts it, and then logs in to a server without TLS in clear text.
 SSL_MODES: Final = (*VERIFYING_SSL_MODES, "PREFERRED", "DISABLED")
+_ENCODING_ADVICE: Final = (
+    "You must percent-encode special characters in the user and password: # as %23, / as %2F, ? as %3F, @ as %40,"
+    " [ as %5B, ] as %5D."
+)
+
+_LOGIN_IN_QUERY: Final = re.compile(r"[?&;](?:user|username|password|passwd|pwd)=", re.IGNORECASE)
+_URL_DELIMITER: Final = re.compile(r"[#/?\[\]]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,30 +60,79 @@ class DatabaseUrl:
 def parse_database_url(value: str) -> DatabaseUrl:
     """`sqlite:///relative`, `sqlite:////absolute` or `mysql://user[:password]@host[:port]/name[?option=…]`.
 
-    Options of mysql: ssl_ca, ssl_cert, ssl_key (files), ssl_mode, unix_socket. Raises ValueError otherwise.
+    `mariadb://` means the same as `mysql://`. Raises InvalidValue for anything else.
     """
-    if value.startswith("sqlite:///"):
-        path = value.removeprefix("sqlite:///")
-        if not path or path.endswith("/") or "?" in path or "#" in path or not path.isprintable() or path == ":memory:":
-            raise ValueError("a SQLite URL names a file")
-        return DatabaseUrl("sqlite", path)
-    parts = urlsplit(value)
+    scheme, _, rest = value.partition("://")
+    if scheme.lower() == "sqlite":
+        return _parse_sqlite(rest)
+    if scheme.lower() not in MYSQL_SCHEMES:
+        raise InvalidValue("The URL must start with sqlite:///, mysql:// or mariadb://.")
+    try:
+        return _parse_mysql(value)
+    except InvalidValue:
+        # Either mistake also breaks other parts of the URL, and a message about those would mislead.
+        if _LOGIN_IN_QUERY.search(rest):
+            raise InvalidValue("Put the user and password before the host, not in the query.") from None
+        login = rest.rpartition("@")[0]
+        if _URL_DELIMITER.search(login):
+            raise InvalidValue(_ENCODING_ADVICE) from None
+        raise
+
+
+def _parse_sqlite(after_scheme: str) -> DatabaseUrl:
+    if not after_scheme.startswith("/"):
+        raise InvalidValue("Write three slashes before a relative path and four before an absolute one.")
+    path = after_scheme.removeprefix("/")
+    if not path or path.endswith("/") or "?" in path or "#" in path or not path.isprintable() or path == ":memory:":
+        raise InvalidValue("A SQLite URL must name a file, and takes no options.")
+    return DatabaseUrl("sqlite", path)
+
+
+def _parse_mysql(value: str) -> DatabaseUrl:
+    # The messages of urllib quote parts of the URL, which may be parts of the password.
+    try:
+        parts = urlsplit(value)
+    except ValueError:
+        raise InvalidValue("The host is malformed, or the password must be percent-encoded.") from None
+    if not parts.username:
+        raise InvalidValue("The user is missing.")
+    try:
+        port = parts.port
+    except ValueError:
+        raise InvalidValue("The port must be a number up to 65535; put an IPv6 address in brackets.") from None
+    if parts.fragment:
+        raise InvalidValue("Remove the comment, or write # as %23.")
     name = unquote(parts.path.removeprefix("/"))
-    if parts.scheme != "mysql" or parts.fragment or not parts.username:
-        raise ValueError("not a database URL")
     if not re.fullmatch(r"[^/\x00-\x1f`]{1,64}", name):
-        raise ValueError("not a database name")
-    options = tuple(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=True)) if parts.query else ()
-    keys = [key for key, _ in options]
-    if len(set(keys)) != len(keys) or not set(keys) <= set(MYSQL_OPTIONS) or not all(text for _, text in options):
-        raise ValueError("unknown or repeated option")
-    if not parts.hostname and "unix_socket" not in keys:
-        raise ValueError("no host")
-    if ("ssl_cert" in keys) != ("ssl_key" in keys):
-        raise ValueError("ssl_cert and ssl_key go together")
-    mode = dict(options).get("ssl_mode")
-    if mode not in (None, *SSL_MODES) or (mode == "DISABLED" and set(keys) & set(TLS_FILE_OPTIONS)):
-        raise ValueError("unknown ssl_mode, or one that contradicts the TLS files")
-    return DatabaseUrl(
-        "mysql", name, unquote(parts.username), unquote(parts.password or ""), parts.hostname or "", parts.port, options
-    )
+        raise InvalidValue("The database name must have 1 to 64 characters, without slashes or backticks.")
+    options = _parse_options(parts.query)
+    if not parts.hostname and "unix_socket" not in options:
+        raise InvalidValue("The host is missing.")
+    user, password = unquote(parts.username), unquote(parts.password or "")
+    return DatabaseUrl("mysql", name, user, password, parts.hostname or "", port, tuple(options.items()))
+
+
+def _parse_options(query: str) -> dict[str, str]:
+    """The options by their usual names. `SSL-CA` is `ssl_ca`, as in the option files of the MySQL client."""
+    options: dict[str, str] = {}
+    for written_name, text in parse_qsl(query, keep_blank_values=True):
+        name = written_name.lower().replace("-", "_")
+        if name not in MYSQL_OPTIONS:
+            raise InvalidValue(f"The only options are {', '.join(MYSQL_OPTIONS)}.")
+        if name in options or not text:
+            raise InvalidValue(f"{name} must be given once, with a value.")
+        options[name] = text.upper().replace("-", "_") if name == "ssl_mode" else text
+    _check_tls_options(options)
+    return options
+
+
+def _check_tls_options(options: dict[str, str]) -> None:
+    if ("ssl_cert" in options) != ("ssl_key" in options):
+        raise InvalidValue("ssl_cert and ssl_key must be given together.")
+    mode = options.get("ssl_mode")
+    if mode == "REQUIRED":
+        raise InvalidValue("Not every client library enforces ssl_mode=REQUIRED. Use ssl_ca or VERIFY_IDENTITY.")
+    if mode not in (None, *SSL_MODES):
+        raise InvalidValue(f"ssl_mode must be one of {', '.join(SSL_MODES)}.")
+    if mode == "DISABLED" and not options.keys().isdisjoint(TLS_FILE_OPTIONS):
+        raise InvalidValue("ssl_mode=DISABLED cannot be combined with ssl_ca, ssl_cert or ssl_key.")

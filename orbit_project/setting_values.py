@@ -1,27 +1,32 @@
 """Types of settings: each parses a text, shows a value, and says what was expected.
 
 A parser raises ValueError; the text of what was expected belongs to the kind, so that every message reads alike.
+It raises InvalidValue where it can also say what to change.
 """
 
 import ipaddress
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from orbit_project.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.setting_text import HIDDEN, host_and_port, without_password
+from orbit_project.setting_text import (
+    HIDDEN,
+    InvalidValue,
+    for_message,
+    host_and_port,
+    trimmed,
+    unquoted,
+    without_password,
+)
 from tasks_app.printable import printable_fault
 
-FOUND_LENGTH_MAX: Final = 120
 EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
-
-
-def _quoted(text: str) -> str:
-    return repr(text if len(text) <= FOUND_LENGTH_MAX else text[:FOUND_LENGTH_MAX] + "…")
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +36,9 @@ class Kind:
     expected: str
     parse: Callable[[str], Any]
     show: Callable[[Any], str] = str
-    found: Callable[[str], str] = _quoted  # a wrong text in an error message; it must not show a password
+    found: Callable[[str], str] = for_message  # a wrong text in an error message; it must not show a password
     unset: Any = None  # the value of a setting that is not given and has no default
+    clean: Callable[[str], str] = unquoted  # applied before `parse`
 
 
 def _kind(
@@ -57,25 +63,34 @@ def integer(low: int, high: int) -> Kind:
     return _kind(f"an integer from {low} to {high}", fits, int)
 
 
-def choice(*words: str) -> Kind:
-    """One of a few words, as written."""
-    return _kind("one of " + ", ".join(words), words.__contains__)
-
-
-def text(shortest: int, longest: int) -> Kind:
-    """Printable ASCII without blanks: secrets and tokens."""
-    expected = f"{shortest} to {longest} printable ASCII characters without blanks"
-    return _kind(expected, re.compile(rf"[\x21-\x7e]{{{shortest},{longest}}}").fullmatch)
-
-
-def printable(longest: int) -> Kind:
-    """A name: printable characters, no blank at either end."""
+def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
+    """One of a few words, in any letter case. `aliases` maps other spellings, in lower case, to the words."""
+    spellings = {word.lower(): word for word in words} | dict(aliases or {})
     return _kind(
-        f"1 to {longest} printable characters", lambda value: printable_fault(value, length_max=longest) is None
+        "one of " + ", ".join(words), lambda value: value.lower() in spellings, lambda value: spellings[value.lower()]
     )
 
 
-BOOLEAN: Final = _kind("0 or 1", ("0", "1").__contains__, lambda value: value == "1", lambda value: str(int(value)))
+def text(shortest: int, longest: int) -> Kind:
+    """Printable ASCII without blanks: secrets and tokens. Quotes are part of the value."""
+    expected = f"{shortest} to {longest} printable ASCII characters without blanks"
+    return replace(_kind(expected, re.compile(rf"[\x21-\x7e]{{{shortest},{longest}}}").fullmatch), clean=trimmed)
+
+
+def printable(longest: int) -> Kind:
+    """A name of printable characters. Quotes are part of the value."""
+    expected = f"1 to {longest} printable characters"
+    return replace(_kind(expected, lambda value: printable_fault(value, length_max=longest) is None), clean=trimmed)
+
+
+_TRUE_WORDS: Final = ("1", "true", "yes", "on")
+_FALSE_WORDS: Final = ("0", "false", "no", "off")
+BOOLEAN: Final = _kind(
+    "0 or 1",
+    fits=lambda value: value.lower() in _TRUE_WORDS + _FALSE_WORDS,
+    read=lambda value: value.lower() in _TRUE_WORDS,
+    show=lambda value: str(int(value)),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +105,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        if self.host == "localhost":
+        if self.host.lower() == "localhost":
             return True
         try:
             return ipaddress.ip_address(self.host).is_loopback
@@ -111,62 +126,82 @@ def parse_address(value: str) -> Address:
 ADDRESS: Final = Kind("host:port", parse_address)
 
 
-def _list_of(what: str, parse_item: Callable[[str], Any], found: Callable[[str], str] = _quoted) -> Kind:
-    """`parse_item` must refuse an empty text."""
-    return Kind(
-        f"{what}, separated by commas",
-        parse=lambda value: tuple(parse_item(part.strip()) for part in value.split(",")),
-        show=lambda items: ",".join(map(str, items)),
-        found=found,
-        unset=(),
-    )
+def _list_of(what: str, parse_item: Callable[[str], Any], separator: str = r"[,\s]") -> Kind:
+    """A list of at least one item. Empty items, as after a trailing comma, are skipped."""
+
+    def parse(value: str) -> tuple[Any, ...]:
+        items = [item for item in map(unquoted, re.split(separator, value)) if item]
+        if not items:
+            raise ValueError
+        return tuple(map(parse_item, items))
+
+    return Kind(f"{what}, separated by commas", parse, show=lambda items: ",".join(map(str, items)), unset=())
 
 
 def _parse_host(value: str) -> str:
-    if not re.fullmatch(r"\*|\.?[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]", value, re.ASCII):
-        raise ValueError
-    return value.lower()
+    """The host as Django compares it with the Host header: in lower case, and an IPv6 address in brackets."""
+    if re.fullmatch(r"\*|\.?[A-Za-z0-9.-]+|\[[0-9A-Fa-f:.]+\]", value, re.ASCII):
+        return value.lower()
+    if value.startswith("*."):
+        raise InvalidValue("Write .example.com to allow a domain and its subdomains.")
+    try:
+        ipaddress.IPv6Address(value)
+    except ValueError:
+        raise InvalidValue("Write each host without a scheme, port or path.") from None
+    return f"[{value.lower()}]"
+
+
+def _parse_network(value: str) -> Network:
+    try:
+        return ipaddress.ip_network(value)
+    except ValueError:
+        raise InvalidValue("Use no host names, and write a network with its first address, not 10.0.0.1/8.") from None
 
 
 def _parse_origin(value: str) -> str:
     parts = urlsplit(value)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.username is not None:
         raise ValueError
-    if parts.path or parts.query or parts.fragment:
+    if parts.path not in ("", "/") or parts.query or parts.fragment:
         raise ValueError
     return f"{parts.scheme}://{host_and_port(parts.hostname, parts.port)}"
 
 
 HOST_LIST: Final = _list_of("host names", _parse_host)
-NETWORK_LIST: Final = _list_of("addresses or networks (10.0.0.0/8)", ipaddress.ip_network)
-ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin)
-
-
-def _parse_url(value: str, schemes: tuple[str, ...]) -> str:
-    parts = urlsplit(value)
-    if parts.scheme not in schemes or not parts.hostname or parts.fragment or not value.isprintable():
-        raise ValueError
-    if parts.port == 0 or " " in value:
-        raise ValueError
-    return value
+NETWORK_LIST: Final = _list_of("addresses or networks (10.0.0.0/8)", _parse_network)
+ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin, separator=r"(?i),|\s(?=https?://)")
 
 
 def _parse_web_url(value: str) -> str:
-    parts = urlsplit(_parse_url(value, ("http", "https")))
+    parts = urlsplit(value)
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.fragment or not value.isprintable():
+        raise ValueError
+    if parts.port == 0 or " " in value:
+        raise ValueError
     if parts.username is not None or parts.query:
         raise ValueError  # credentials have a setting of their own, and paths are appended to it
     return value.rstrip("/")
 
 
 WEB_URL: Final = Kind(
-    "http://host/… or https://host/…, without user, query or fragment", _parse_web_url, found=without_password
+    "http://host/… or https://host/…, without user, query or fragment",
+    _parse_web_url,
+    found=partial(without_password, show_path=False),  # the path of a webhook is often its secret
 )
 IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
+
+
+def _clean_database_url(text: str) -> str:
+    """A blank at the end of a SQLite path is part of the file's name: without it the node would open another file."""
+    is_plain_sqlite_url = text.startswith("sqlite:///") and text.isprintable()
+    return text if is_plain_sqlite_url else unquoted(text)
+
 
 DATABASE_URL: Final = Kind(
     "sqlite:///path or mysql://user:password@host:port/name[?ssl_ca=…&ssl_cert=…&ssl_key=…&ssl_mode=…&unix_socket=…]",
     parse_database_url,
     found=without_password,
+    clean=_clean_database_url,
 )
 
 
@@ -184,10 +219,15 @@ class OutboxPlace:
 def _parse_outbox(value: str) -> OutboxPlace:
     namespace, _, url = value.partition("=")
     if not re.fullmatch(r"[^/]+/[^/]+", namespace):
-        raise ValueError
-    return OutboxPlace(namespace, parse_database_url(url))
+        raise InvalidValue(f"Each entry must start with application/namespace=. {_ENCODE_COMMAS}")
+    try:
+        return OutboxPlace(trimmed(namespace), parse_database_url(unquoted(url)))
+    except InvalidValue as error:
+        raise InvalidValue(f"{error} {_ENCODE_COMMAS}") from None
 
 
-OUTBOX_LIST: Final = _list_of(
-    "application/namespace=mysql://user:password@host:port/name", _parse_outbox, found=lambda text: HIDDEN
+_ENCODE_COMMAS: Final = "Write a comma in a password as %2C."
+OUTBOX_LIST: Final = replace(
+    _list_of("application/namespace=mysql://user:password@host:port/name", _parse_outbox, separator=","),
+    found=lambda text: HIDDEN,
 )

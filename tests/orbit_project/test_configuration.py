@@ -88,15 +88,15 @@ def test_numbers_are_accepted_up_to_their_bounds_and_refused_beyond(name):
         assert problems_of({**PRODUCTION, name: str(value)})
 
 
-@pytest.mark.parametrize("text", ["", " 4", "4 ", "+4", "-4", "4.0", "1e3", "1_000", "٤", "four", "0x10", "9" * 13])
+@pytest.mark.parametrize("text", ["4 000", "+4", "-4", "4.0", "1e3", "1_000", "٤", "four", "0x10", "9" * 13])
 def test_a_number_is_plain_decimal_digits(text):
     problem = problems_of({**PRODUCTION, "ORBIT_LEASE_MS": text})["ORBIT_LEASE_MS"]
 
     assert problem == f"expected an integer from 300 to 86400000 (ms); found {text!r}"
 
 
-@pytest.mark.parametrize("text", ["true", "yes", "on", "2", "", "TRUE"])
-def test_a_switch_is_zero_or_one(text):
+@pytest.mark.parametrize("text", ["2", "-1", "maybe", "truee"])
+def test_a_switch_refuses_other_words(text):
     assert problems_of({**PRODUCTION, "ORBIT_DEBUG": text})["ORBIT_DEBUG"] == f"expected 0 or 1; found {text!r}"
 
 
@@ -195,7 +195,7 @@ def test_lists_are_parsed_item_by_item():
         ("ORBIT_TRUSTED_PROXIES", "proxy.example"),
         ("ORBIT_WS_ORIGINS", "null"),
         ("ORBIT_WS_ORIGINS", "https://ops.example/path"),
-        ("ORBIT_ALLOWED_HOSTS", "a,,b"),
+        ("ORBIT_ALLOWED_HOSTS", ","),
         ("ORBIT_ALLOWED_HOSTS", "https://a"),
         ("ORBIT_HTTP_ADDR", "127.0.0.1"),
         ("ORBIT_HTTP_ADDR", "127.0.0.1:65536"),
@@ -203,10 +203,9 @@ def test_lists_are_parsed_item_by_item():
         ("ORBIT_UPSTREAM_URL", "ftp://host"),
         ("ORBIT_UPSTREAM_URL", "https://user@host"),
         ("ORBIT_NOTIFY_URL", "/relative"),
-        ("ORBIT_NODE_ID", " node"),
         ("ORBIT_NODE_ID", "n" * 65),
         ("ORBIT_NODE_ID", "n\u200bode"),
-        ("ORBIT_LOG_LEVEL", "info"),
+        ("ORBIT_LOG_LEVEL", "loud"),
         ("ORBIT_LOG_FORMAT", "xml"),
         ("ORBIT_METRICS_TOKEN", "fifteen-chars-x"),
         ("ORBIT_SECRET_KEY", "s" * 31),

@@ -110,6 +110,7 @@ def test_a_mysql_url_becomes_a_session_with_time_outs_and_tls():
 
     assert (read["USER"], read["PASSWORD"], read["HOST"], read["PORT"], read["NAME"]) == ("o", "p", "h", "3307", "x")
     assert read["OPTIONS"]["ssl"] == {"ca": "/ca", "cert": "/c", "key": "/k"}
+    assert read["OPTIONS"]["ssl_mode"] == "VERIFY_IDENTITY"
     assert (read["OPTIONS"]["connect_timeout"], read["OPTIONS"]["read_timeout"]) == (5, 12)
     assert read["OPTIONS"]["write_timeout"] == 12
     assert read["OPTIONS"]["isolation_level"] == "read committed"

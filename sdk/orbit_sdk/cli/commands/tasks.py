@@ -10,7 +10,7 @@ from orbit_sdk.cli.options import Cursor, Key, Limit, NewPriority, Queue, checke
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.jsoncodec import encode_text
-from orbit_sdk.models.tasks import Task, TaskSummary, Waiting
+from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.states import Decision, TaskState
 
 app = Typer(help="Read and steer one task.", no_args_is_help=True)
@@ -34,6 +34,8 @@ def wait_and_exit(task_id: str, timeout: float | None) -> NoReturn:
 def _task_text(task: Task) -> str:
     """The task of the last answer as lines of `name: value`."""
     as_sent = session.last_data["task"]  # with every digit
+    error = as_sent.get("error") or {}
+    cause = error.get("cause") or {}
     lines = {
         "task": task.task_id,
         "queue": session.credentials.queue_name(task.queue_id),
@@ -56,10 +58,17 @@ def _task_text(task: Task) -> str:
         "replayed as": task.replayed_as,
         "waiting": task.waiting and _why_it_waits(task.waiting),
         "error": task.error and f"{task.error.code}: {task.error.message}",
+        "error details": _details(error),
+        "cause": f"{cause['code']}: {cause['message']}" if cause else None,
+        "cause details": _details(cause),
         "payload": encode_text(as_sent.get("payload")),
         "result": encode_text(as_sent.get("result")) if task.state is TaskState.SUCCEEDED else None,
     }
     return "\n".join(f"{name + ':':<18}{cell_text(value)}" for name, value in lines.items() if value is not None)
+
+
+def _details(error: dict[str, Any]) -> str | None:
+    return None if error.get("details") is None else encode_text(error["details"])
 
 
 def _why_it_waits(waiting: Waiting) -> str:
@@ -131,6 +140,21 @@ def events(task_id: TaskId) -> None:
     rows = [(e.created_at, e.type, e.state, e.revision, encode_text(e.data) if e.data else "") for e in found]
     all_pages = {"items": [event.raw for event in found]} if len(found) > 200 else None
     session.show_table(("when", "event", "state", "revision", "data"), rows, data=all_pages)
+
+
+@app.command()
+def attempts(task_id: TaskId) -> None:
+    """List the attempts of a task, with the error that each one reported."""
+    found = list(session.client.task_attempts(task_id, page_size=200))
+    all_pages = {"items": [attempt.raw for attempt in found]} if len(found) > 200 else None
+    session.show_table(("attempt", "state", "worker", "started", "error"), map(_attempt_row, found), data=all_pages)
+
+
+def _attempt_row(attempt: Attempt) -> tuple[object, ...]:
+    late = attempt.late_report
+    state = attempt.state if late is None else f"{attempt.state} (reported {late.outcome} too late)"
+    error = attempt.error or (late.error if late else None)
+    return attempt.attempt, state, attempt.worker_name, attempt.started_at, error and f"{error.code}: {error.message}"
 
 
 @app.command()

@@ -14,6 +14,7 @@ BOM = "\ufeff"
 # Each pattern is matched at the position where the parser stopped.
 _HINTS = (
     (re.compile(r"//|/\*|#"), "JSON has no comments"),
+    (re.compile(r"```"), "remove the Markdown code fence"),
     (re.compile(r"['\u2018\u2019\u201c\u201d]"), 'JSON strings need straight double quotes (")'),
     (re.compile(r"True|False|None|TRUE|FALSE|NULL"), "write true, false and null in lower case"),
     (re.compile(r"\t"), r"write a tab inside a string as \t"),

@@ -65,6 +65,7 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (BATCH, f"{item_line('a')}\n{{oops}}", "(line 2, column 2)"),
         (BATCH, " \r\n", "is empty"),
         (SUBMIT, "", "is empty"),
+        (SUBMIT, "```json\n{}\n```", "Markdown code fence"),
         (SUBMIT, "// nightly\n{}", "(line 1, column 1): JSON has no comments"),
         (SUBMIT, '{"a": 1, /* b */}', "JSON has no comments"),
         (SUBMIT, '{"a": 1,\n}', "no comma before a closing bracket"),

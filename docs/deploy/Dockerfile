@@ -1,4 +1,4 @@
-# docker build -f docs/deploy/Dockerfile -t orbit .   (from the top of the checkout)
+# docker build -f docs/deploy/Dockerfile -t registry.example.com/orbit:1.0.0 .   (from the top of the checkout)
 FROM python:3.11-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends gcc pkg-config libmariadb-dev
 COPY requirements/server.txt requirements/mysql.txt /requirements/

@@ -1,18 +1,21 @@
 # Two nodes on one MariaDB: docker compose -f docs/deploy/compose.yaml up --build
-# Set ORBIT_SECRET_KEY and MARIADB_PASSWORD (letters and digits) in the environment or an .env file beside this one.
-# Put a balancer with TLS in front of ports 8081 and 8082.
+# Set ORBIT_SECRET_KEY and MARIADB_PASSWORD in the environment, or in an .env file in this directory. The password
+# becomes part of a URL, so use only letters and digits. `openssl rand -hex 32` generates a good value for each.
+# Put a load balancer with TLS in front of ports 8081 and 8082. README.md shows how to create an admin user.
 
 x-orbit: &orbit
+  # The migrate service builds this image. It is not published, so it must never be pulled.
   image: orbit
-  build:
-    context: ../..
-    dockerfile: docs/deploy/Dockerfile
+  pull_policy: never
   environment: &environment
     ORBIT_DATABASE_URL: mysql://orbit:${MARIADB_PASSWORD:?}@database:3306/orbit
     ORBIT_SECRET_KEY: ${ORBIT_SECRET_KEY:?}
     ORBIT_HTTP_ADDR: 0.0.0.0:8080
-    ORBIT_ALLOWED_HOSTS: ${ORBIT_ALLOWED_HOSTS:-localhost,127.0.0.1}
+    # The health check sends 127.0.0.1, and other containers send the service names.
+    ORBIT_ALLOWED_HOSTS: ${ORBIT_ALLOWED_HOSTS:-localhost},127.0.0.1,node-1,node-2
     ORBIT_TRUSTED_PROXIES: ${ORBIT_TRUSTED_PROXIES:-}
+    # Requests from outside a container, even from its host, need this token for /metrics.
+    ORBIT_METRICS_TOKEN: ${ORBIT_METRICS_TOKEN:-}
     ORBIT_LOG_FORMAT: json
 
 x-node: &node
@@ -53,6 +56,10 @@ services:
 
   migrate:
     <<: *orbit
+    build:
+      context: ../..
+      dockerfile: docs/deploy/Dockerfile
+    pull_policy: build
     command: ["migrate"]
     restart: on-failure
     depends_on:

@@ -1,6 +1,10 @@
-# Two nodes with stable names, probes and drain. Needs a Secret:
-#   kubectl create secret generic orbit --from-literal=database-url='mysql://…' --from-literal=secret-key='…'
-# and an ingress that passes WebSockets (a read time-out of at least 60 s) to the Service `orbit`.
+# Two nodes with stable names, probes and drain. README.md shows how to create an admin user. Before you apply it:
+# - Build the Dockerfile, push the image to your registry, and replace registry.example.com below.
+# - Create the Secret. The secret key needs at least 32 characters, the metrics token at least 16:
+#     kubectl create secret generic orbit --from-literal=database-url='mysql://…' \
+#       --from-literal=secret-key="$(openssl rand -hex 32)" --from-literal=metrics-token="$(openssl rand -hex 32)"
+# - Route an ingress to the Service `orbit`, with WebSockets and a read timeout of at least 60 s. Put its host name in
+#   ORBIT_ALLOWED_HOSTS and its addresses in ORBIT_TRUSTED_PROXIES.
 apiVersion: v1
 kind: Service
 metadata:
@@ -12,7 +16,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: orbit-nodes  # gives the pods their names; nobody calls it
+  name: orbit-nodes  # gives each pod a DNS name, such as orbit-0.orbit-nodes
 spec:
   clusterIP: None
   selector: {app: orbit}
@@ -41,25 +45,39 @@ spec:
       # Harmless from several pods at once: one migrates, the others wait and find nothing to do.
       initContainers:
         - name: migrate
-          image: orbit:1
+          image: registry.example.com/orbit:1.0.0
           args: ["migrate"]
           env: &environment
-            - name: POD_IP
-              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - name: POD_IPS  # one address, or two separated by a comma in a dual-stack cluster
+              valueFrom: {fieldRef: {fieldPath: status.podIPs}}
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: ORBIT_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ORBIT_DATABASE_URL
               valueFrom: {secretKeyRef: {name: orbit, key: database-url}}
             - name: ORBIT_SECRET_KEY
               valueFrom: {secretKeyRef: {name: orbit, key: secret-key}}
-            - {name: ORBIT_HTTP_ADDR, value: "0.0.0.0:8080"}
-            # The pod's own address is what probes and Prometheus send as Host.
-            - {name: ORBIT_ALLOWED_HOSTS, value: "orbit.example.com,$(POD_IP)"}
-            - {name: ORBIT_TRUSTED_PROXIES, value: "10.0.0.0/8"}  # where the ingress runs
+            # Prometheus sends it as a bearer token. Without it, /metrics responds with 404 outside the pod.
+            - name: ORBIT_METRICS_TOKEN
+              valueFrom: {secretKeyRef: {name: orbit, key: metrics-token, optional: true}}
+            # IPv4 and IPv6. Use "0.0.0.0:8080" if the kernel has no IPv6 support.
+            - {name: ORBIT_HTTP_ADDR, value: "[::]:8080"}
+            # The ingress, probes and Prometheus, `kubectl port-forward`, the Service, and the pod's DNS names.
+            - name: ORBIT_ALLOWED_HOSTS
+              value: >-
+                orbit.example.com,
+                $(POD_IPS),
+                localhost, 127.0.0.1,
+                orbit, orbit.$(POD_NAMESPACE), orbit.$(POD_NAMESPACE).svc, orbit.$(POD_NAMESPACE).svc.cluster.local,
+                .orbit-nodes, .orbit-nodes.$(POD_NAMESPACE), .orbit-nodes.$(POD_NAMESPACE).svc,
+                .orbit-nodes.$(POD_NAMESPACE).svc.cluster.local
+            # The IPv4 or IPv6 network of the ingress. Keep it narrow: these peers can claim any client address.
+            - {name: ORBIT_TRUSTED_PROXIES, value: "10.0.0.0/8"}
             - {name: ORBIT_LOG_FORMAT, value: json}
       containers:
         - name: node
-          image: orbit:1
+          image: registry.example.com/orbit:1.0.0
           args: ["orbit_serve", "--drain-timeout", "30"]
           env: *environment
           ports: [{name: http, containerPort: 8080}]

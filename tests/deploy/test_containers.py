@@ -21,7 +21,7 @@ COMPOSE = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
 MANIFEST = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
 [POD] = [item["spec"]["template"]["spec"] for item in MANIFEST if item["kind"] == "StatefulSet"]
 SECRET_KEY, METRICS_TOKEN = "k" * 64, "m" * 64
-# Requests come from loopback, which needs no metrics token. As a trusted proxy, it can name another client.
+# A direct request from loopback needs no metrics token. This header makes it count as remote.
 REMOTE_CLIENT = {"X-Forwarded-For": "192.0.2.7"}
 
 
@@ -58,7 +58,6 @@ def test_a_pod_answers_probes_service_names_and_prometheus(fresh_site: Site, add
     _skip_without_ipv6()
     [container] = POD["containers"]
     environ = _pod_environ(container, addresses, fresh_site.database_url)
-    environ["ORBIT_TRUSTED_PROXIES"] += ",127.0.0.1,::1"
     probes = [container[f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "liveness", "readiness")]
     domains = ("", ".shop", ".shop.svc", ".shop.svc.cluster.local")
     names = [name + domain for name in ("orbit", "orbit-0.orbit-nodes") for domain in domains]

@@ -16,7 +16,6 @@ MARIADB_VERSION_MIN = (10, 6)
 MYSQL_VERSION_MIN = (8, 0, 17)  # the first with utf8mb4_0900_bin; CHECK is enforced from 8.0.16
 SQLITE_VERSION_MIN = (3, 37)
 SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on the disk before it is answered
-PAGE_BYTES_MIN = 16 * 1024
 PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 

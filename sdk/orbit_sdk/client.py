@@ -268,8 +268,8 @@ class OrbitClient(BaseClient[Transport]):
 
         return self.call(post("/v1/queues", without_none(document), remember, _CREATED))
 
-    def list_queues(self, *, page_size: int | None = None) -> Iterator[Queue]:
-        return self._items(page("/v1/queues", Queue, page_size))
+    def list_queues(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Queue]:
+        return self._items(page("/v1/queues", Queue, page_size, cursor))
 
     def get_queue(self, queue: str) -> Queue:
         queue_id = self.credentials.queue_id(queue)
@@ -327,11 +327,15 @@ class OrbitClient(BaseClient[Transport]):
         path = _plan_path(plan_id, "/versions")
         return self.call(post(path, {"definition": definition}, one(PlanVersion, "version"), _CREATED))
 
-    def list_plan_versions(self, plan_id: str, *, page_size: int | None = None) -> Iterator[PlanVersion]:
-        return self._items(page(_plan_path(plan_id, "/versions"), PlanVersion, page_size))
+    def list_plan_versions(
+        self, plan_id: str, *, page_size: int | None = None, cursor: str | None = None
+    ) -> Iterator[PlanVersion]:
+        return self._items(page(_plan_path(plan_id, "/versions"), PlanVersion, page_size, cursor))
 
-    def list_plan_firings(self, plan_id: str, *, page_size: int | None = None) -> Iterator[Firing]:
-        return self._items(page(_plan_path(plan_id, "/firings"), Firing, page_size))
+    def list_plan_firings(
+        self, plan_id: str, *, page_size: int | None = None, cursor: str | None = None
+    ) -> Iterator[Firing]:
+        return self._items(page(_plan_path(plan_id, "/firings"), Firing, page_size, cursor))
 
     def activate_plan(self, plan_id: str, version: int, revision: str) -> Plan:
         return self.call(_plan_action(plan_id, ":activate", version=version, revision=revision))

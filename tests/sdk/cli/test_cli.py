@@ -221,6 +221,14 @@ def test_a_list_is_one_page_and_the_cursor_of_the_next(api: FakeApi, orbit: Orbi
     assert orbit("task list").out.splitlines()[2:] == ["more: --cursor c"]
 
 
+@pytest.mark.parametrize("command", ["queue list", f"plan versions {TASK}", f"plan firings {TASK}"])
+def test_every_list_says_that_there_is_more_and_continues_from_a_cursor(api, orbit, command):
+    api.page(cursor="second")
+
+    assert orbit(f"{command} --cursor first").out.splitlines()[-1] == "more: --cursor second"
+    assert "first" in str(api.seen[0].query)
+
+
 def test_cancel_looks_for_the_revision_unless_it_is_given(api: FakeApi, orbit: Orbit) -> None:
     api.task(revision="4", state="RUNNING")
     api.task(revision="5", state="RUNNING", cancel_requested=True)

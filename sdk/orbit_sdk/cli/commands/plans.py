@@ -7,7 +7,7 @@ from typer import Argument, Option, Typer
 
 from orbit_sdk.cli.cron_warnings import step_warnings
 from orbit_sdk.cli.documents import read_plan_file
-from orbit_sdk.cli.options import Key, Limit, normalized_id
+from orbit_sdk.cli.options import Cursor, Key, Limit, normalized_id
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.models.plans import Plan
@@ -74,10 +74,10 @@ def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
 
 
 @app.command()
-def versions(plan_id: PlanId, limit: Limit = 50) -> None:
+def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
     """The versions of a plan."""
-    found = session.one_page.list_plan_versions(plan_id, page_size=limit)
-    session.show_table(("version", "created"), [(version.version, version.created_at) for version in found])
+    found = session.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
+    session.show_page(("version", "created"), [(version.version, version.created_at) for version in found])
 
 
 @app.command()
@@ -111,10 +111,10 @@ def trigger(plan_id: PlanId, key: Key) -> None:
 
 
 @app.command()
-def firings(plan_id: PlanId, limit: Limit = 50) -> None:
+def firings(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
     """What a plan fired, refused and missed ones included."""
     rows = [
         (firing.fire_time, firing.version, firing.status, firing.task_id, (firing.error or {}).get("code"))
-        for firing in session.one_page.list_plan_firings(plan_id, page_size=limit)
+        for firing in session.one_page.list_plan_firings(plan_id, page_size=limit, cursor=cursor)
     ]
-    session.show_table(("time", "version", "status", "task", "error"), rows)
+    session.show_page(("time", "version", "status", "task", "error"), rows)

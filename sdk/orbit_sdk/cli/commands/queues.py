@@ -9,7 +9,7 @@ from rich.live import Live
 from rich.text import Text
 from typer import Argument, BadParameter, Option, Typer
 
-from orbit_sdk.cli.options import Limit, checked_duration
+from orbit_sdk.cli.options import Cursor, Limit, checked_duration
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import laid_out
 from orbit_sdk.models.queues import Queue, QueueStats
@@ -82,13 +82,13 @@ def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
 
 
 @app.command("list")
-def list_(limit: Limit = 200) -> None:
+def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
     """One page of queues."""
     rows = [
         (q.name, q.queue_id, "yes" if q.paused else "no", q.max_unfinished, q.max_running, q.weight, q.default_priority)
-        for q in session.one_page.list_queues(page_size=limit)
+        for q in session.one_page.list_queues(page_size=limit, cursor=cursor)
     ]
-    session.show_table(("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority"), rows)
+    session.show_page(("queue", "id", "paused", "max unfinished", "max running", "weight", "default priority"), rows)
 
 
 @app.command()

@@ -136,7 +136,7 @@ class Configuration:
     upstream_url: str | None = _setting(values.WEB_URL, None, "the upstream that operations are submitted to")
     upstream_token: str | None = _setting(values.text(1, 4096), None, "bearer token for the upstream", secret=True)
     upstream_timeout_ms: int = _ms(10_000, 100, 300_000, "longest wait for one answer of the upstream")
-    notify_url: str | None = _setting(values.WEB_URL, None, "the webhook that hears of lifecycle changes")
+    notify_url: str | None = _setting(values.WEBHOOK_URL, None, "the webhook that receives lifecycle changes")
     webhook_networks: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "private networks that webhooks of tasks may reach; public addresses they always may"
     )

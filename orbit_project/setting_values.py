@@ -7,7 +7,7 @@ It raises InvalidValue where it can also say what to change.
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, replace, replace
 from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
@@ -188,6 +188,7 @@ WEB_URL: Final = Kind(
     _parse_web_url,
     found=partial(without_password, show_path=False),  # the path of a webhook is often its secret
 )
+WEBHOOK_URL: Final = replace(WEB_URL, show=WEB_URL.found)
 IGNORED: Final = Kind("any text", str, show=lambda value: HIDDEN)
 
 

@@ -144,3 +144,9 @@ def test_an_error_says_what_to_change_and_shows_no_secret(name, text, advice):
 )
 def test_no_character_in_a_password_makes_an_error_show_it(form, signs):
     assert "SECRET" not in error_of("ORBIT_DATABASE_URL", form.format(f"SECRET{signs}SECRET"))
+
+
+def test_the_path_of_the_lifecycle_webhook_is_not_shown():
+    described = load({"ORBIT_DEBUG": "1", "ORBIT_NOTIFY_URL": "https://hooks.example/SECRET"}).describe()
+
+    assert "hooks.example" in str(described) and "hooks.example/SECRET" not in str(described)

@@ -175,9 +175,7 @@ def test_an_expression_may_have_100_characters() -> None:
         Cron(longest.ljust(101), "UTC")
 
 
-@pytest.mark.parametrize(
-    "zone", ["", "Berlin", "LocalTime", "Asia", "../etc/passwd", "/etc/localtime", "UTC+2", "\0"]
-)
+@pytest.mark.parametrize("zone", ["", "Berlin", "LocalTime", "Asia", "../etc/passwd", "/etc/localtime", "UTC+2", "\0"])
 def test_what_is_no_time_zone_is_refused(zone: str) -> None:
     with pytest.raises(BadSchedule, match="time zone"):
         Cron("* * * * *", zone)

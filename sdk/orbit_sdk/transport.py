@@ -4,17 +4,22 @@ The transports of httpx2 are used without its client: cookies, redirects, decode
 Orbit has, would take half of the time that a submit costs its caller.
 """
 
+import os
 import ssl
+from collections.abc import Callable
 from contextlib import aclosing, closing
-from typing import Protocol
-from urllib.request import getproxies, proxy_bypass
+from functools import partial
+from typing import Generic, Protocol, TypeVar
 
 import httpx2
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError, ConnectionLost
+from orbit_sdk.proxies import proxy_for
 from orbit_sdk.version import USER_AGENT
 from orbit_sdk.wire import Request, Response
+
+PoolT = TypeVar("PoolT")
 
 
 class Transport(Protocol):
@@ -48,7 +53,7 @@ class _Address:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
         self._headers = first.headers.raw  # with Host
-        self.proxy = _proxy_for(first.url)
+        self.proxy = proxy_for(self._url)
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
         self.verify = True if first.url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
@@ -70,18 +75,25 @@ class _Address:
         return ConnectionLost(f"no answer from {self._origin} to {request.method} {request.path}: {what}")
 
 
-def _proxy_for(url: httpx2.URL) -> str | None:
-    """The proxy that the environment names for this address."""
-    proxies = getproxies()
-    proxy = proxies.get(url.scheme, "").strip() or proxies.get("all", "").strip()
-    if not proxy or proxy_bypass(url.host):
-        return None
-    address = proxy if "://" in proxy else f"http://{proxy}"
-    try:
-        httpx2.Proxy(address)
-    except (httpx2.InvalidURL, ValueError):  # their messages may quote the proxy's password
-        raise ConfigError(f"{url.scheme.upper()}_PROXY or ALL_PROXY is not a valid proxy URL") from None
-    return address
+class _PerProcess(Generic[PoolT]):
+    """A connection pool that a forked child replaces with its own.
+
+    Processes that share a socket read each other's responses. The process id is compared on every use, because servers
+    written in C, such as uWSGI, can fork without calling Python's hooks. The inherited pool is dropped and not closed:
+    a thread that does not exist in the child may hold its lock.
+    """
+
+    def __init__(self, create: Callable[[], PoolT]) -> None:
+        self._create = create
+        self._pools = {os.getpid(): create()}
+
+    def get(self) -> PoolT:
+        pid = os.getpid()
+        if pid not in self._pools:
+            self._pools.setdefault(pid, self._create())  # of two threads that get here, one wins
+            for other in self._pools.keys() - {pid}:
+                self._pools.pop(other, None)
+        return self._pools[pid]
 
 
 def _received(answer: httpx2.Response) -> Response:
@@ -90,22 +102,22 @@ def _received(answer: httpx2.Response) -> Response:
 
 
 class HttpTransport:
-    """Keep-alive connections; no retries, no redirects."""
+    """Keep-alive connections; no retries, no redirects. Safe to use on both sides of a fork."""
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        self._connections = httpx2.HTTPTransport(proxy=self._address.proxy, verify=self._address.verify)
+        self._pool = _PerProcess(partial(httpx2.HTTPTransport, proxy=self._address.proxy, verify=self._address.verify))
 
     def send(self, request: Request, *, timeout: float) -> Response:
         try:
-            with closing(self._connections.handle_request(self._address.request(request, timeout=timeout))) as answer:
+            with closing(self._pool.get().handle_request(self._address.request(request, timeout=timeout))) as answer:
                 answer.read()
         except httpx2.RequestError as error:
             raise self._address.lost(request, error) from error
         return _received(answer)
 
     def close(self) -> None:
-        self._connections.close()
+        self._pool.get().close()
 
 
 class AsyncHttpTransport:
@@ -113,11 +125,12 @@ class AsyncHttpTransport:
 
     def __init__(self, credentials: Credentials) -> None:
         self._address = _Address(credentials)
-        self._connections = httpx2.AsyncHTTPTransport(proxy=self._address.proxy, verify=self._address.verify)
+        create = partial(httpx2.AsyncHTTPTransport, proxy=self._address.proxy, verify=self._address.verify)
+        self._pool = _PerProcess(create)
 
     async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (given to httpx2)
         try:
-            answer = await self._connections.handle_async_request(self._address.request(request, timeout=timeout))
+            answer = await self._pool.get().handle_async_request(self._address.request(request, timeout=timeout))
             async with aclosing(answer):
                 await answer.aread()
         except httpx2.RequestError as error:
@@ -125,4 +138,4 @@ class AsyncHttpTransport:
         return _received(answer)
 
     async def close(self) -> None:
-        await self._connections.aclose()
+        await self._pool.get().aclose()

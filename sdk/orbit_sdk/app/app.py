@@ -1,5 +1,6 @@
 """The App: a set of tasks that share a configuration, a client and a worker."""
 
+import os
 import secrets
 import threading
 from collections.abc import Callable, Iterable
@@ -50,7 +51,12 @@ class App:
         self.config.check()
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         self._client = client
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """One for each process: a child could never acquire a lock that another thread held during the fork."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     @property
     def credentials(self) -> Credentials:

@@ -14,6 +14,7 @@ from typer import Exit
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
+from orbit_sdk.proxies import proxy_for
 from orbit_sdk.version import VERSION
 
 SKEW_SECONDS_MAX = 5.0
@@ -88,8 +89,9 @@ def _credentials(credentials: Credentials) -> Finding:
 
 def _node(credentials: Credentials) -> Iterator[Finding]:
     try:
-        answer = httpx2.get(f"{credentials.url}/readyz", timeout=10.0)
-    except (httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
+        with httpx2.Client(transport=httpx2.HTTPTransport(proxy=proxy_for(credentials.url))) as http:
+            answer = http.get(f"{credentials.url}/readyz", timeout=10.0)
+    except (ConfigError, httpx2.InvalidURL, ValueError):  # their messages may quote a proxy's password
         fix = f"check {URL_VARIABLE}, HTTP_PROXY, HTTPS_PROXY and ALL_PROXY for typos and carriage returns"
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return

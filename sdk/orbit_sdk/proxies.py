@@ -1,0 +1,33 @@
+"""Chooses the proxy for a node's URL. Clients and workers share this rule, so they take the same route."""
+
+from urllib.parse import urlsplit
+from urllib.request import getproxies, proxy_bypass
+
+import httpx2
+
+from orbit_sdk.errors import ConfigError
+
+# For each scheme, the prefixes of the `*_PROXY` variables that apply. The first one that is set wins.
+_VARIABLES = {"http": ("http", "all", "ws"), "https": ("https", "all", "wss")}
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+
+
+def proxy_for(url: str) -> str | None:
+    """Return the URL of the proxy for a node's http(s) URL, or None for a direct connection. Raises ConfigError."""
+    parts = urlsplit(url)
+    proxies = {prefix: value.strip() for prefix, value in getproxies().items()}
+    prefix = next((prefix for prefix in _VARIABLES[parts.scheme] if proxies.get(prefix)), None)
+    if prefix is None or _is_exempt(parts.hostname or "", parts.port or _DEFAULT_PORTS[parts.scheme]):
+        return None
+    address = proxies[prefix] if "://" in proxies[prefix] else f"http://{proxies[prefix]}"
+    try:
+        httpx2.Proxy(address)
+    except (httpx2.InvalidURL, ValueError):  # their messages may quote the proxy's password
+        raise ConfigError(f"{prefix.upper()}_PROXY is not a valid proxy URL") from None
+    return address
+
+
+def _is_exempt(host: str, port: int) -> bool:
+    """Whether `NO_PROXY` names the host, with or without its port."""
+    bracketed = f"[{host}]" if ":" in host else host
+    return bool(proxy_bypass(host) or proxy_bypass(f"{bracketed}:{port}"))

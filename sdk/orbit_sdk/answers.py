@@ -32,10 +32,13 @@ def any_object(answer: Answer) -> None:
     answer.member("", Any)
 
 
-def accepted(**asked: Any) -> Callable[[Answer], Accepted]:
-    """Receipt, task and status must fit each other, and the task what was `asked` for."""
+def accepted(key: str, **asked: Any) -> Callable[[Answer], Accepted]:
+    """The receipt must belong to `key` and agree with task and status, and the task must be what was `asked` for."""
 
     def verify(answer: Answer) -> Accepted:
+        answered_key = answer.member("idempotency_key", str | None)  # an older server sends none
+        if answered_key not in (None, key):
+            raise UnverifiableResponse("the receipt belongs to another idempotency key")
         receipt: Receipt = answer.member("receipt", Receipt)
         task: Task | None = answer.member("task", Task | None)
         if "queue_id" in asked:

@@ -44,7 +44,9 @@ UNSET = Unset.UNSET
 
 
 class OrbitClient(BaseClient[Transport]):
-    """Orbit over HTTP, one method per verb. Safe to share between threads; close it, or use it in a `with`.
+    """Orbit over HTTP, one method per verb. Safe to share between threads and across a fork.
+
+    Close it, or use it in a `with`.
 
     Every method raises `ApiError` (Orbit refused; a class per code), `ConnectionLost` (no answer),
     `UnverifiableResponse` (an answer that does not fit) or `InvalidRequest` (refused here, nothing sent). Nothing is
@@ -99,7 +101,8 @@ class OrbitClient(BaseClient[Transport]):
     def submit_tasks(self, items: Sequence[BatchItem]) -> BatchResult:
         """Submit 1 to 32 independent tasks in one request. Not atomic: each has its own answer; read every one."""
         document = batch_document(items, self.credentials)
-        verify = partial(read_batch, queue_ids=[item["task"]["queue_id"] for item in document["items"]])
+        queue_ids = [item["task"]["queue_id"] for item in document["items"]]
+        verify = partial(read_batch, queue_ids=queue_ids, keys=[item.key for item in items])
         return self.call(post("/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX))
 
     def get_task(self, task_id: str, *, wait_ms: int | None = None, revision: str | None = None) -> Task:
@@ -188,7 +191,7 @@ class OrbitClient(BaseClient[Transport]):
         """Submit a FAILED, EXPIRED or CANCELED task again as a new one. The priority is kept unless given; with
         `steps=False` it also repeats the steps that are recorded as done."""
         document = without_none({"priority": priority, "delay_ms": delay_ms, "steps": None if steps else False})
-        verify = accepted(replayed_from=task_id)
+        verify = accepted(key, replayed_from=task_id)
         return self.call(post(_task_path(task_id, ":replay"), document, verify, _OK_OR_CREATED, key=key))
 
     def replay_tasks(
@@ -348,7 +351,8 @@ class OrbitClient(BaseClient[Transport]):
 
     def trigger_plan(self, key: str, plan_id: str) -> Accepted:
         """One firing now, under your key."""
-        return self.call(post(_plan_path(plan_id, ":trigger"), {}, accepted(plan_id=plan_id), _OK_OR_CREATED, key=key))
+        verify = accepted(key, plan_id=plan_id)
+        return self.call(post(_plan_path(plan_id, ":trigger"), {}, verify, _OK_OR_CREATED, key=key))
 
     # -- Operation intents
 
@@ -391,7 +395,7 @@ class OrbitClient(BaseClient[Transport]):
 
 
 def _submission(key: str, document: Mapping[str, Any]) -> Call[Accepted]:
-    return post("/v1/tasks", document, accepted(queue_id=document["queue_id"]), _OK_OR_CREATED, key=key)
+    return post("/v1/tasks", document, accepted(key, queue_id=document["queue_id"]), _OK_OR_CREATED, key=key)
 
 
 def _task_path(task_id: str, suffix: str = "") -> str:

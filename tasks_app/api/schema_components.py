@@ -160,7 +160,12 @@ COMPONENTS: Final[dict[str, Schema]] = {
         created_at=ref("Instant"),
         deduplicated=BOOLEAN,
     ),
-    "Accepted": shown(task=nullable(ref("Task")), receipt=ref("Receipt")),
+    "Accepted": shown(
+        ["idempotency_key"],
+        task=nullable(ref("Task")),
+        receipt=ref("Receipt"),
+        idempotency_key=described(STRING, "The key of the request. Compare it with the key that you sent."),
+    ),
     "Retry": closed(
         ["mode"],
         mode=one_of(["NEVER", "SAFE"]),

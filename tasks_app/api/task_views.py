@@ -59,6 +59,7 @@ class TaskEndpoint(Endpoint):
         data = {
             "task": None if task is None else visibility.task(self.principal, task),
             "receipt": receipt_document(receipt),
+            "idempotency_key": self.idempotency_key(),
         }
         if receipt.deduplicated:
             return self.answer(data)

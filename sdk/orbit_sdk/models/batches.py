@@ -82,10 +82,13 @@ class _Item(Model):
     source_task_id: Id | None = None
 
 
-def read_batch(answer: Answer, *, queue_ids: Sequence[str], replay: bool = False) -> BatchResult:
+def read_batch(
+    answer: Answer, *, queue_ids: Sequence[str], keys: Sequence[str] = (), replay: bool = False
+) -> BatchResult:
     """Verified results: count and order as requested, members that fit the status, receipts of the right queue.
 
-    `queue_ids` are those of the request's items; of a bulk `replay`, of as many as may be answered at the most.
+    `queue_ids` and `keys` are those of the request's items. A bulk `replay` has no keys, and one queue id for each item
+    that may be answered.
     """
     items: list[_Item] = answer.member("items", list[_Item])
     if len(items) > len(queue_ids) or (len(items) < len(queue_ids) and not replay):
@@ -95,6 +98,9 @@ def read_batch(answer: Answer, *, queue_ids: Sequence[str], replay: bool = False
             raise UnverifiableResponse(f"item {position} is answered with index {item.index}")
         if item.receipt is not None and item.receipt.queue_id != queue_id:
             raise UnverifiableResponse(f"the receipt of item {position} names another queue than was asked for")
+    for item, key in zip(items, keys, strict=False):
+        if item.idempotency_key not in (None, key):  # an older server sends none
+            raise UnverifiableResponse(f"item {item.index} belongs to another idempotency key")
     summary = answer.member("summary", dict[str, int] | None)  # an older server sends none
     if summary is not None and any(
         summary.get(status.lower()) != sum(item.status is status for item in items) for status in BatchStatus

@@ -29,13 +29,14 @@ from typing import Any, ClassVar
 
 from django.core import checks
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from orbit_sdk import in_memory
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django import compat, tasks
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, TaskResultStatus
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
+from orbit_sdk.contrib.django.payloads import is_payload as is_payload
+from orbit_sdk.contrib.django.payloads import known_task as known_task
 from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound
 from orbit_sdk.jsoncodec import decode
 from orbit_sdk.limits import AGED_PRIORITY_MAX, HORIZON_MS_MAX, RETRY_ATTEMPTS_MAX
@@ -226,20 +227,6 @@ class OrbitBackend(compat.BaseTaskBackend):
             errors=[],
             worker_ids=[],
         )
-
-
-def is_payload(payload: Any) -> bool:
-    """Whether `payload` has the shape that `enqueue` writes."""
-    return isinstance(payload, dict) and payload.keys() == {"id", "args", "kwargs", "priority"}
-
-
-def known_task(path: str) -> Any:
-    """The task of this project that has this module path, or None."""
-    try:
-        found = import_string(path)
-    except ImportError:
-        return None
-    return found if isinstance(found, compat.Task) else None
 
 
 def orbit_priority(priority: int, policy: Policy) -> int:

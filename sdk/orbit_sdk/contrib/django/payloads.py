@@ -1,0 +1,61 @@
+"""Writes and reads the payload that carries the call of a Django task.
+
+There are two shapes, and tasks of both may be queued at any time:
+
+    {"id": …, "args": […], "kwargs": {…}, "priority": …}    sent through the outbox; `id` is the id of the result
+    {"args": […], "kwargs": {…}, "priority": …}             submitted directly; the result has Orbit's task id
+
+Neither can gain a member. Deployed workers refuse members that they do not know, and a repeated key is the same task
+only while its payload is equal. What else a worker needs, it reads from the outbox entry or from Orbit.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+from django.utils.module_loading import import_string
+
+from orbit_sdk.contrib.django import compat
+
+VERSION = "v1"  # of the handler of every Django task
+EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
+_REQUIRED = {"args", "kwargs", "priority"}
+_PRIORITIES = range(-100, 101)
+
+
+@dataclass(frozen=True)
+class Call:
+    """The arguments and Django's priority of one enqueued task. `reference` is None if it bypassed the outbox."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    priority: int
+    reference: str | None = None
+
+    def as_payload(self) -> dict[str, Any]:
+        members = {"args": self.args, "kwargs": self.kwargs, "priority": self.priority}
+        return members if self.reference is None else {"id": self.reference, **members}
+
+
+def read_payload(payload: Any) -> Call | None:
+    """The call that a payload of either shape describes, or None if it is not the payload of a Django task."""
+    if not isinstance(payload, dict) or payload.keys() - {"id"} != _REQUIRED:
+        return None
+    args, kwargs, priority = payload["args"], payload["kwargs"], payload["priority"]
+    has_arguments = isinstance(args, list) and isinstance(kwargs, dict)
+    if not has_arguments or priority not in _PRIORITIES or not isinstance(payload.get("id", ""), str):
+        return None
+    return Call(args, kwargs, int(priority), payload.get("id"))
+
+
+def is_payload(payload: Any) -> bool:
+    """Whether `payload` is that of a Django task."""
+    return read_payload(payload) is not None
+
+
+def known_task(path: str) -> Any:
+    """The task of this project that has this module path, or None."""
+    try:
+        found = import_string(path)
+    except ImportError:
+        return None
+    return found if isinstance(found, compat.Task) else None

@@ -1,0 +1,306 @@
+"""Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
+
+import copy
+import logging
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from django.apps import apps
+from django.conf import settings
+from django.db import DatabaseError
+from django.utils import timezone
+
+from orbit_sdk.client import OrbitClient
+from orbit_sdk.contrib.django import compat, tasks
+from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist, TaskResultStatus
+from orbit_sdk.contrib.django.payloads import VERSION, Call, known_task, read_payload
+from orbit_sdk.errors import NotFound, OrbitError
+from orbit_sdk.instants import parse_instant
+from orbit_sdk.jsoncodec import decode
+from orbit_sdk.models.tasks import Attempt, Task, TaskError
+from orbit_sdk.states import EventType, RetryMode, TaskState
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+    from orbit_sdk.contrib.django.models import OutboxEntry
+    from orbit_sdk.worker.context import Context
+
+_log = logging.getLogger("orbit_sdk.tasks")
+APP = "orbit_sdk.contrib.django"
+GENERATED_KEY_PREFIX = "django:"
+STATUS = {
+    TaskState.SCHEDULED: TaskResultStatus.READY,
+    TaskState.READY: TaskResultStatus.READY,
+    TaskState.RESERVED: TaskResultStatus.READY,
+    TaskState.RUNNING: TaskResultStatus.RUNNING,
+    TaskState.UNKNOWN: TaskResultStatus.RUNNING,
+    TaskState.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
+    TaskState.FAILED: TaskResultStatus.FAILED,
+    TaskState.CANCELED: TaskResultStatus.FAILED,
+    TaskState.EXPIRED: TaskResultStatus.FAILED,
+}
+_PAGE_SIZE = 200
+
+
+def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, alias: str) -> tasks.OrbitTaskResult:
+    """A READY result. Django converts the arguments to JSON types, or raises TypeError or ValueError."""
+    return tasks.OrbitTaskResult(
+        task=task,
+        id=result_id,
+        status=TaskResultStatus.READY,
+        enqueued_at=None,
+        started_at=None,
+        finished_at=None,
+        last_attempted_at=None,
+        args=list(args),
+        kwargs=dict(kwargs),
+        backend=alias,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+# -- In a worker
+
+
+def running_result(backend: "OrbitBackend", task: Any, ctx: "Context", call: Call) -> tasks.OrbitTaskResult:
+    """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
+
+    Queries the project's database or Orbit, so a coroutine must call it in a thread. If neither can be read, the task
+    still runs: the failure is logged, and the result has only what the offer says.
+    """
+    offered = ctx.task
+    task = _with_options(task, priority=call.priority, backend=backend.alias, resource_key=offered.resource_key)
+    result = new_result(
+        task, call.reference or offered.task_id, args=call.args, kwargs=call.kwargs, alias=backend.alias
+    )
+    now = timezone.now()
+    result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
+    result._set(
+        status=TaskResultStatus.RUNNING,
+        enqueued_at=min(project_time(offered.available_at), now),
+        started_at=now,
+        last_attempted_at=now,
+        worker_ids=worker_ids(ctx.attempt),
+    )
+    try:
+        entry = None if call.reference is None else find_entry(call.reference)
+        if entry is not None:
+            _read_entry(result, entry)
+        else:
+            _read_submission(result, backend.client, backend.client.get_task(offered.task_id))
+        if ctx.attempt > 1:
+            earlier = [item for item in _attempts(backend.client, offered.task_id) if item.attempt < ctx.attempt]
+            result._set(errors=_errors_of(earlier), started_at=project_time(earlier[0].started_at) if earlier else now)
+    except (OrbitError, DatabaseError) as error:
+        _log.warning("The result of task %s is incomplete, because reading it failed: %s", result.id, error)
+    return result
+
+
+# -- Stored results
+
+
+def result_of_entry(backend: "OrbitBackend", result_id: str, entry: "OutboxEntry") -> tasks.OrbitTaskResult:
+    """The result of a task that went through the outbox. Raises TaskResultDoesNotExist."""
+    request = decode(entry.request)
+    result = _stored_result(backend, result_id, request["handler"], request["handler_version"], request["payload"])
+    _read_entry(result, entry)
+    result.metadata.update(orbit_state=str(entry.state))
+    if entry.task_id:
+        _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
+    else:
+        read_refusal(result, entry)
+    return result
+
+
+def result_of_task(backend: "OrbitBackend", result_id: str, task_id: str) -> tasks.OrbitTaskResult:
+    """The result of a task that has no outbox entry. Raises TaskResultDoesNotExist."""
+    row = _get_task(backend.client, task_id, result_id)
+    result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
+    _read_submission(result, backend.client, row)
+    _read_outcome(result, backend.client, row)
+    return result
+
+
+def find_entry(reference: str) -> "OutboxEntry | None":
+    """The outbox entry with this reference. A project without the app has none."""
+    if not apps.is_installed(APP):
+        return None
+    from orbit_sdk.contrib.django import outbox  # its models need the app registry
+
+    return outbox.find(reference)
+
+
+def read_refusal(result: Any, entry: "OutboxEntry") -> None:
+    """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
+    if not entry.error_code:
+        return
+    reason = f"{entry.error_code}: {entry.error_message}"
+    result.metadata.update(refusal=reason)
+    if entry.state == "REFUSED":
+        error = _error(tasks.OrbitTaskFailed, f"Orbit refused the task: {reason}")
+        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
+
+
+def read_state(result: Any, row: Task) -> None:
+    """Copy the state of Orbit's task into the result, with its return value or its last error."""
+    result.metadata.update(
+        orbit_state=str(row.state), priority=row.priority, revision=row.revision, task_id=row.task_id
+    )
+    result._set(
+        status=STATUS[row.state],
+        finished_at=row.finished_at and project_time(row.finished_at),
+        worker_ids=worker_ids(row.attempts),
+    )
+    if row.state is TaskState.SUCCEEDED:
+        result._set(_return_value=row.result)
+    elif STATUS[row.state] is TaskResultStatus.FAILED:
+        result._set(errors=[_final_error(row)])
+
+
+def _get_task(client: OrbitClient, task_id: str, result_id: str) -> Task:
+    try:
+        return client.get_task(task_id)
+    except NotFound:
+        raise TaskResultDoesNotExist(result_id) from None
+
+
+def _stored_result(
+    backend: "OrbitBackend", result_id: str, handler: str, version: str, payload: Any
+) -> tasks.OrbitTaskResult:
+    call = read_payload(payload) if version == VERSION else None
+    task = None if call is None else known_task(handler)
+    if call is None or task is None:
+        raise TaskResultDoesNotExist(f"{result_id} is not a task of this project: {handler}")
+    task = _with_options(task, priority=call.priority, backend=backend.alias)
+    return new_result(task, result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias)
+
+
+def _read_entry(result: Any, entry: "OutboxEntry") -> None:
+    """Copy the time and the options of the enqueue from the outbox entry."""
+    request = decode(entry.request)
+    run_after = request.get("available_at")
+    task = _with_options(
+        result.task,
+        queue_name=request["queue"],
+        run_after=run_after and project_time(parse_instant(run_after)),
+        retry=request.get("retry", {}).get("max_attempts"),
+        resource_key=request.get("resource_key"),
+        key=None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
+    )
+    result._set(task=task, enqueued_at=entry.created_at)
+
+
+def _read_submission(result: Any, client: OrbitClient, row: Task) -> None:
+    """Copy the time and the options of the enqueue from Orbit's task, which does not have the key."""
+    # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
+    was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
+    is_deferred = row.available_at > row.created_at and not was_rescheduled
+    queue_name = client.credentials.queue_name(row.queue_id)
+    task = _with_options(
+        result.task,
+        queue_name=result.task.queue_name if queue_name == row.queue_id else queue_name,
+        run_after=project_time(row.available_at) if is_deferred else None,
+        retry=row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else None,
+        resource_key=row.resource_key,
+    )
+    result._set(task=task, enqueued_at=project_time(row.created_at))
+
+
+def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:
+    """Copy the state of Orbit's task and the history of its attempts."""
+    read_state(result, row)
+    if not row.attempts:
+        return
+    # An attempt may have started or ended since `row` was read. The result describes the moment of `row`.
+    attempts = [item for item in _attempts(client, row.task_id) if item.attempt <= row.attempts]
+    starts = [item.started_at for item in attempts] or _starts_in_events(client, row.task_id)
+    if starts:
+        result._set(started_at=project_time(min(starts)), last_attempted_at=project_time(max(starts)))
+    if row.state is TaskState.RUNNING:
+        attempts = attempts[:-1]
+    elif result.status == TaskResultStatus.FAILED and attempts and _ended_the_task(attempts[-1], row):
+        attempts = attempts[:-1]  # its error is the task's own, which the result has already
+    result._set(errors=[*_errors_of(attempts), *result.errors])
+
+
+def _attempts(client: OrbitClient, task_id: str) -> list[Attempt]:
+    """The attempts of a task, oldest first. Empty if the node is too old to list them."""
+    try:
+        return list(client.task_attempts(task_id, page_size=_PAGE_SIZE))
+    except NotFound:
+        return []
+
+
+def _starts_in_events(client: OrbitClient, task_id: str) -> list[datetime]:
+    events = client.task_events(task_id, page_size=_PAGE_SIZE)
+    return [event.created_at for event in events if event.type is EventType.STARTED]
+
+
+def _with_options(task: Any, **options: Any) -> Any:
+    """A copy of the task with the options that it was enqueued with.
+
+    Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
+    """
+    changed = copy.copy(task)
+    for name, value in options.items():
+        if hasattr(changed, name):  # a task that was defined for another backend lacks Orbit's options
+            object.__setattr__(changed, name, value)
+    return changed
+
+
+def project_time(moment: datetime) -> datetime:
+    """An aware datetime in the form of `timezone.now()`: without USE_TZ, naive and in the project's time zone."""
+    return moment if settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
+
+
+def worker_ids(attempts: int) -> list[str]:
+    """Django counts the attempts of a result by these."""
+    return [f"attempt-{number}" for number in range(1, attempts + 1)]
+
+
+# -- Errors
+
+
+def class_path(kind: type[BaseException]) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def _errors_of(attempts: Sequence[Attempt]) -> list[Any]:
+    """One error for each attempt that failed or whose worker was lost."""
+    errors = []
+    for attempt in attempts:
+        if attempt.state == "LOST" and attempt.error is None:
+            text = f"Attempt {attempt.attempt} was lost: the worker {attempt.worker_name} did not report an outcome."
+            errors.append(_error(tasks.OrbitTaskFailed, text))
+        elif attempt.error is not None:
+            errors.append(_reported_error(attempt.error))
+    return errors
+
+
+def _ended_the_task(last: Attempt, row: Task) -> bool:
+    """Whether the task ended with its last attempt, and not later, for example by a cancel before a retry."""
+    return row.state is TaskState.FAILED or last.finished_at is None or last.finished_at == row.finished_at
+
+
+def _final_error(row: Task) -> Any:
+    if row.state is TaskState.FAILED and row.error is not None:
+        return _reported_error(row.error)
+    kinds = {TaskState.CANCELED: tasks.OrbitTaskCanceled, TaskState.EXPIRED: tasks.OrbitTaskExpired}
+    text = str(row.state) if row.error is None else f"{row.error.code}: {row.error.message}"
+    return _error(kinds.get(row.state, tasks.OrbitTaskFailed), text)
+
+
+def _reported_error(error: TaskError) -> Any:
+    """The project's exception if the worker named one, else OrbitTaskFailed with Orbit's code and message."""
+    details = error.details if isinstance(error.details, dict) else {}
+    path = details.get("exception_class")
+    return compat.TaskError(
+        exception_class_path=path if isinstance(path, str) else class_path(tasks.OrbitTaskFailed),
+        traceback=str(details.get("traceback", f"{error.code}: {error.message}")),
+    )
+
+
+def _error(kind: type[Exception], text: str) -> Any:
+    return compat.TaskError(exception_class_path=class_path(kind), traceback=text)

@@ -9,7 +9,9 @@ keys, lone surrogates) and turns keys that are not strings into strings. Here:
   of them as `Decimal`, which also keeps trailing zeros (`1.10`); `Numbers.LITERAL` keeps every number as the text that
   was sent (`Literal`), for programs that pass documents on unchanged. An exponent that no `Decimal` holds is a
   `Literal` too;
-- `Decimal` and `Literal` are written as the digits they hold.
+- `Decimal` and `Literal` are written as the digits they hold;
+- a `MarkedDecimal` is written with an exponent that no float formatter produces (`19.99E-0`, `1E+0003`), and such a
+  number is always read as `Decimal`. Every other JSON parser reads the same number.
 """
 
 import enum
@@ -26,6 +28,7 @@ _DIGITS_MAX = 4000  # Python refuses to convert more than 4300 digits at once (a
 _INTEGER_BITS_MAX = 8192  # fewer digits than that
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
 _NUMBER = re.compile(r"-?(?:0|[1-9]\d*)(?:\.\d+)?(?:[eE][+-]?\d+)?", re.ASCII)
+_DECIMAL_MARK = re.compile(r"E(?:-0|[+-]000\d+)$")
 
 
 class InvalidJson(ValueError):
@@ -55,6 +58,16 @@ class Literal(str):
         if _NUMBER.fullmatch(text) is None:
             raise ValueError(f"{text!r} is not a JSON number")
         return super().__new__(cls, text)
+
+
+class MarkedDecimal(Decimal):
+    """A Decimal that `decode` returns as a Decimal, even if a float or an integer could hold it."""
+
+    __slots__ = ()
+
+    def as_json_text(self) -> str:
+        digits, _, exponent = Decimal.__str__(self).upper().partition("E")
+        return f"{digits}E{exponent[0]}000{exponent[1:]}" if exponent else f"{digits}E-0"
 
 
 # -- Reading
@@ -117,7 +130,7 @@ def _exact_number(text: str) -> float | Decimal | Literal:
     if repr(number) == text:
         return number
     exact = _decimal_number(text)
-    if isinstance(exact, Literal) or math.isinf(number) or Decimal(repr(number)) != exact:
+    if isinstance(exact, Literal) or _DECIMAL_MARK.search(text) or math.isinf(number) or Decimal(repr(number)) != exact:
         return exact
     return number
 
@@ -208,6 +221,8 @@ def _write(value: Any, level: int) -> str:
         return format(Decimal(int(value)), "f")  # unlike `str`, this has no limit on digits
     if isinstance(value, float):
         return float.__repr__(value) if math.isfinite(value) else _refuse(value)
+    if isinstance(value, MarkedDecimal) and value.is_finite():
+        return value.as_json_text()
     if isinstance(value, Decimal):
         return Decimal.__str__(value) if value.is_finite() else _refuse(value)
     if not isinstance(value, dict | list | tuple):

@@ -12,6 +12,7 @@ from orbit_sdk.instants import format_instant
 from orbit_sdk.jsoncodec import Numbers, decode, encode
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
+from orbit_sdk.values import marked
 from orbit_sdk.worker.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.execution import execute, execute_coroutine
 from orbit_sdk.worker.handlers import Handler, Handlers, RunIn
@@ -94,7 +95,11 @@ class LocalAttempt:
             publisher=publisher,
             on_progress=self.progress.append,
         )
-        done = [{"name": name, "state": "DONE", "result": result} for name, result in steps.items()]
+        # Through JSON, as on the wire: the store keeps the numbers of signals as text.
+        done = [
+            {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
+            for name, result in steps.items()
+        ]
         self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
 
     def run(self) -> Report:

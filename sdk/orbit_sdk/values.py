@@ -1,0 +1,107 @@
+"""Keeps the Python types of App arguments, App results and step results, which travel as plain JSON.
+
+A Decimal is marked by the way its number is written. JSON has no room for a mark on a tuple or an enum member, so those
+are restored from the annotations of the receiving function.
+"""
+
+import inspect
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Any
+
+from orbit_sdk.jsoncodec import DEPTH_MAX, MarkedDecimal
+
+
+def marked(value: Any) -> Any:
+    """A copy of `value` whose Decimals arrive as Decimals."""
+    return _with_decimals(value, MarkedDecimal, DEPTH_MAX)
+
+
+def unmarked(value: Any) -> Any:
+    """The reverse of `marked`: the form in which earlier releases sent `value` under an idempotency key."""
+    return _with_decimals(value, Decimal, DEPTH_MAX)
+
+
+def _with_decimals(value: Any, kind: type[Decimal], levels_left: int, parents: tuple[int, ...] = ()) -> Any:
+    if isinstance(value, Decimal):
+        return kind(value)
+    # The encoder refuses values that are circular or too deep.
+    if not isinstance(value, dict | list | tuple) or not levels_left or id(value) in parents:
+        return value
+    parents = (*parents, id(value))
+    if isinstance(value, dict):
+        return {key: _with_decimals(item, kind, levels_left - 1, parents) for key, item in value.items()}
+    items = [_with_decimals(item, kind, levels_left - 1, parents) for item in value]
+    return tuple(items) if isinstance(value, tuple) else items
+
+
+def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
+    """The annotations by parameter name, and "return". One that cannot be resolved at run time is `Any`."""
+    signature = inspect.signature(function)
+    written = {name: parameter.annotation for name, parameter in signature.parameters.items()}
+    written["return"] = signature.return_annotation
+    namespace = getattr(inspect.unwrap(function), "__globals__", {})
+    return {name: _resolved(annotation, namespace) for name, annotation in written.items()}
+
+
+def _resolved(annotation: Any, namespace: dict[str, Any]) -> Any:
+    holder = type("Holder", (), {"__annotations__": {"value": annotation}})
+    try:
+        return typing.get_type_hints(holder, globalns=namespace)["value"]
+    except (NameError, AttributeError, SyntaxError, TypeError):  # imported for type checkers only, or free text
+        return Any
+
+
+def restored(value: Any, annotation: Any) -> Any:
+    """A decoded value with the tuples and enum members that `annotation` names. What does not fit stays unchanged."""
+    annotation = getattr(annotation, "__value__", annotation)  # an alias made by the `type` statement
+    kind, arguments = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+    if kind in (typing.Union, UnionType):
+        return _restored_union(value, arguments)
+    if not isinstance(kind, type):
+        return value
+    if issubclass(kind, Enum):
+        # Only members that are strings or numbers themselves can have been sent.
+        members = kind.__members__.values()
+        return next((member for member in members if isinstance(member, type(value)) and member == value), value)
+    if isinstance(value, list) and issubclass(kind, tuple):
+        return _restored_tuple(value, kind, arguments)
+    if isinstance(value, list) and issubclass(kind, Sequence) and len(arguments) == 1:
+        return [restored(item, arguments[0]) for item in value]
+    if isinstance(value, dict) and typing.is_typeddict(kind):
+        return {key: restored(item, _member_annotation(kind, key)) for key, item in value.items()}
+    if isinstance(value, dict) and issubclass(kind, Mapping) and len(arguments) == 2:
+        return {restored(key, arguments[0]): restored(item, arguments[1]) for key, item in value.items()}
+    return value
+
+
+def _restored_union(value: Any, options: Sequence[Any]) -> Any:
+    """An option that takes the value as it is wins: `list | tuple` does not say which of them was sent."""
+    options = [option for option in options if option is not NoneType]
+    for option in options:
+        if (typing.get_origin(option) or option) is type(value):
+            return restored(value, option)
+    candidates = (restored(value, option) for option in options)
+    return next((candidate for candidate in candidates if candidate is not value), value)
+
+
+def _restored_tuple(items: list[Any], kind: Any, arguments: Sequence[Any]) -> Any:
+    if hasattr(kind, "_fields"):
+        if len(items) != len(kind._fields):
+            return items
+        return kind._make(
+            restored(item, _member_annotation(kind, name)) for item, name in zip(items, kind._fields, strict=True)
+        )
+    if ... in arguments:
+        arguments = [arguments[0]] * len(items)
+    if len(arguments) != len(items):
+        return tuple(items)
+    return tuple(map(restored, items, arguments))
+
+
+def _member_annotation(kind: type, name: str) -> Any:
+    namespace = getattr(inspect.getmodule(kind), "__dict__", {})
+    return _resolved(inspect.get_annotations(kind).get(name, Any), namespace)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import os
 import threading
 import typing
 from collections.abc import Callable, Iterable, Mapping
@@ -220,6 +221,8 @@ def _union(options: list[Reader], nullable: bool, value: Any) -> Any:
 
 _OBJECTS: dict[Any, Reader] = {}
 _BUILDING = threading.RLock()  # no other thread uses a reader that does not know all of its members yet
+if hasattr(os, "register_at_fork"):  # a child could never acquire a lock that another thread held during the fork
+    os.register_at_fork(before=_BUILDING.acquire, after_in_parent=_BUILDING.release, after_in_child=_BUILDING.release)
 
 
 def _object(annotation: Any) -> Reader:

@@ -8,18 +8,28 @@ What is sent is one task (`orbit.flow`) that any worker of the queue runs; the o
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.sending import send
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.instants import seconds_of
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.values import marked, unmarked
 from orbit_sdk.wire import without_none
 from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
+
+PriorityOf = Callable[["AppTask[Any, Any]"], int | None]
+
+
+def _default_priority(task: AppTask[Any, Any]) -> int | None:
+    return task._default_priority(task.queue)
 
 
 @dataclass(frozen=True)
@@ -32,19 +42,32 @@ class Signature:
     kwargs: Mapping[str, Any] = field(default_factory=dict)
     immutable: bool = False
 
-    def part(self) -> dict[str, Any]:
+    def part(self, priority_of: PriorityOf = _default_priority) -> dict[str, Any]:
         task = self.task
         part = {
             "handler": task.name,
             "handler_version": task.version,
-            "queue": task.app.credentials.queue_id(task.queue),
-            "args": list(self.args),
-            "kwargs": dict(self.kwargs),
+            # Finding the id of a queue may take a request, so with the outbox the flow's worker does it.
+            "queue": task.queue if task.app.config.outbox else task.app.credentials.queue_id(task.queue),
+            "args": marked(list(self.args)),
+            "kwargs": marked(dict(self.kwargs)),
             "immutable": self.immutable or None,
-            "priority": task.priority,
+            "priority": priority_of(task),
             "retry": None if task.retry is None else task.retry.as_json(),
         }
         return without_none(part)
+
+    def _check_arguments(self, *, follows: bool) -> None:
+        """Raises TypeError unless the task takes its arguments, after the previous result if it `follows` a part."""
+        previous_result = [None] if follows and not self.immutable else []
+        try:
+            self.task.payload([*previous_result, *self.args], self.kwargs)
+        except TypeError as error:
+            hint = " (the previous result is passed first; si() leaves it out)" if previous_result else ""
+            raise TypeError(f"{self.task.name}: {error}{hint}") from None
+
+    def _restored_result(self, result: Any) -> Any:
+        return self.task._restored_result(result)
 
 
 @dataclass(frozen=True)
@@ -55,9 +78,21 @@ class Flow:
     parts: Sequence[Signature | Flow]
     then: Signature | Flow | None = None
 
-    def part(self) -> dict[str, Any]:
-        part: dict[str, Any] = {self.kind: [one.part() for one in self.parts]}
-        return part if self.then is None else {**part, "then": self.then.part()}
+    def part(self, priority_of: PriorityOf = _default_priority) -> dict[str, Any]:
+        part: dict[str, Any] = {self.kind: [one.part(priority_of) for one in self.parts]}
+        return part if self.then is None else {**part, "then": self.then.part(priority_of)}
+
+    def _check_arguments(self, *, follows: bool) -> None:
+        for position, one in enumerate(self.parts):
+            one._check_arguments(follows=follows or (self.kind == "chain" and position > 0))
+        if self.then is not None:
+            self.then._check_arguments(follows=True)
+
+    def _restored_result(self, result: Any) -> Any:
+        if self.kind == "group":
+            return [one._restored_result(item) for one, item in zip(self.parts, result, strict=True)]
+        last = self.then or next(reversed(self.parts), None)
+        return result if last is None else last._restored_result(result)
 
     @property
     def tasks(self) -> Iterator[AppTask[Any, Any]]:
@@ -65,17 +100,51 @@ class Flow:
         for one in [*self.parts, *([] if self.then is None else [self.then])]:
             yield from [one.task] if isinstance(one, Signature) else one.tasks
 
-    def delay(self) -> TaskHandle[Any]:
+    def delay(self, *, priority: int | None = None) -> TaskHandle[Any]:
         """Send the flow, into the queue of its first task. The handle's result is the flow's."""
-        return self.apply_async()
+        return self.apply_async(priority=priority)
 
-    def apply_async(self, *, key: str | None = None) -> TaskHandle[Any]:
-        """Send the flow. `key` is the idempotency key, as with a task."""
+    def apply_async(
+        self,
+        *,
+        key: str | None = None,
+        priority: int | None = None,
+        delay: float | timedelta | None = None,
+        expires_in: float | timedelta | None = None,
+    ) -> TaskHandle[Any]:
+        """Send the flow. The options are those of a task; `priority` and `expires_in` apply to every part.
+
+        Raises TypeError if a part does not take its arguments, and otherwise as `AppTask.apply_async` does.
+        """
         first = next(self.tasks, None)
         if first is None:
             raise ConfigError(f"there is no task in this {self.kind}")
-        task = SubmitTask(first.queue, FLOW_HANDLER, {"flow": self.part()}, FLOW_VERSION, retry=RetryPolicy.safe())
-        return first.app._submit(key, task)
+        first.app.config.checked_priority(priority, "priority")
+        self._check_arguments(follows=False)
+        priority_of = _default_priority if priority is None else lambda task: priority
+        task = SubmitTask(
+            first.queue,
+            FLOW_HANDLER,
+            {"flow": self.part(priority_of)},
+            FLOW_VERSION,
+            priority=self._own_priority(priority_of),
+            delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
+            expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
+            retry=RetryPolicy.safe(),
+        )
+
+        def earlier_form() -> SubmitTask:
+            flow = unmarked(self.part(lambda one: one.priority))
+            return replace(task, payload={"flow": flow}, priority=priority)
+
+        handle = send(first.app, key, task, earlier_form=earlier_form)
+        handle._restore = self._restored_result
+        return handle
+
+    def _own_priority(self, priority_of: PriorityOf) -> int | None:
+        """That of the most urgent part. None if a part has no priority, because that part would inherit it."""
+        priorities = [priority_of(task) for task in self.tasks]
+        return None if None in priorities else max(one for one in priorities if one is not None)
 
 
 def chain(*parts: Signature | Flow) -> Flow:

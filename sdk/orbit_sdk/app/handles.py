@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from orbit_sdk.errors import OrbitError, RevisionConflict
+from orbit_sdk.errors import OrbitError, RevisionConflict, WaitTimeout
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
+from orbit_sdk.worker.flows import FLOW_HANDLER
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
 
 R = TypeVar("R")
+_FLOW_STOP_SECONDS = 5.0  # an attempt of a flow only submits parts or reads their results
 
 
 class TaskNotSucceeded(OrbitError):
@@ -48,6 +51,8 @@ class TaskOutcomeUnknown(TaskNotSucceeded):
 class TaskHandle(Generic[R]):
     """One accepted task."""
 
+    _restore: Callable[[Any], Any] | None = None  # gives the result the types that the task's annotation names
+
     def __init__(self, app: App, accepted: Accepted) -> None:
         self._app = app
         self.accepted = accepted
@@ -79,7 +84,7 @@ class TaskHandle(Generic[R]):
         """
         task = self._app.client.wait_task(self.task_id, timeout=timeout)
         if task.state is TaskState.SUCCEEDED:
-            return cast(R, task.result)
+            return cast(R, task.result if self._restore is None else self._restore(task.result))
         if task.state is TaskState.CANCELED:
             raise TaskCanceled(task, "was cancelled")
         if task.state is TaskState.EXPIRED:
@@ -89,11 +94,22 @@ class TaskHandle(Generic[R]):
         raise TaskFailed(task)
 
     def cancel(self, reason: str | None = None) -> Task:
-        """Cancel the task whatever happened to it meanwhile; a running one is asked to stop.
+        """Cancel the task whatever happened to it meanwhile; a running one is asked to stop. So are a flow's parts.
 
         Raises FailedPrecondition if it ended otherwise or its outcome is unknown.
         """
+        task = self._cancel(reason)
+        if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
+            # The running attempt can still submit parts. Cancel those too, once it has ended.
+            with suppress(WaitTimeout):
+                task = self._app.client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
+            if task.state is TaskState.CANCELED:
+                return self._cancel(reason)
+        return task
+
+    def _cancel(self, reason: str | None) -> Task:
         while True:
             task = self.task()
+            is_flow = task.handler == FLOW_HANDLER
             with suppress(RevisionConflict):  # it changed since it was read: read it again
-                return self._app.client.cancel_task(task.task_id, task.revision, reason=reason)
+                return self._app.client.cancel_task(task.task_id, task.revision, reason=reason, children=is_flow)

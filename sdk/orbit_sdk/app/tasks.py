@@ -5,17 +5,21 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.sending import send
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.instants import seconds_of
 from orbit_sdk.limits import RETRY_ATTEMPTS_MAX
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.names import checked_name
+from orbit_sdk.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.outcomes import Fail
 
@@ -24,6 +28,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 class AppTask(Generic[P, R]):
@@ -105,11 +110,9 @@ class AppTask(Generic[P, R]):
         not answer.
         """
         task = self.request(args, kwargs, priority=priority, delay=delay, expires_in=expires_in, queue=queue)
-        if self.app.config.outbox:
-            from orbit_sdk.contrib.django.handles import OutboxHandle
-
-            return OutboxHandle(self.app, key, task)
-        return self.app._submit(key, task)
+        handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
+        handle._restore = self._restored_result
+        return handle
 
     def request(
         self,
@@ -128,31 +131,37 @@ class AppTask(Generic[P, R]):
         config, queue = self.app.config, queue or self.queue
         payload = self.payload(args, kwargs)
         config.checked_priority(priority, "priority")
-        queue_priority = config.queues[queue].default_priority if queue in config.queues else None
-        priorities = (priority, self.priority, queue_priority, config.default_priority)
         return SubmitTask(
             queue=queue,
             handler=self.name,
             handler_version=self.version,
             payload=payload,
-            priority=next((one for one in priorities if one is not None), None),
+            priority=self._default_priority(queue) if priority is None else priority,
             delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
             expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
             retry=self.retry,
         )
 
+    def _default_priority(self, queue: str) -> int | None:
+        config = self.app.config
+        queue_priority = config.queues[queue].default_priority if queue in config.queues else None
+        return next((one for one in (self.priority, queue_priority, config.default_priority) if one is not None), None)
+
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """The payload that stands for these arguments. Raises TypeError if the function does not take them."""
         self._signature.bind(*args, **(kwargs or {}))
-        return {"args": list(args), "kwargs": dict(kwargs or {})}
+        return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
 
     def handler(self) -> Callable[[Context, Any], Any]:
         """The function as a worker's handler."""
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
-            return await self._run(ctx, payload)
+            return marked(await self._run(ctx, payload))
 
-        return run_coroutine if inspect.iscoroutinefunction(self.function) else self._run
+        def run(ctx: Context, payload: Any) -> Any:
+            return marked(self._run(ctx, payload))
+
+        return run_coroutine if inspect.iscoroutinefunction(self.function) else run
 
     def _run(self, ctx: Context, payload: Any) -> Any:
         shaped = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
@@ -162,8 +171,29 @@ class AppTask(Generic[P, R]):
             self._signature.bind(*payload["args"], **payload["kwargs"])
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not take these arguments: {error}") from None
-        args = [ctx, *payload["args"]] if self._takes_context else payload["args"]
-        return self.function(*args, **payload["kwargs"])
+        args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
+        return self.function(*([ctx, *args] if self._takes_context else args), **kwargs)
+
+    @cached_property
+    def _annotations(self) -> dict[str, Any]:
+        """Resolved on first use: they may name classes that are defined below the task."""
+        return annotations_of(self.function)
+
+    def _restored_result(self, result: Any) -> Any:
+        return restored(result, self._annotations["return"])
+
+    def _restored_arguments(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        """Each argument is passed as it was sent, by position or by name, because a decorator may rely on that."""
+        parameters, hints = self._signature.parameters.values(), self._annotations
+        by_position = [hints[one.name] for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+        by_kind = {one.kind: hints[one.name] for one in parameters}
+        by_position += [by_kind.get(inspect.Parameter.VAR_POSITIONAL)] * (len(args) - len(by_position))
+        other_names = by_kind.get(inspect.Parameter.VAR_KEYWORD)
+        by_name = {one.name: hints[one.name] for one in parameters if one.kind in _NAMED}
+        return (
+            list(map(restored, args, by_position)),
+            {name: restored(value, by_name.get(name, other_names)) for name, value in kwargs.items()},
+        )
 
 
 def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | None:

@@ -39,7 +39,7 @@ Json = dict[str, Any]
 _BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
 _ID = re.compile("(?<=/)[0-9a-f]{32}")
 _AGED_STEP = timedelta(seconds=30)
-_OFFERED = {*OfferedTask.__annotations__, "available_at"}
+_OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
 
 
 @dataclass
@@ -238,7 +238,7 @@ class _MemoryTransport:
         document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
         match route:
             case "POST /v1/tasks":
-                return self._accepted(self._submit(key, document))
+                return self._accepted(key, self._submit(key, document))
             case "POST /v1/tasks:batch":
                 return self._submit_batch(document["items"])
             case "GET /v1/tasks":
@@ -264,7 +264,7 @@ class _MemoryTransport:
             case "POST /v1/tasks/{id}:dismiss":
                 return _task(store.dismiss(task_id, document))
             case "POST /v1/tasks/{id}:replay":
-                return self._accepted(store.replay(key, task_id, document))
+                return self._accepted(key, store.replay(key, task_id, document))
             case "GET /v1/events":
                 after = query.get("after", "")
                 events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]
@@ -300,8 +300,8 @@ class _MemoryTransport:
             raise Refused("UNAVAILABLE", "the outcome could not be learned")
         return self._store.accept("task.submit", key, document)
 
-    def _accepted(self, receipt: Json) -> Json:
-        return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt}
+    def _accepted(self, key: str, receipt: Json) -> Json:
+        return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
 
     def _submit_batch(self, items: list[Json]) -> Json:
         results: list[Json] = []

@@ -6,29 +6,61 @@ arguments that come before those of the part: the result of what ran before it.
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from orbit_sdk.jsoncodec import Numbers
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.values import marked
 from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.handlers import Handler, RunIn
-from orbit_sdk.worker.outcomes import Fail
+from orbit_sdk.worker.outcomes import ChildFailed, Fail
 
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
-    part, given = payload["flow"], payload.get("given", [])
+    try:
+        return _with_decimals_marked(ctx, _run(ctx, payload["flow"], payload.get("given", [])))
+    except ChildFailed as failure:
+        part = next(outcome for outcome in failure.outcomes if not outcome.succeeded)
+        if part.state != "FAILED" or not part.error:
+            raise
+        raise Fail(part.error["code"], part.error["message"], details={"part_task_id": part.task_id}) from failure
+
+
+def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:
     if "chain" in part:
-        for following in part["chain"]:
-            given = ctx.gather([_child(ctx, following, given)])
+        for stage, following in enumerate(part["chain"], start=1):
+            given = _run_stage(ctx, stage, [following], given)
         return given[0] if given else None
     if "group" in part:
-        return ctx.gather([_child(ctx, one, given) for one in part["group"]])
+        return _run_stage(ctx, 1, part["group"], given)
     if "chord" in part:
-        results = ctx.gather([_child(ctx, one, given) for one in part["chord"]])
-        return ctx.gather([_child(ctx, part["then"], [results])])[0]
+        results = _run_stage(ctx, 1, part["chord"], given)
+        return _run_stage(ctx, 2, [part["then"]], [results])[0]
     raise Fail("INVALID_PAYLOAD", "the flow must be a chain, a group or a chord")
+
+
+def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], given: Sequence[Any]) -> Any:
+    """Run parts in parallel, with the flow's deadline, and return their results."""
+    ctx.raise_if_cancelled()
+    expires_in_ms = None
+    if (deadline := ctx.task.deadline_at) is not None:
+        # Recorded, because a later attempt must submit the same content under the same keys.
+        left = deadline - max(datetime.now(UTC), ctx.task.available_at)
+        expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
+    children = [_child(ctx, part, given) for part in parts]
+    return ctx.gather(
+        [replace(one, payload=_with_decimals_marked(ctx, one.payload), expires_in_ms=expires_in_ms) for one in children]
+    )
+
+
+def _with_decimals_marked(ctx: Context, value: Any) -> Any:
+    """A worker with `decimals=True` reads floats as Decimals too, so it cannot tell which to mark."""
+    return value if ctx._require_steps()._numbers is Numbers.DECIMAL else marked(value)
 
 
 def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> SubmitTask:

@@ -14,6 +14,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
         """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
+        self._was_known = key is not None and outbox.find(outbox.reference_of(check_key(key))) is not None
         entry = outbox.add(outbox.new_key() if key is None else check_key(key), task, is_new=key is None)
         self._app = app
         self.reference = outbox.reference_of(entry.key)
@@ -25,6 +26,11 @@ class OutboxHandle(TaskHandle[Any]):
     def task_id(self) -> str:
         """Raises WaitTimeout before Orbit has the task."""
         return outbox.wait_until_sent(self.reference, timeout=0)[0]
+
+    @property
+    def deduplicated(self) -> bool:
+        """Whether the outbox had the key already."""
+        return self._was_known
 
     def get(self, timeout: float | None = None) -> Any:
         _, left = outbox.wait_until_sent(self.reference, timeout=timeout)

@@ -3,13 +3,9 @@
 from django.core.mail import send_mail
 
 from orbit_sdk import Unknown
+from orbit_sdk.contrib.django import task
 from shop import bank
 from shop.models import Order
-
-try:
-    from django.tasks import task
-except ImportError:  # Django before 6.0
-    from django_tasks import task
 
 
 @task(retry=3)

@@ -10,9 +10,13 @@ from typing import Any
 
 
 def __getattr__(name: str) -> Any:
-    """`OrbitBackend`, imported when it is asked for: Django imports this package before its apps are ready."""
+    """Import `OrbitBackend` and `task` on first use, because Django imports this package before its apps are ready."""
     if name == "OrbitBackend":
         from orbit_sdk.contrib.django.backend import OrbitBackend
 
         return OrbitBackend
+    if name == "task":
+        from orbit_sdk.contrib.django.decorator import task
+
+        return task
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

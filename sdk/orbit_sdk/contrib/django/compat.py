@@ -1,18 +1,23 @@
 """`django.tasks` where Django has it (6.0 and later), else the backport `django-tasks`.
 
-Two libraries with the same contract and different types, so that to a type checker all of this is Any.
+Two libraries with the same contract and different types, so that to a type checker all of this is Any. A project
+on Django 6 may use both, because packages such as Wagtail import the backport. Orbit's exceptions then derive from the
+classes of both libraries.
 """
 
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
+
+BACKPORT = "django_tasks"
 
 try:
     package = "django.tasks"
     _tasks: Any = import_module(package)
 except ModuleNotFoundError:
-    package = "django_tasks"
+    package = BACKPORT
     try:
         _tasks = import_module(package)
     except ModuleNotFoundError:
@@ -21,16 +26,39 @@ except ModuleNotFoundError:
 _base: Any = import_module(f"{package}.base")
 _exceptions: Any = import_module(f"{package}.exceptions")
 _signals: Any = import_module(f"{package}.signals")
+_has_both = package != BACKPORT and find_spec(BACKPORT) is not None
+_backport_exceptions: Any = import_module(f"{BACKPORT}.exceptions") if _has_both else None
 
-BaseTaskBackend: Any = import_module(f"{package}.backends.base").BaseTaskBackend
+
+def _exception(name: str, own: Any) -> Any:
+    """Return a class that `except` clauses written for either library catch. `name` is the backport's name for it."""
+    of_backport = getattr(_backport_exceptions, name, None)
+    if of_backport is None or issubclass(own, of_backport):
+        return own
+    return type(name, (own, of_backport), {"__module__": __name__, "__doc__": own.__doc__})
+
+
+_InvalidTask: Any = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
+_BaseTaskBackend: Any = import_module(f"{package}.backends.base").BaseTaskBackend
 Task: Any = _base.Task
 TaskContext: Any = _base.TaskContext
 TaskError: Any = _base.TaskError
 TaskResult: Any = _base.TaskResult
 TaskResultStatus: Any = _base.TaskResultStatus
-InvalidTaskError: Any = getattr(_exceptions, "InvalidTask", None) or _exceptions.InvalidTaskError
-TaskResultDoesNotExist: Any = _exceptions.TaskResultDoesNotExist
+InvalidTaskError: Any = _exception("InvalidTaskError", _InvalidTask)
+TaskResultDoesNotExist: Any = _exception("TaskResultDoesNotExist", _exceptions.TaskResultDoesNotExist)
+TaskResultMismatch: Any = _exception("TaskResultMismatch", _exceptions.TaskResultMismatch)
 task_backends: Any = _tasks.task_backends
 task_enqueued: Any = _signals.task_enqueued
 task_started: Any = _signals.task_started
 task_finished: Any = _signals.task_finished
+
+
+class BaseTaskBackend(_BaseTaskBackend):
+    """Django's base class, with validation errors that users of either library can catch."""
+
+    def validate_task(self, task: Any) -> None:
+        try:
+            super().validate_task(task)
+        except _InvalidTask as error:
+            raise InvalidTaskError(*error.args) from None

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
 from typing import Any
 
-from orbit_sdk.contrib.django.compat import Task, TaskResult, package
+from orbit_sdk.contrib.django.compat import Task, TaskResult, TaskResultMismatch, package
 
 
 class OrbitTaskFailed(Exception):
@@ -44,6 +44,19 @@ class OrbitTask(Task):
         changed = Task.using(self, **changes)
         own = {"key": key, "retry": retry, "resource_key": resource_key}
         return replace(changed, **{name: value for name, value in own.items() if value is not None})
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch."""
+        return self._own_result(self.get_backend().get_result(result_id))
+
+    async def aget_result(self, result_id: str) -> Any:
+        return self._own_result(await self.get_backend().aget_result(result_id))
+
+    def _own_result(self, result: Any) -> Any:
+        # Django makes the same check, but packages that import the backport cannot catch its exception.
+        if result.task.func != self.func:
+            raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
+        return result
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,0 +1,34 @@
+"""Sends Django's task signals so that a failing receiver does not affect the task."""
+
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+from django.db import DatabaseError, connections, transaction
+
+from orbit_sdk.contrib.django import compat
+
+
+def send(name: str, sender: type, task_result: Any) -> None:
+    """Send `task_enqueued`, `task_started` or `task_finished`. Django logs the exceptions of receivers.
+
+    On Django 6, packages that import the backport `django_tasks` receive its signal of the same name.
+    """
+    _send_robust(getattr(compat, name), sender, task_result)
+    backport_signals = sys.modules.get(f"{compat.BACKPORT}.signals")
+    if compat.package != compat.BACKPORT and backport_signals is not None:
+        _send_robust(getattr(backport_signals, name), sender, task_result)
+
+
+def _send_robust(signal: Any, sender: type, task_result: Any) -> None:
+    """A receiver's failed query would make the caller's transaction roll back silently, so it gets a savepoint."""
+    only_logs = len(signal.receivers) <= 1  # Django's own receiver makes no query.
+    opened = [] if only_logs else connections.all(initialized_only=True)
+    aliases = [connection.alias for connection in opened if connection.in_atomic_block]
+    with ExitStack() as savepoints:
+        for alias in aliases:
+            savepoints.enter_context(transaction.atomic(using=alias))
+        responses = signal.send_robust(sender, task_result=task_result)
+        if any(isinstance(response, DatabaseError) for _, response in responses):
+            for alias in aliases:
+                transaction.set_rollback(True, using=alias)

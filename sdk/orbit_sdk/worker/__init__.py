@@ -4,7 +4,8 @@ from orbit_sdk.worker.context import Context, OfferedTask
 from orbit_sdk.worker.logs import TaskLogHandler
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, DuplicateStep, Fail, HandlerExit, Retry, Unknown
 from orbit_sdk.worker.runtime import WorkerRefused
+from orbit_sdk.worker.stuck import WorkerStuck
 from orbit_sdk.worker.worker import Worker
 
-__all__ = ["Context", "OfferedTask", "TaskLogHandler", "Worker", "WorkerRefused"]
+__all__ = ["Context", "OfferedTask", "TaskLogHandler", "Worker", "WorkerRefused", "WorkerStuck"]
 __all__ += ["Cancelled", "ChildFailed", "DuplicateStep", "Fail", "HandlerExit", "Retry", "Unknown"]

@@ -1,27 +1,119 @@
-"""Closes Django's stale database connections around each task, as Django does around each web request.
+"""Resets Django's database connections around each task, as Django does around each web request.
 
-Otherwise a thread keeps a connection that the database server has closed meanwhile, and its next task fails.
+Otherwise a task inherits a connection that the database has closed, or the open transaction of the task before it.
+Nothing here imports Django: in a program without it, these functions do nothing.
 """
 
+import asyncio
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from functools import partial
+import weakref
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
+
+from orbit_sdk.worker.events import logger
+from orbit_sdk.worker.observers import errors_printed
+
+_known: weakref.WeakSet[Any] = weakref.WeakSet()  # the connections of all threads
+_inherited: list[Any] = []  # in a forked process: collecting one would end the parent's database session
 
 
 @contextmanager
-def fresh_connections(*, in_coroutine: bool = False) -> Iterator[None]:
-    """Does nothing in a program without Django, which is never imported here."""
-    conf, db = sys.modules.get("django.conf"), sys.modules.get("django.db")
-    if conf is None or db is None or not conf.settings.configured:
-        yield
-        return
-    close = db.close_old_connections
-    if in_coroutine:
-        # No need to wait for it: all coroutines use the database in this one thread, in the order in which they ask.
-        close = partial(sys.modules["asgiref.sync"].SyncToAsync.single_thread_executor.submit, close)
-    close()
+def fresh_connections() -> Iterator[None]:
+    """Reset this thread's connections before and after the block. A failure to do so is printed, not raised."""
+    _reset_connections()
     try:
         yield
     finally:
-        close()
+        _reset_connections()
+
+
+class DatabaseThreads:
+    """Gives each running coroutine its own thread for `sync_to_async`, as Django does for each ASGI request.
+
+    In one shared thread, coroutines would share transactions, and a call that hangs would block all of them.
+    """
+
+    def __init__(self) -> None:
+        self._idle: list[ThreadPoolExecutor] = []
+
+    @asynccontextmanager
+    async def own_thread(self) -> AsyncIterator[None]:
+        """The block ends only when the thread is idle: a cancelled coroutine's last call may still be running."""
+        if _connections() is None:
+            yield
+            return
+        executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, thread_name_prefix="orbit-database")
+        sync = sys.modules["asgiref.sync"]
+        context = sync.ThreadSensitiveContext()
+        sync.SyncToAsync.thread_sensitive_context.set(context)
+        sync.SyncToAsync.context_to_thread_executor[context] = executor
+        executor.submit(_reset_connections)
+        try:
+            yield
+        finally:
+            reset = asyncio.wrap_future(executor.submit(_reset_connections))
+            while not reset.done():
+                with suppress(asyncio.CancelledError):  # the handler has ended, and its outcome stands
+                    await asyncio.shield(reset)
+            self._idle.append(executor)
+
+
+def known_connections() -> list[Any]:
+    """The connections that were opened since the first task began, in any thread."""
+    references = _known.data.copy()  # type: ignore[attr-defined]  # iterating is unsafe while other threads connect
+    return [connection for reference in references if (connection := reference()) is not None]
+
+
+def disown(inherited: list[Any]) -> None:
+    """In a forked process, leave the parent's connections untouched, so that queries open new ones."""
+    _inherited.extend(inherited)
+    if (connections := _connections()) is None:
+        return
+    for connection in connections.all(initialized_only=True):
+        if not (connection.vendor == "sqlite" and connection.is_in_memory_db()):
+            _inherited.append(connection)
+            del connections[connection.alias]
+
+
+def _connections() -> Any:
+    """`django.db.connections`, or None unless Django is set up."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is None or not settings.configured:
+        return None
+    return getattr(sys.modules.get("django.db"), "connections", None)
+
+
+def _remember(connection: Any, **signal_arguments: Any) -> None:
+    _known.add(connection)
+
+
+def _reset_connections() -> None:
+    if (connections := _connections()) is None:
+        return
+    if not _known and (signals := sys.modules.get("django.db.backends.signals")) is not None:
+        signals.connection_created.connect(_remember, dispatch_uid=__name__)
+    for connection in connections.all(initialized_only=True):
+        _remember(connection)
+        is_reusable = False
+        with errors_printed(f"resetting the database connection {connection.alias!r}"):
+            is_reusable = _reset(connection)
+        if not is_reusable:
+            del connections[connection.alias]
+
+
+def _reset(connection: Any) -> bool:
+    """Returns whether the next task can use this connection object."""
+    connection.queries_log.clear()
+    if not connection.in_atomic_block:
+        connection.close_if_unusable_or_obsolete()
+        return True
+    # Django never reconnects inside an atomic block, and nobody is left to exit this one.
+    try:
+        if connection.connection is not None and not connection.closed_in_transaction:
+            connection.connection.rollback()
+    finally:
+        connection.close()
+    logger.warning("a task left a transaction open on the database %r: it was rolled back", connection.alias)
+    return False

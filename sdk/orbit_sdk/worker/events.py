@@ -2,12 +2,14 @@
 
 import json
 import logging
+import os
 import sys
 from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
 from orbit_sdk.terminal_text import escape_line
+from orbit_sdk.worker.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")
 
@@ -27,6 +29,11 @@ _PRINTED = {
     "paused": (INFO, "paused: {running} running"),
     "resumed": (INFO, "resumed"),
     "refused": (ERROR, "refused: {reason}"),
+    "stuck": (
+        ERROR,
+        "{handler} {task_id} did not stop after its attempt was over: its slot is reused, {stuck} stuck in all",
+    ),
+    "restart_needed": (ERROR, "the worker needs a restart: {reason}"),
     "stopped": (INFO, "stopped: {left} attempts left to their leases"),
 }
 EVENTS = _PRINTED | {
@@ -55,16 +62,34 @@ class EventLog:
     as_json: bool = False
 
     def emit(self, event: str, **fields: Any) -> None:
+        with errors_printed(f"logging the event {event!r}"):
+            self._emit(event, fields)
+
+    def _emit(self, event: str, fields: dict[str, Any]) -> None:
         level, template = EVENTS[event]
-        if event in _PRINTED and not self.quiet:
+        if event in _PRINTED and not self.quiet and _has_stdout():
             if self.as_json:
                 line = json.dumps({"event": event, **fields}, default=str)
             else:
                 line = f"orbit: {_format(template, fields)}"
-            sys.stdout.write(line + "\n")
-            sys.stdout.flush()
+            _print(line)
         elif logger.isEnabledFor(level):
             logger.log(level, _format(template, fields), extra={"orbit_event": event, "orbit_fields": fields})
+
+
+def _has_stdout() -> bool:
+    return sys.stdout is not None and not getattr(sys.stdout, "closed", False)
+
+
+def _print(line: str) -> None:
+    try:
+        sys.stdout.write(line + "\n")
+        sys.stdout.flush()
+    except BrokenPipeError:
+        # The reader is gone for good. Every `print` of a task would fail too, and so would the flush at exit.
+        with open(os.devnull, "wb") as null:
+            os.dup2(null.fileno(), sys.stdout.fileno())
+        raise
 
 
 def _format(template: str, fields: dict[str, Any]) -> str:

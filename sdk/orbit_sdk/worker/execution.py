@@ -1,6 +1,7 @@
 """Runs one handler and turns its result or exception into a report."""
 
 import asyncio
+import contextvars
 
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.context import Context
@@ -11,7 +12,14 @@ from orbit_sdk.worker.traces import attempt_span, set_outcome
 
 
 def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
-    """Run a handler in this thread. Never raises, not even for SystemExit: a handler must not end its worker."""
+    """Run a handler in this thread. Never raises, not even for SystemExit: a handler must not end its worker.
+
+    What the handler sets in context variables, such as Django's active language and time zone, ends with it.
+    """
+    return contextvars.copy_context().run(_execute, handler, context, with_traceback=with_traceback)
+
+
+def _execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:
     writer.set(context._write_log)
     with attempt_span(context) as span:
         try:

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from orbit_sdk.worker.observers import errors_printed
+
 
 class ThreadPool:
     """At most `size` daemon threads, started on demand. Jobs must not raise.
@@ -19,14 +21,32 @@ class ThreadPool:
         self._name = name
         self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
+        self._usable = 0  # threads that are neither stuck nor about to end
 
     def submit(self, job: Callable[[], None], *, busy: int) -> None:
-        """Run `job` in a thread; `busy` jobs, this one included, are not done yet. Called by one thread only."""
-        if busy > len(self._threads) and len(self._threads) < self._size:
-            thread = threading.Thread(target=self._work, name=f"{self._name}-{len(self._threads) + 1}", daemon=True)
-            self._threads.append(thread)
-            thread.start()
+        """Run `job` in a thread; `busy` jobs, this one included, are not done yet. Called by one thread only.
+
+        Raises RuntimeError if a thread is needed and the system refuses one.
+        """
+        if self._usable < min(busy, self._size):
+            self._start_thread()
         self._jobs.put(job)
+
+    def replace_stuck(self) -> None:
+        """Start a thread in place of one whose job does not end. Raises RuntimeError."""
+        self._usable -= 1
+        self._start_thread()
+
+    def retire_one(self) -> None:
+        """End one thread, because a stuck one that was replaced is available again."""
+        self._jobs.put(None)
+
+    def _start_thread(self) -> None:
+        self._threads = [thread for thread in self._threads if thread.is_alive()]
+        thread = threading.Thread(target=self._work, name=f"{self._name}-{len(self._threads) + 1}", daemon=True)
+        thread.start()
+        self._threads.append(thread)
+        self._usable += 1
 
     def _work(self) -> None:
         while (job := self._jobs.get()) is not None:
@@ -48,12 +68,15 @@ class CoroutineLoop:
         self._name = name
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._stopped = False
+        self._probed_at: float | None = None  # of a probe that the loop has not answered yet
 
     def submit(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run `coroutine`, which must not raise, under `key`."""
+        """Run `coroutine`, which must not raise, under `key`. Raises RuntimeError if the loop cannot start."""
         if self._loop is None:
-            self._loop = asyncio.new_event_loop()
-            threading.Thread(target=self._loop.run_forever, name=self._name, daemon=True).start()
+            loop = asyncio.new_event_loop()
+            threading.Thread(target=self._run, args=(loop,), name=self._name, daemon=True).start()
+            self._loop = loop
         self._loop.call_soon_threadsafe(self._start, key, coroutine)
 
     def cancel(self, key: str) -> None:
@@ -61,10 +84,29 @@ class CoroutineLoop:
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._cancel, key)
 
+    def blocked_seconds(self, now: float) -> float:
+        """For how long the loop has not run a callback. Call it regularly."""
+        if (probed_at := self._probed_at) is not None:
+            return now - probed_at
+        if self._loop is not None:
+            self._probed_at = now
+            self._loop.call_soon_threadsafe(self._answer_probe)
+        return 0.0
+
+    def _answer_probe(self) -> None:
+        self._probed_at = None
+
     def stop(self) -> None:
         """End the loop; coroutines that still run are abandoned."""
         if self._loop is not None:
+            self._stopped = True
             self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        """asyncio leaves `run_forever` when any task raises SystemExit or KeyboardInterrupt, or calls `stop`."""
+        while not self._stopped:
+            with errors_printed("an asyncio task", also=KeyboardInterrupt):
+                loop.run_forever()
 
     def _start(self, key: str, coroutine: Coroutine[Any, Any, None]) -> None:
         task = self._tasks[key] = asyncio.create_task(coroutine)

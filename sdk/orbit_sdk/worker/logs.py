@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from orbit_sdk.limits import LOG_BYTES_MAX
+from orbit_sdk.worker.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
 writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)  # of the running handler
@@ -18,6 +19,14 @@ writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", 
 def printable(text: str) -> str:
     """Replace what Orbit rejects: U+0000 and lone surrogates."""
     return text.replace("\0", "\ufffd").encode("utf-8", "replace").decode("utf-8")
+
+
+def text_of(value: object) -> str:
+    """`str(value)`, or a placeholder if that raises."""
+    try:
+        return str(value)
+    except BaseException as error:
+        return f"<str() of {type(value).__name__} raised {type(error).__name__}>"
 
 
 def _line(level: int, message: str, error: BaseException | None = None) -> str:
@@ -38,13 +47,15 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
         if level >= logging.INFO:
             given = kwargs.get("exc_info")
             error = given if isinstance(given, BaseException) else sys.exc_info()[1] if given else None
-            try:
-                message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
-            except (TypeError, ValueError, KeyError):  # logging itself complains about such arguments
-                message = f"{msg} {args}"
-            self._write(_line(level, message, error))
-        # The caller is one frame further up than usual.
-        super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
+            with errors_printed("writing to the task's log"):
+                try:
+                    message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
+                except (TypeError, ValueError, KeyError):  # logging itself complains about such arguments
+                    message = f"{msg} {args}"
+                self._write(_line(level, message, error))
+        with errors_printed("a log handler"):
+            # The caller is one frame further up than usual.
+            super().log(level, msg, *args, **{**kwargs, "stacklevel": kwargs.get("stacklevel", 1) + 1})
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         extra = self.extra or {}
@@ -62,7 +73,8 @@ class TaskLogHandler(logging.Handler):
         write = writer.get()
         if write is not None and record.name != _OWN_LOGGER:  # `ctx.log` has written it itself
             error = record.exc_info[1] if record.exc_info else None
-            write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
+            with errors_printed("writing to the task's log"):
+                write(_line(record.levelno, f"{record.name}: {record.getMessage()}", error))
 
 
 class Unsent:

@@ -16,7 +16,7 @@ from orbit_sdk.errors import ConfigError, WaitTimeout
 from orbit_sdk.instants import seconds_of
 from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
 from orbit_sdk.names import checked_name
-from orbit_sdk.worker.logs import printable
+from orbit_sdk.worker.logs import printable, text_of
 
 # How deep a result and the details of an error are nested in a `finish` message.
 _RESULT_LEVEL = 4
@@ -32,25 +32,25 @@ class HandlerExit(Exception):
 class Retry(HandlerExit):
     """Try again later, if the task's retry policy allows: `after` seconds (or a timedelta), else by its back-off."""
 
-    def __init__(self, message: str = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
+    def __init__(self, message: object = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
         seconds = None if after is None else seconds_of(after)
         if seconds is not None and not 0 <= seconds * 1000 <= limits.HORIZON_MS_MAX:
             raise ConfigError(f"Retry: after must be 0 to {limits.HORIZON_MS_MAX // 1000} seconds")
         self.after_ms = None if seconds is None else round(seconds * 1000)
         self.code = checked_code(code)
-        self.message = message or "the handler asked to be run again"
+        self.message = _given_text(message) or "the handler asked to be run again"
         super().__init__(self.message)
 
 
 class Fail(HandlerExit):
     """Failed for good: no retry, whatever the policy (unless `retryable`). `details` is any JSON value up to 64 KiB."""
 
-    def __init__(self, code: str, message: str = "", *, details: Any = None, retryable: bool = False) -> None:
+    def __init__(self, code: str, message: object = "", *, details: Any = None, retryable: bool = False) -> None:
         self.code = checked_code(code)
-        self.message = message
+        self.message = _given_text(message)
         self.details = details
         self.retryable = retryable
-        super().__init__(f"{code}: {message}" if message else code)
+        super().__init__(f"{code}: {self.message}" if self.message else code)
 
 
 class DuplicateStep(Fail):
@@ -66,9 +66,9 @@ class Unknown(BaseException):
     Not an Exception, so that an `except Exception` of the handler does not take it for a failure.
     """
 
-    def __init__(self, message: str = "", *, code: str = "UNKNOWN", step: str | None = None) -> None:
+    def __init__(self, message: object = "", *, code: str = "UNKNOWN", step: str | None = None) -> None:
         self.code = checked_code(code)
-        self.message = message or "the handler cannot say whether the work was done"
+        self.message = _given_text(message) or "the handler cannot say whether the work was done"
         self.step = step
         super().__init__(self.message)
 
@@ -102,6 +102,10 @@ class Cancelled(HandlerExit):
     def __init__(self, reason: str = "") -> None:
         self.reason = reason
         super().__init__(reason)
+
+
+def _given_text(message: object) -> str:
+    return "" if message is None else text_of(message)
 
 
 def checked_code(code: str) -> str:
@@ -153,6 +157,9 @@ def report_of_result(result: Any) -> Report:
         place = place_of_fault(result)
         message = f"the result cannot be sent: {place + ': ' if place else ''}{error}"
         return failure("INVALID_RESULT", message, retryable=False)
+    except Exception as error:  # raised by the result's own methods, such as `items`
+        message = f"the result cannot be sent: {type(error).__name__}: {text_of(error)}"
+        return failure("INVALID_RESULT", message, retryable=False)
     if (size := len(text) if text.isascii() else len(text.encode())) > limits.RESULT_BYTES_MAX:
         message = f"the result has {size} bytes; at most {limits.RESULT_BYTES_MAX} are allowed"
         return failure("RESULT_TOO_LARGE", message, retryable=False)
@@ -160,7 +167,19 @@ def report_of_result(result: Any) -> Report:
 
 
 def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
-    """The report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`."""
+    """The report of a handler that raised. CANCELED is allowed only if Orbit has `asked_to_stop`. Never raises."""
+    try:
+        return _report_of_exception(error, asked_to_stop=asked_to_stop, with_traceback=with_traceback)
+    except BaseException as fault:  # such as a subclass of Fail that did not call `super().__init__`
+        kind = type(error)
+        code = _clean_code(kind.__name__)
+        message = f"{text_of(error)} (the error cannot be reported in full: {text_of(fault)})"
+        if issubclass(kind, Unknown):
+            return Report("UNKNOWN", code=code, message=clean_message(message))
+        return failure(code, message, retryable=not issubclass(kind, Fail))
+
+
+def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_traceback: bool) -> Report:
     if isinstance(error, Cancelled):
         if asked_to_stop:
             return Report("CANCELED")
@@ -174,20 +193,31 @@ def report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trace
             known["details"] = decode(details_of_cause, numbers=Numbers.LITERAL)
         if with_traceback and error.__cause__ is not None:
             known["traceback"] = cut_traceback(error.__cause__)
-        return Report("UNKNOWN", code=error.code, message=clean_message(error.message), details=_details(known or None))
+        code, message = _clean_code(error.code), clean_message(error.message)
+        return Report("UNKNOWN", code=code, message=message, details=_details(known or None))
     if isinstance(error, Retry):
-        return Report("FAILED", code=error.code, message=clean_message(error.message), retry_after_ms=error.after_ms)
+        code, message = _clean_code(error.code), clean_message(error.message)
+        after_ms = None if error.after_ms is None else int(error.after_ms)
+        return Report("FAILED", code=code, message=message, retry_after_ms=after_ms)
     if isinstance(error, Fail):
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
-    code = type(error).__name__[: limits.ERROR_CODE_LENGTH_MAX]
+    code = type(error).__name__
     details = {"traceback": cut_traceback(error)} if with_traceback else None
     # A failed child and a time-out are recorded as steps: the next attempt would see the same.
-    return failure(code, str(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
+    return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
 
 
 def failure(code: str, message: str, *, retryable: bool, details: Any = None) -> Report:
     """A FAILED report whose message and details are within Orbit's limits."""
-    return Report("FAILED", code=code, message=clean_message(message), details=_details(details), retryable=retryable)
+    code, message = _clean_code(code), clean_message(message)
+    return Report("FAILED", code=code, message=message, details=_details(details), retryable=bool(retryable))
+
+
+def _clean_code(code: object) -> str:
+    """`code` as a valid error code. A plain str, since the report may have to be pickled."""
+    characters = code if isinstance(code, str) else text_of(code)  # the value of an enum member, not its name
+    text = "".join(character if character.isprintable() else "?" for character in characters)
+    return text[: limits.ERROR_CODE_LENGTH_MAX].strip(" ") or "ERROR"
 
 
 def _details(details: Any) -> str | None:
@@ -197,14 +227,16 @@ def _details(details: Any) -> str | None:
         text = encode_text(details, level=_DETAILS_LEVEL)
     except InvalidJson as error:
         return encode_text({"left_out": f"the details {error}"})
+    except Exception as error:  # raised by the value's own methods
+        return encode_text({"left_out": clean_message(f"the details cannot be read: {text_of(error)}")})
     if (size := len(text.encode())) > limits.ERROR_DETAILS_BYTES_MAX:
         return encode_text({"left_out": f"the details have {size} bytes"})
     return text
 
 
-def clean_message(message: str) -> str:
+def clean_message(message: object) -> str:
     """`message` as Orbit takes it: at most 4096 characters, no U+0000, no lone surrogates."""
-    text = printable(message)
+    text = printable(message if isinstance(message, str) else text_of(message))
     return text if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX else text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
 
 

@@ -4,6 +4,8 @@ A thread of the worker supervises each busy child: it relays progress and cancel
 Nobody knows what a dead child has done, so nothing is reported and the attempt is left to its lease. A child that
 never started has done nothing, which is reported as a failure. The child watches the lease too, in case its worker is
 frozen: a handler whose lease has expired is cancelled, and killed KILL_SECONDS later.
+
+Each child leads a process group, so that the processes which its handlers start end with it.
 """
 
 import math
@@ -14,12 +16,12 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from multiprocessing import resource_tracker
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, NoReturn
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.stop_signals import STOP_SIGNALS
@@ -27,6 +29,7 @@ from orbit_sdk.worker.attempts import Attempt
 from orbit_sdk.worker.context import Context, OfferedTask
 from orbit_sdk.worker.django_connections import fresh_connections
 from orbit_sdk.worker.execution import execute
+from orbit_sdk.worker.forks import guarded_forks, keep_from_forks
 from orbit_sdk.worker.handlers import Handler
 from orbit_sdk.worker.lease_clock import elapsed
 from orbit_sdk.worker.outcomes import Report, failure
@@ -45,6 +48,7 @@ class _Job:
     task: dict[str, Any]
     lease_ends_at: float
     with_traceback: bool
+    credentials: Credentials
 
 
 def is_spawned_child() -> bool:
@@ -80,11 +84,13 @@ class _Child:
     def __init__(self, credentials: Credentials) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipe, theirs = context.Pipe()
+        keep_from_forks(self.pipe)
+        self._is_killed = False
         self.process = context.Process(target=_serve, args=(theirs, credentials), daemon=True)
         try:
             with _stop_signals_blocked():
                 self.process.start()
-        except OSError as error:
+        except Exception as error:
             self.pipe.close()
             raise _NotStarted(str(error)) from error
         finally:
@@ -99,19 +105,29 @@ class _Child:
         except (EOFError, OSError) as error:
             raise _NotStarted("it ended while it loaded the program; its standard error says why") from error
 
+    def kill(self) -> None:
+        """Kill the child and the processes that its handlers started."""
+        if self._is_killed:  # its id may belong to another process by now
+            return
+        self._is_killed = True
+        self.process.kill()
+        if sys.platform != "win32" and self.process.pid is not None:
+            with suppress(ProcessLookupError, PermissionError):  # the group is empty, or does not exist yet
+                os.killpg(self.process.pid, signal.SIGKILL)
+
     def end(self) -> None:
         self.pipe.close()
-        self.process.join(1.0)
         if self.process.is_alive():
-            self.process.kill()
-            self.process.join()
+            self.process.join(1.0)
+        self.kill()
+        self.process.join()
 
 
 class ProcessHandlers:
     """A pool of child processes, at most as many as handlers run at once."""
 
     def __init__(self, credentials: Credentials) -> None:
-        self._credentials = credentials
+        self.credentials = credentials  # replaced after a rotation; children get them with their next message
         self._idle: list[_Child] = []
         self._busy: set[_Child] = set()
         self._stopped = False
@@ -125,13 +141,16 @@ class ProcessHandlers:
             message = f"the process for {handler.label} did not start: {error}"
             return failure("PROCESS_NOT_STARTED", message, retryable=True)
         task, ends_at = dict(attempt.task), attempt.lease_ends_at
-        job = _Job(handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback)
+        job = _Job(handler, attempt.attempt_id, attempt.fencing_token, task, ends_at, with_traceback, self.credentials)
         try:
             # It may have been cancelled while the child was starting.
-            report = Report("CANCELED") if context.cancelled else _supervise(child, job, context, attempt)
+            report = Report("CANCELED") if context.cancelled else self._supervise(child, job, context, attempt)
         except (EOFError, OSError):
             self._forget(child)
             return None
+        except BaseException:
+            self._forget(child)
+            raise
         with self._lock:
             self._busy.discard(child)
             if not self._stopped:
@@ -142,12 +161,11 @@ class ProcessHandlers:
 
     def _take(self) -> _Child:
         """A child that is ready for a job. Raises _NotStarted."""
-        with self._lock:
-            if self._idle:
-                child = self._idle.pop()
-                self._busy.add(child)
+        while (child := self._take_idle()) is not None:
+            if child.process.is_alive():
                 return child
-        child = _Child(self._credentials)
+            self._forget(child)  # killed while it was idle, for instance for its memory
+        child = _Child(self.credentials)
         with self._lock:
             self._busy.add(child)
             stopped = self._stopped
@@ -156,10 +174,18 @@ class ProcessHandlers:
                 raise _NotStarted("the worker leaves")
             child.wait_ready()
         except _NotStarted:
-            child.process.kill()
+            child.kill()
             self._forget(child)
             raise
         return child
+
+    def _take_idle(self) -> _Child | None:
+        with self._lock:
+            if not self._idle:
+                return None
+            child = self._idle.pop()
+            self._busy.add(child)
+            return child
 
     def _forget(self, child: _Child) -> None:
         with self._lock:
@@ -176,40 +202,52 @@ class ProcessHandlers:
             idle, self._idle = self._idle, []
             busy = list(self._busy)
         for child in busy:
-            child.process.kill()
+            child.kill()
         for child in idle:
             child.end()
 
-
-def _supervise(child: _Child, job: _Job, context: Context, attempt: Attempt) -> Report:
-    """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
-    child.pipe.send(job)
-    sent: tuple[str | None, float] = (None, job.lease_ends_at)
-    kill_at = math.inf
-    while elapsed() < kill_at:
-        status = (context.cancel_reason, attempt.lease_ends_at)
-        if status != sent:
-            child.pipe.send(sent := status)
-            if context.cancel_reason == "LEASE_LOST":
-                kill_at = min(kill_at, elapsed() + KILL_SECONDS)
-        if child.pipe.poll(_POLL_SECONDS):
-            match child.pipe.recv():
-                case Report() as report:
-                    return report
-                case str(text):
-                    context._write_log(text)
-                case progress:
-                    context.progress(*progress)
-    child.process.kill()
-    raise EOFError("it did not stop after its lease was lost")
+    def _supervise(self, child: _Child, job: _Job, context: Context, attempt: Attempt) -> Report:
+        """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
+        child.pipe.send(job)
+        sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
+        kill_at = math.inf
+        while elapsed() < kill_at:
+            status = (context.cancel_reason, attempt.lease_ends_at, self.credentials)
+            if status != sent:
+                child.pipe.send(sent := status)
+                if context.cancel_reason == "LEASE_LOST":
+                    kill_at = min(kill_at, elapsed() + KILL_SECONDS)
+            if child.pipe.poll(_POLL_SECONDS):
+                match child.pipe.recv():
+                    case Report() as report:
+                        return report
+                    case str(text):
+                        context._write_log(text)
+                    case progress:
+                        context.progress(*progress)
+        child.kill()
+        raise EOFError("it did not stop after its lease was lost")
 
 
 def _serve(pipe: Connection, credentials: Credentials) -> None:
-    for number in STOP_SIGNALS:  # they are often sent to the whole process group
-        signal.signal(number, signal.SIG_IGN)
+    for number in STOP_SIGNALS:  # a service manager sends them to every process of the worker
+        # Not SIG_IGN, which programs that a handler starts would inherit.
+        signal.signal(number, lambda number, frame: None)
     if sys.platform != "win32":
+        os.setpgid(0, 0)
+        os.set_inheritable(pipe.fileno(), False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-    _JobRunner(pipe, credentials).run()
+    multiprocessing.current_process().daemon = False  # `multiprocessing` lets no daemon start processes
+    keep_from_forks(pipe)
+    with guarded_forks(in_main_thread=True):
+        _JobRunner(pipe, credentials).run()
+
+
+def _exit_with_descendants() -> NoReturn:
+    if sys.platform != "win32":
+        with suppress(ProcessLookupError):  # a handler has moved this process to another group
+            os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(1)
 
 
 class _JobRunner:
@@ -217,6 +255,7 @@ class _JobRunner:
 
     def __init__(self, pipe: Connection, credentials: Credentials) -> None:
         self._pipe = pipe
+        self._credentials = credentials
         self._publisher = ChildPublisher(credentials)
         self._jobs: queue.SimpleQueue[tuple[_Job, Context]] = queue.SimpleQueue()
         self._running: _Job | None = None
@@ -247,17 +286,24 @@ class _JobRunner:
                     self._watch_lease(context, lease_ends_at)
                 message = self._pipe.recv()
             except (EOFError, OSError):
-                os._exit(0)  # the worker is gone or done with this child; whatever still runs has nobody to report to
-            except Exception as error:  # the handler's module cannot be imported here
+                _exit_with_descendants()  # the worker is gone or done with this child: nobody is left to report to
+            except BaseException as error:  # the handler's module cannot be imported here
                 reason = f"the handler cannot be loaded in its process: {error}"
                 self._send(None, failure("HANDLER_NOT_LOADED", reason, retryable=True))
                 continue
             if isinstance(message, _Job):
+                self._use(message.credentials)
                 context, lease_ends_at = self._start(message), message.lease_ends_at
             elif context is not None:
-                cancel_reason, lease_ends_at = message
+                cancel_reason, lease_ends_at, credentials = message
+                self._use(credentials)
                 if cancel_reason is not None:
                     context._cancel(cancel_reason)
+
+    def _use(self, credentials: Credentials) -> None:
+        if credentials.token != self._credentials.token:
+            self._credentials = credentials
+            self._publisher.use(credentials)
 
     def _start(self, job: _Job) -> Context:
         context = Context(
@@ -280,4 +326,4 @@ class _JobRunner:
         if not self._pipe.poll(max(0.0, ends_at + KILL_SECONDS - elapsed())):
             with self._lock:
                 if self._running is not None:
-                    os._exit(1)
+                    _exit_with_descendants()

@@ -382,6 +382,13 @@ class WorkerProtocol:
             attempt.report = report
             self._to_finish.append(attempt)
 
+    def abandon(self, attempt: Attempt) -> None:
+        """Free the slot of a handler that does not stop although its attempt is over. Do not report it later."""
+        if not attempt.lost:
+            self._lose(attempt)
+        self.running -= 1
+        self._running_without_lease -= 1
+
     def progress(self, attempt: Attempt, progress: Progress) -> None:
         """The newest progress is sent with the next renewal; at once if the last renewal carried none."""
         attempt.progress = progress

@@ -15,33 +15,33 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
 
-from websockets.asyncio.client import ClientConnection, connect
+from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
-from websockets.typing import Subprotocol
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.jsoncodec import Numbers
-from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.repeating import jittered
-from orbit_sdk.version import USER_AGENT
+from orbit_sdk.worker import stuck
 from orbit_sdk.worker.attempts import Attempt, StepReport
+from orbit_sdk.worker.connecting import open_websocket
 from orbit_sdk.worker.context import Context, OfferedTask, Progress
-from orbit_sdk.worker.django_connections import fresh_connections
+from orbit_sdk.worker.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.events import EventLog, logger
 from orbit_sdk.worker.execution import execute, execute_coroutine
 from orbit_sdk.worker.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.flows import built_in_handler
+from orbit_sdk.worker.forks import guarded_forks
 from orbit_sdk.worker.handlers import Handler, Handlers, RunIn
 from orbit_sdk.worker.lease_clock import elapsed
 from orbit_sdk.worker.messages import Profile, ProtocolViolation
+from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.processes import ProcessHandlers
 from orbit_sdk.worker.protocol import WorkerProtocol
 from orbit_sdk.worker.publishing import ChildPublisher
 from orbit_sdk.worker.steps import Steps
 
-SUBPROTOCOL = Subprotocol("orbit.worker.v1")
 OPEN_SECONDS = 10.0  # for the handshake, and again for `welcome`
 CLOSE_SECONDS = 2.0
 STUCK_SECONDS_MAX = 10.0  # a send that the peer does not take for so long is a dead connection
@@ -85,6 +85,10 @@ class Runtime:
         self._threads = ThreadPool(profile.concurrency, name=f"orbit-{profile.worker_name}")
         self._coroutines = CoroutineLoop(name=f"orbit-{profile.worker_name}-coroutines")
         self._processes = ProcessHandlers(credentials)
+        self._database_threads = DatabaseThreads()
+        self._stuck = stuck.StuckHandlers()
+        self._restart_reason: str | None = None
+        self._run_in: dict[str, RunIn] = {}  # by attempt, like the contexts
         self._contexts: dict[str, Context] = {}
         self._ended: deque[tuple[Attempt, Report | None]] = deque()
         self._updates: deque[Callable[[], None]] = deque()  # progress and steps, as calls of the protocol
@@ -102,20 +106,26 @@ class Runtime:
     # -- Running and stopping
 
     async def run(self) -> int:
-        """Work until drained, and return how many attempts were left to their leases. Raises WorkerRefused."""
+        """Work until drained, and return how many attempts were left to their leases.
+
+        Raises WorkerRefused and WorkerStuck.
+        """
         ticker = asyncio.ensure_future(self._tick())
         try:
-            await self._stay_connected()
+            with guarded_forks():
+                await self._stay_connected()
         finally:
             ticker.cancel()
             left = self.protocol.unreported
             for attempt in left:
                 attempt.give_up_steps()
-            self._threads.stop(timeout=0.0 if left else JOIN_SECONDS)
+            self._threads.stop(timeout=0.0 if left or self._stuck else JOIN_SECONDS)
             self._coroutines.stop()
             self._processes.stop()
             self._publisher.close()
             self.note("stopped", left=len(left))
+        if self._restart_reason is not None:
+            raise stuck.WorkerStuck(f"the worker needs a restart: {self._restart_reason}")
         return len(left)
 
     def stop(self) -> None:
@@ -201,20 +211,8 @@ class Runtime:
                 await websocket.close()
 
     async def _open(self) -> ClientConnection:
-        url = self._credentials.url.replace("http", "ws", 1) + "/v1/workers/connect"
         try:
-            return await connect(
-                url,
-                subprotocols=[SUBPROTOCOL],
-                additional_headers={"Authorization": f"Bearer {self._credentials.token}"},
-                user_agent_header=USER_AGENT,
-                compression=None,
-                open_timeout=OPEN_SECONDS,
-                close_timeout=CLOSE_SECONDS,
-                ping_interval=None,  # heartbeats do this, and their answers come from Orbit itself
-                max_size=FRAME_BYTES_MAX,
-                max_queue=1024,
-            )
+            return await open_websocket(self._credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
         except InvalidStatus as refusal:
             status = refusal.response.status_code
             raise _Failure(f"HTTP {status}", status) from refusal
@@ -256,6 +254,7 @@ class Runtime:
             self.note("credential_renewed", path=str(fresh.path))
             self._credentials = fresh
             self._publisher.use(fresh)
+            self._processes.credentials = fresh
         elif code in _FORBIDDEN:
             raise self._refused(failure, failure.reason)
         elif code == _PROTOCOL_ERROR and not self.protocol.welcomed and self.protocol.hello_refused():
@@ -304,13 +303,37 @@ class Runtime:
             now = elapsed()
             tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
             self.protocol.expire(now + tick)  # rather a tick early than a tick late
+            if self._stuck.watching:
+                self._free_stuck_slots(now)
             self._due.set()
-            stuck = self._sending_since is not None and now - self._sending_since > STUCK_SECONDS_MAX
-            if self._connection is not None and (stuck or self.protocol.is_silent(now)):
+            cannot_send = self._sending_since is not None and now - self._sending_since > STUCK_SECONDS_MAX
+            if self._connection is not None and (cannot_send or self.protocol.is_silent(now)):
                 self._cut()
             if self.protocol.draining and self._connection is None and self.protocol.idle:
                 self._leave()
             await asyncio.sleep(tick)
+
+    def _free_stuck_slots(self, now: float) -> None:
+        """Reuse the slots of handlers that do not stop, and drain when only a restart can help."""
+        is_loop_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
+        for attempt in self._stuck.newly_stuck(now):
+            self.protocol.abandon(attempt)
+            self.note("stuck", handler=attempt.task["handler"], task_id=attempt.task["task_id"], stuck=len(self._stuck))
+            if self._run_in[attempt.attempt_id] is RunIn.THREAD:
+                with errors_printed("replacing a stuck thread"):
+                    self._threads.replace_stuck()
+            elif is_loop_blocked:
+                # A new loop would not do: the program's clients and locks are bound to this one.
+                self._drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
+        # One outage can cost every running handler its lease. That alone must not end the worker.
+        if len(self._stuck) > self._profile.concurrency:
+            self._drain_for_restart(f"{len(self._stuck)} handlers did not stop after their attempts were over")
+
+    def _drain_for_restart(self, reason: str) -> None:
+        if self._restart_reason is None and not self.protocol.draining:
+            self._restart_reason = reason
+            self.note("restart_needed", reason=reason)
+            self.stop()
 
     def _wake(self) -> None:
         """From a handler's thread: at most one wake-up of the loop for however many reports are ready."""
@@ -320,7 +343,8 @@ class Runtime:
                 self.loop.call_soon_threadsafe(self._gather_soon)
             except RuntimeError:
                 # The worker has left; it has counted this attempt as left to its lease.
-                logger.debug("a handler ended after its worker had left")
+                with errors_printed("a log handler"):
+                    logger.debug("a handler ended after its worker had left")
 
     def _gather_soon(self) -> None:
         if self.protocol.running > len(self._ended) > 0:
@@ -337,7 +361,13 @@ class Runtime:
         while self._ended:
             attempt, report = self._ended.popleft()
             self._contexts.pop(attempt.attempt_id, None)
-            self.protocol.report(attempt, report)
+            run_in = self._run_in.pop(attempt.attempt_id, None)
+            if not self._stuck.ended(attempt):
+                self.protocol.report(attempt, report)
+                continue
+            self.note("result_discarded", attempt_id=attempt.attempt_id, task_id=attempt.task["task_id"])
+            if run_in is RunIn.THREAD:
+                self._threads.retire_one()
         self._due.set()
 
     # -- What the protocol asks for
@@ -363,30 +393,42 @@ class Runtime:
             context._steps = Steps(
                 context.task, attempt.steps, report, in_coroutine=in_coroutine, now=self._now, numbers=self._numbers
             )
-        if in_coroutine:
-            self._coroutines.submit(attempt.attempt_id, self._run_coroutine(attempt, handler, context))
-        else:
-            self._threads.submit(partial(self._run_function, attempt, handler, context), busy=self.protocol.running)
+        self._run_in[attempt.attempt_id] = handler.run_in
+        try:
+            if in_coroutine:
+                self._coroutines.submit(attempt.attempt_id, self._run_coroutine(attempt, handler, context))
+            else:
+                job = partial(self._run_function, attempt, handler, context)
+                self._threads.submit(job, busy=self.protocol.running)
+        except (RuntimeError, OSError) as error:
+            message = f"the thread for {handler.label} did not start: {error}"
+            self._end(attempt, Report("FAILED", code="THREAD_NOT_STARTED", message=message))
 
     def cancel(self, attempt: Attempt, reason: str) -> None:
         context = self._contexts.get(attempt.attempt_id)
         if context is not None:
             context._cancel(reason)
             self._coroutines.cancel(attempt.attempt_id)
+            if self._run_in[attempt.attempt_id] is not RunIn.PROCESS:  # its supervisor kills a child
+                self._stuck.watch(attempt)
 
     # -- In the handlers' threads
 
     def _run_function(self, attempt: Attempt, handler: Handler, context: Context) -> None:
-        if handler.run_in is RunIn.PROCESS:
-            report = self._processes.execute(handler, context, attempt, with_traceback=self._settings.with_traceback)
-        else:
-            with fresh_connections():
-                report = execute(handler, context, with_traceback=self._settings.with_traceback)
+        report, with_traceback = None, self._settings.with_traceback
+        with errors_printed(f"running {handler.label}", also=BaseException):  # without a report, the lease decides
+            if handler.run_in is RunIn.PROCESS:
+                report = self._processes.execute(handler, context, attempt, with_traceback=with_traceback)
+            else:
+                with fresh_connections():
+                    report = execute(handler, context, with_traceback=with_traceback)
         self._end(attempt, report)
 
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
-        with fresh_connections(in_coroutine=True):
-            report = await execute_coroutine(handler, context, with_traceback=self._settings.with_traceback)
+        report = None
+        with errors_printed(f"running {handler.label}", also=BaseException):
+            async with self._database_threads.own_thread():
+                report = await execute_coroutine(handler, context, with_traceback=self._settings.with_traceback)
         self._end(attempt, report)
 
     def _end(self, attempt: Attempt, report: Report | None) -> None:

@@ -5,11 +5,12 @@ OpenTelemetry is used only if the program has imported it already.
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 from orbit_sdk.version import VERSION
 from orbit_sdk.worker.context import Context
+from orbit_sdk.worker.observers import errors_printed
 
 
 @contextmanager
@@ -18,6 +19,17 @@ def attempt_span(context: Context) -> Iterator[Any]:
     if "opentelemetry.trace" not in sys.modules:
         yield None
         return
+    stack, span = ExitStack(), None
+    with errors_printed("starting a span"):
+        span = stack.enter_context(_span(context))
+    try:
+        yield span
+    finally:
+        with errors_printed("ending a span"):
+            stack.close()
+
+
+def _span(context: Context) -> AbstractContextManager[Any]:
     from opentelemetry import trace
     from opentelemetry.context import Context as Parent
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
@@ -33,12 +45,13 @@ def attempt_span(context: Context) -> Iterator[Any]:
         "orbit.handler_version": task.handler_version,
     }
     tracer = trace.get_tracer("orbit_sdk", VERSION)
-    with tracer.start_as_current_span("orbit attempt", parent, trace.SpanKind.CONSUMER, attributes) as span:
-        yield span
+    return tracer.start_as_current_span("orbit attempt", parent, trace.SpanKind.CONSUMER, attributes)
 
 
 def set_outcome(span: Any, outcome: str) -> None:
-    if span is not None:
+    if span is None:
+        return
+    with errors_printed("updating a span"):
         span.set_attribute("orbit.outcome", outcome)
         if outcome == "FAILED":
             from opentelemetry.trace import Status, StatusCode

@@ -20,6 +20,7 @@ from orbit_sdk.worker.handlers import Handlers, RunIn
 from orbit_sdk.worker.messages import Profile
 from orbit_sdk.worker.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
+from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10
@@ -123,11 +124,16 @@ class Worker:
         """Work until SIGTERM, SIGINT or `stop`, then drain; a second signal leaves at once.
 
         Prints one line at the start and one for each change of state (`json=True`: as JSON objects; `quiet`: none). The
-        number of attempts that were left to their leases: 0 is a clean end. Raises WorkerRefused and ConfigError.
+        number of attempts that were left to their leases: 0 is a clean end. Raises WorkerRefused and ConfigError,
+        and WorkerStuck after it drained because handlers did not stop: let that end the process.
 
         In a child process that loads this program for a handler with `process=True` it does nothing.
         """
-        return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
+        try:
+            return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
+        except WorkerStuck:
+            limit_exit_time()
+            raise
 
     async def run_async(self, *, json: bool = False, quiet: bool = True) -> int:
         """`run` inside an event loop that is running already; no signals are taken over."""

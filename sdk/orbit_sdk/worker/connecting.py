@@ -1,0 +1,73 @@
+"""Opens the worker's WebSocket, through the same proxy as the HTTP client."""
+
+import asyncio
+import base64
+import http.client
+import inspect
+import socket
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+from websockets import exceptions
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.typing import Subprotocol
+
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import FRAME_BYTES_MAX
+from orbit_sdk.proxies import proxy_for
+from orbit_sdk.version import USER_AGENT
+from orbit_sdk.worker.forks import keep_from_forks
+
+SUBPROTOCOL = Subprotocol("orbit.worker.v1")
+_SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # since websockets 15
+_UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError))
+
+
+async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
+    """Raises OSError, TimeoutError and InvalidHandshake, and ConfigError for a proxy that cannot be used."""
+    proxy = proxy_for(credentials.url)
+    route: dict[str, Any] = {}
+    if _SUPPORTS_PROXIES:
+        route["proxy"] = proxy  # None too, or websockets would read the environment by its own rules
+    elif proxy is not None:
+        route["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
+    try:
+        websocket = await connect(
+            credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
+            subprotocols=[SUBPROTOCOL],
+            additional_headers={"Authorization": f"Bearer {credentials.token}"},
+            user_agent_header=USER_AGENT,
+            compression=None,
+            open_timeout=open_seconds,
+            close_timeout=close_seconds,
+            ping_interval=None,  # heartbeats do this, and their answers come from Orbit itself
+            max_size=FRAME_BYTES_MAX,
+            max_queue=1024,
+            **route,
+        )
+    except _UNUSABLE_PROXY as error:
+        # Not the whole error, which quotes the proxy's URL with its password.
+        raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None
+    keep_from_forks(websocket.transport.get_extra_info("socket"))
+    return websocket
+
+
+def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
+    """A socket to the node through an HTTP proxy, for versions of websockets that cannot open one."""
+    via, node = urlsplit(proxy), urlsplit(url)
+    if via.scheme != "http":
+        raise ConfigError(f"a {via.scheme}:// proxy needs websockets 15 or later")
+    headers = {}
+    if via.username is not None:
+        user_and_password = f"{unquote(via.username)}:{unquote(via.password or '')}"
+        headers["Proxy-Authorization"] = f"Basic {base64.b64encode(user_and_password.encode()).decode()}"
+    connection = http.client.HTTPConnection(via.hostname or "", via.port or 80, timeout=timeout)
+    connection.set_tunnel(node.hostname or "", node.port or (443 if node.scheme == "https" else 80), headers)
+    try:
+        connection.connect()
+    except (OSError, http.client.HTTPException) as error:
+        connection.close()
+        raise OSError(f"the proxy did not open a tunnel: {error}") from error
+    tunnel: socket.socket = connection.sock
+    return tunnel

@@ -1,0 +1,78 @@
+"""Finds handlers that keep running after their attempt is over. Python cannot kill a thread or a coroutine."""
+
+import os
+import sys
+import threading
+import time
+from contextlib import suppress
+
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.worker.attempts import Attempt
+
+GRACE_SECONDS = 5.0  # for a handler to stop after its attempt is over
+EXIT_SECONDS = 5.0  # for the interpreter to exit after WorkerStuck
+
+
+class WorkerStuck(OrbitError):
+    """The worker drained because too many handlers did not stop. Only restarting the process ends them."""
+
+
+class StuckHandlers:
+    """Watches the handlers that were cancelled. Used in the connection's event loop only."""
+
+    def __init__(self) -> None:
+        self._watched: dict[Attempt, float | None] = {}  # with the time at which the attempt was seen to be over
+        self._stuck: set[Attempt] = set()
+
+    def __len__(self) -> int:
+        return len(self._stuck)
+
+    @property
+    def watching(self) -> bool:
+        return bool(self._watched or self._stuck)
+
+    def watch(self, attempt: Attempt) -> None:
+        if attempt not in self._stuck:
+            self._watched.setdefault(attempt, None)
+
+    def ended(self, attempt: Attempt) -> bool:
+        """Forget a handler that has ended. Returns whether it was stuck."""
+        self._watched.pop(attempt, None)
+        was_stuck = attempt in self._stuck
+        self._stuck.discard(attempt)
+        return was_stuck
+
+    def newly_stuck(self, now: float) -> list[Attempt]:
+        """The handlers whose grace period has ended since the last call.
+
+        A lease that expired only by the worker's clock does not count: the server may still accept the result.
+        """
+        found = []
+        for attempt, over_at in list(self._watched.items()):
+            if over_at is None:
+                if attempt.lost or now >= attempt.ends_at_latest:
+                    self._watched[attempt] = now
+            elif now - over_at >= GRACE_SECONDS:
+                del self._watched[attempt]
+                self._stuck.add(attempt)
+                found.append(attempt)
+        return found
+
+
+def limit_exit_time() -> None:
+    """Once the interpreter begins to exit, end the process after EXIT_SECONDS.
+
+    Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
+    """
+    exiting = threading.Event()
+
+    def end_process() -> None:
+        exiting.wait()
+        time.sleep(EXIT_SECONDS)
+        with suppress(OSError, ValueError):  # it is closed
+            sys.stdout.flush()
+        os._exit(1)
+
+    threading.Thread(target=end_process, name="orbit-exit", daemon=True).start()
+    # The functions of `atexit` run only after the threads were joined.
+    threading._register_atexit(exiting.set)  # type: ignore[attr-defined]

@@ -1,0 +1,168 @@
+"""Every attempt ends and frees its slot, whatever its handler and the observers do."""
+
+import asyncio
+import logging
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from opentelemetry import trace
+
+from orbit_sdk import Context, Fail, Retry, Unknown, Worker
+from orbit_sdk.worker import WorkerStuck, stuck
+from tests.sdk.fake_node import FakeNode
+from tests.sdk.worker.running import MakeWorker, run
+from tests.sdk.worker.test_program import program
+from tests.support import wire
+
+WITH_POOLS = Path(__file__).with_name("program_with_pools.py")
+
+
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
+
+
+class BareFail(Fail):
+    def __init__(self) -> None: ...
+
+
+class BareUnknown(Unknown):
+    def __init__(self) -> None: ...
+
+
+class Unreadable(dict[str, int]):
+    def items(self) -> Any:
+        raise RuntimeError("no items")
+
+
+def broken(*args: Any, **kwargs: Any) -> Any:
+    raise RuntimeError("the observer is broken")
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome", "code", "message", "retryable"),
+    [
+        (Retry(OSError("down")), "FAILED", "RETRY", "down", True),
+        (Fail("NO", KeyError(7), details=Unreadable(a=1)), "FAILED", "NO", "7", False),
+        (Unknown(TimeoutError("late")), "UNKNOWN", "UNKNOWN", "late", None),
+        (Unprintable(), "FAILED", "Unprintable", "raised RuntimeError", True),
+        (BareFail(), "FAILED", "BareFail", "cannot be reported in full", False),
+        (BareUnknown(), "UNKNOWN", "BareUnknown", "cannot be reported in full", None),
+        (type("Odd\n", (Exception,), {})("odd"), "FAILED", "Odd?", "odd", True),
+    ],
+    ids=lambda value: type(value).__name__.strip(),
+)
+def test_an_odd_exception_is_reported(
+    node: FakeNode, worker: Worker, error: BaseException, outcome: str, code: str, message: str, retryable: bool | None
+) -> None:
+    def handler(ctx: Context, payload: Any) -> None:
+        raise error
+
+    report = run(node, worker, handler)
+
+    assert report.error is not None and (report.outcome, report.error.code) == (outcome, code)
+    assert message in report.error.message
+    assert retryable is None or report.retryable is retryable
+
+
+def test_a_result_that_cannot_be_read_is_not_retried(node: FakeNode, worker: Worker) -> None:
+    report = run(node, worker, lambda ctx, payload: Unreadable(a=1))
+
+    assert (report.error and report.error.code, report.retryable) == ("INVALID_RESULT", False)
+
+
+def test_system_exit_in_an_asyncio_task_leaves_the_loop_running(node: FakeNode, worker: Worker) -> None:
+    async def leave() -> None:
+        sys.exit(3)
+
+    async def handler(ctx: Context, payload: Any) -> None:
+        await asyncio.create_task(leave())
+
+    error = run(node, worker, handler).error
+
+    assert error is not None and error.code == "SystemExit"
+
+
+def test_broken_logging_and_tracing_change_nothing(
+    node: FakeNode, worker: Worker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "orbit_sdk")
+    log_handler = logging.Handler()
+    monkeypatch.setattr(log_handler, "emit", broken)
+    monkeypatch.setattr(logging.getLogger("orbit_sdk"), "handlers", [log_handler])
+    monkeypatch.setattr(trace, "get_tracer", broken)
+
+    assert run(node, worker, lambda ctx, payload: ctx.log.warning("hello")).outcome == "SUCCEEDED"
+
+
+def test_a_closed_standard_output_does_not_stop_the_worker(node: FakeNode, tmp_path: Path) -> None:
+    with program(node, tmp_path, "20") as process:
+        assert process.stdout is not None
+        process.stdout.close()
+        node.report_of(node.submit("fail"))
+        process.terminate()
+
+        assert process.wait(20) == 0
+
+
+@pytest.fixture
+def release(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """What hanging handlers wait for. Leases and the grace period are short."""
+    monkeypatch.setattr(stuck, "GRACE_SECONDS", 0.5)
+    node.lease_ms = 1500
+    event = threading.Event()
+    yield event
+    event.set()
+
+
+def lose_when_running(node: FakeNode, handler: str) -> None:
+    attempt = node.submit(handler)
+    node.wait(lambda: attempt in node.attempts_in(wire.Renew))
+    node.lose(attempt)
+
+
+def test_a_thread_that_hangs_past_its_timeout_is_replaced(
+    node: FakeNode, make_worker: MakeWorker, release: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("orbit_sdk.worker.lease_clock.FINISH_GRACE_SECONDS", 1.0)
+    worker = make_worker(concurrency=1, prefetch=2)
+    worker.handler("hang")(lambda ctx, payload: release.wait(120))
+    worker.handler("quick")(lambda ctx, payload: None)
+
+    hanging, quick = node.submit("hang", attempt_timeout_ms=1000), node.submit("quick")
+    with worker:
+        assert node.report_of(quick).outcome == "SUCCEEDED"
+        release.set()
+        assert node.report_of(node.submit("quick")).outcome == "SUCCEEDED"
+
+    assert hanging not in node.attempts_in(wire.Finish)
+
+
+@pytest.mark.parametrize("kind", ["threads", "blocked loop"])
+def test_a_worker_that_only_a_restart_can_help_drains(node: FakeNode, release: threading.Event, kind: str) -> None:
+    async def block(ctx: Context, payload: Any) -> None:
+        release.wait(120)
+
+    worker = Worker(node.url, "token", queues=[wire.QUEUE], concurrency=1)
+    worker.handler("hang")(block if kind == "blocked loop" else lambda ctx, payload: release.wait(120))
+    worker.start()
+    for _ in range(2 if kind == "threads" else 1):
+        lose_when_running(node, "hang")
+
+    with pytest.raises(WorkerStuck, match="2 handlers" if kind == "threads" else "blocks the event loop"):
+        worker.join(30)
+    node.wait(lambda: node.of_kind(wire.Drain))
+
+
+def test_a_program_with_stuck_coroutines_exits_with_an_error(node: FakeNode, tmp_path: Path) -> None:
+    node.lease_ms = 1500
+    with program(node, tmp_path, path=WITH_POOLS) as process:
+        for _ in range(2):
+            lose_when_running(node, "hang")
+        _, errors = process.communicate(timeout=30)
+
+    assert process.returncode == 1 and "WorkerStuck" in errors

@@ -9,7 +9,7 @@ export PATH := /usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo run test test-fast check format doctor env pins docs settings-page schemas \
+.PHONY: help demo run test test-fast test-django check format doctor env pins docs settings-page schemas \
 	dist ranges deploy-test torture
 
 help:
@@ -17,6 +17,7 @@ help:
 	@echo "make run        a node with the operators' site, until Ctrl-C"
 	@echo "make test       the whole suite on SQLite and on MariaDB   (ARGS='-k name' for pytest)"
 	@echo "make test-fast  the pure logic, and the main job on SQLite, in half a minute"
+	@echo "make test-django  Django projects on Django 5.2, 6.0 and 6.1; needs PostgreSQL and Python 3.12"
 	@echo "make torture    kills, freezes and cuts everything under load, and audits it   (ARGS='--minutes 10 --seed 1')"
 	@echo "make check      lint, types, layers, migrations, published schemas"
 	@echo "make doctor     what is missing on this machine, and how to mend it"
@@ -35,6 +36,9 @@ test:
 
 test-fast:
 	@$(PYTHON) -m tools.suite --fast $(ARGS)
+
+test-django:
+	@$(PYTHON) -m tools.django_projects $(ARGS)
 
 check:
 	@$(PYTHON) -m tools.check $(ARGS)

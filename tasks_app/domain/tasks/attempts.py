@@ -27,10 +27,11 @@ from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HORIZON_MS_MAX, PROGRESS_EVENTS_PER_LEASE, STRICT_PRIORITY_MIN
 from tasks_app.models import Attempt
-from tasks_app.states import Action, AttemptState, EventType, RetryPriority, TaskState
+from tasks_app.states import Action, AttemptState, EventType, Lane, RetryPriority, TaskState
 from tasks_app.transactions import Query, Tx, idempotent_unit
 
 _BUDGET_RACES_MAX = 8
+_UNSTARTED_CLAIMS_FREE = 20  # drains and lowered limits also put reservations back
 _ERROR_MESSAGES = {
     WORKER_LOST: "the worker was lost and no attempt is left",
     ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
@@ -433,8 +434,15 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
                 changes={"attempts": row.attempts - 1},
             )
         else:
-            ledger.move(row, TaskState.READY)
+            ledger.move(row, TaskState.READY, changes=_release_backoff(tx, row))
         results.append(Result(item.attempt_id, Answer.RELEASED))
     ledger.flush()
     faults.point("release.before_commit")
     return results
+
+
+def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
+    """Hides a task that is claimed and released again and again. Like a yielded task, it keeps its place."""
+    unstarted_claims = row.fencing_token - row.attempts - row.yields  # every claim takes a new token
+    delay_us = waits.restart_interval_us(unstarted_claims - _UNSTARTED_CLAIMS_FREE + waits.IDLE_RESTARTS_FREE)
+    return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us} if delay_us else {}

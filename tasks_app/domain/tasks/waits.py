@@ -12,13 +12,17 @@ from tasks_app.attempt_items import Wait
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.hints import Hint, HintKind
-from tasks_app.instants import format_rfc3339
+from tasks_app.instants import US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
 from tasks_app.states import EventType, Lane, Steps, TaskState
 from tasks_app.transactions import Tx, insert_statement
 
 # `available_at` of a wait that nothing but the task's deadline ends: 9999-12-31.
 NEVER_AT: Final = 253_402_214_400_000_000
+# A task that restarts this often without progress is slowed down, from the first interval to the second.
+IDLE_RESTARTS_FREE: Final = 5
+_FIRST_INTERVAL_US: Final = 100 * US_PER_MS
+_LONGEST_INTERVAL_US: Final = 1000 * US_PER_MS
 _COLUMNS = ("task_id", "attempt", "until", "signals", "child_id")
 
 
@@ -29,6 +33,7 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
     child_id = last_unfinished_child(tx, row.task_id) if wait.children else None
     if _is_signaled(tx, row, wait) or (wait.children and child_id is None):
         due_at = tx.now_us
+    due_at = _paced(tx, row, due_at)
     data: dict[str, Any] = {"attempt": row.attempts}
     if wait.until is not None:
         data["until"] = format_rfc3339(wait.until)
@@ -48,6 +53,22 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
         changes["lane"] = Lane.OPEN.value  # not BACK_OFF
     state = TaskState.SCHEDULED if due_at > tx.now_us else TaskState.READY
     ledger.move(row, state, event=EventType.WAITING, data=data, changes=changes)
+
+
+def _paced(tx: Tx, row: TaskRow, due_at: int) -> int:
+    """`due_at`, or later for a task that keeps restarting without recording a step or receiving a signal."""
+    started_at = row.started_at or tx.now_us
+    if row.attempts <= IDLE_RESTARTS_FREE or due_at >= started_at + _LONGEST_INTERVAL_US:
+        return due_at
+    sql = "SELECT COALESCE(MAX(attempt), 0) FROM orbit_step WHERE task_id = %s AND state IN ('DONE', 'SIGNAL')"
+    ((last_progress,),) = tx.rows(sql, [row.task_id])
+    return max(due_at, started_at + restart_interval_us(row.attempts - int(last_progress)))
+
+
+def restart_interval_us(idle_restarts: int) -> int:
+    """The least time between two starts of a task after so many without progress."""
+    excess = idle_restarts - IDLE_RESTARTS_FREE
+    return 0 if excess <= 0 else min(_FIRST_INTERVAL_US << min(excess - 1, 10), _LONGEST_INTERVAL_US)
 
 
 def _is_signaled(tx: Tx, row: TaskRow, wait: Wait) -> bool:

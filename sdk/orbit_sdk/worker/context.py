@@ -7,44 +7,31 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
-from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError
 from orbit_sdk.instants import parse_instant, seconds_of
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.worker.children import ChildOptions as ChildOptions
+from orbit_sdk.worker.children import adopt, build_child
+from orbit_sdk.worker.fingerprints import call_site, digest
 from orbit_sdk.worker.logs import ContextLog
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, clean_message
 from orbit_sdk.worker.publishing import ChildPublisher
-from orbit_sdk.worker.steps import NO_DEFAULT, Steps, Work, aperform, perform
+from orbit_sdk.worker.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
-
-
-class ChildOptions(TypedDict, total=False):
-    """The options of a child task. `priority` None: the parent's."""
-
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any] | None
-    queue: str | None
-    version: str
-    payload_version: str
-    priority: int | None
-    delay_ms: int | None
-    expires_in_ms: int | None
-    attempt_timeout_ms: int | None
-    retry: RetryPolicy | None
-    resource_key: str | None
 
 
 class OfferedTask:
@@ -104,7 +91,8 @@ class Context:
         self._running: set[asyncio.Future[None]] = set()  # one for each of them that was begun
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
-        self._children = self._gathers = 0
+        self._published: Counter[str | None] = Counter()  # by the step that made the call, if any
+        self._conflicts: list[IdempotencyConflict] = []  # of calls of `publish` without a key
         self._lock = threading.Lock()
 
     def __repr__(self) -> str:
@@ -294,16 +282,17 @@ class Context:
     ) -> Accepted:
         """Submit a child of this task: into the same queue and with the parent's priority, unless given.
 
-        A task of an App takes `args` and `kwargs` instead of a payload, and goes into its own queue.
+        A task of an App takes its arguments in place of the payload (or as `args`) and `kwargs`, and goes into its own
+        queue.
 
         Its key is derived from the parent's task id and the number of this call (or `key`, which must then be unique
         among the parent's children), so that a parent that runs again and publishes the same does not publish twice.
         A submit whose outcome is not known is repeated. Raises ApiError when it is refused: FailedPrecondition if this
         attempt is no longer the parent's current one, IdempotencyConflict if an earlier attempt published something
-        else under this key.
+        else under this key. Without `key`, a conflict that the handler does not catch fails the task with STEP_CHANGED.
         """
-        publisher = self._require_publisher()
-        return self._request(publisher.publish, self._child_key(key), self.child(handler, payload, **options))
+        child_key = self._child_key(key)
+        return self._publish(child_key, self.child(handler, payload, **options), is_numbered=key is None)
 
     async def apublish(
         self,
@@ -314,38 +303,32 @@ class Context:
         **options: Unpack[ChildOptions],
     ) -> Accepted:
         """`publish` for coroutines."""
-        publisher, child_key = self._require_publisher(), self._child_key(key)
+        child_key = self._child_key(key)
         child = self.child(handler, payload, **options)
-        return await asyncio.to_thread(self._request, publisher.publish, child_key, child)
+        return await asyncio.to_thread(self._publish, child_key, child, is_numbered=key is None)
+
+    def _publish(self, key: str, child: SubmitTask, *, is_numbered: bool) -> Accepted:
+        try:
+            return self._request(self._require_publisher().publish, key, child)
+        except IdempotencyConflict as conflict:
+            if is_numbered:
+                self._conflicts.append(conflict)
+            raise
+
+    def _failure_of(self, error: BaseException) -> BaseException:
+        """The exception to report for one that the handler did not catch."""
+        if error in self._conflicts:
+            return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
+        return error
 
     def child(
         self, handler: str | AppTask[Any, Any], payload: Any = None, **options: Unpack[ChildOptions]
     ) -> SubmitTask:
-        """A child for `gather`; the arguments are those of `publish`. Nothing is submitted yet."""
-        if isinstance(handler, str):
-            name, version, queue, retry = handler, "v1", self.task.queue_id, None
-        else:
-            # A child's priority is its parent's: the task's own default does not count here.
-            name, version, queue, retry = handler.name, handler.version, handler.queue, handler.retry
-            payload = handler.payload(options.get("args", ()), options.get("kwargs"))
-        return SubmitTask(
-            queue=options.get("queue") or queue,
-            handler=name,
-            handler_version=options.get("version") or version,
-            payload=payload,
-            payload_version=options.get("payload_version", "v1"),
-            priority=options.get("priority"),
-            delay_ms=options.get("delay_ms"),
-            expires_in_ms=options.get("expires_in_ms"),
-            attempt_timeout_ms=options.get("attempt_timeout_ms"),
-            retry=options.get("retry") or retry,
-            resource_key=options.get("resource_key"),
-            parent_task_id=self.task.task_id,
-            parent_fencing_token=self.fencing_token,
-        )
+        """A child for `gather`; the arguments are those of `publish`, except `key`. Nothing is submitted yet."""
+        return build_child(self, handler, payload, options)
 
     def gather(
-        self, children: Sequence[SubmitTask], *, return_exceptions: bool = False, name: str | None = None
+        self, children: Iterable[SubmitTask], *, return_exceptions: bool = False, name: str | None = None
     ) -> Any:
         """Submit children (`ctx.child(…)`), wait for the end of all without holding a slot, and give their results in
         order. In a coroutine: `await ctx.gather(…)`.
@@ -354,22 +337,33 @@ class Context:
         the place of each that did not. `name` (default: `gather 1`, `gather 2`, …) is that of the step that
         remembers them; where branches of a coroutine gather, each needs one. Needs a credential with tasks:submit and
         tasks:read.
-        """
-        return self._run(self._gather(children, return_exceptions, name))
 
-    def _gather(self, children: Sequence[SubmitTask], return_exceptions: bool, name: str | None) -> Work:
+        Fails the task with STEP_CHANGED if an earlier attempt submitted other children for this gather.
+        """
+        site = call_site(inspect.currentframe()) if name is None else name
+        return self._run(self._gather(adopt(self, children), return_exceptions, name, site))
+
+    def _gather(self, children: list[SubmitTask], return_exceptions: bool, name: str | None, site: str) -> Work:
         steps, publisher = self._require_steps(), self._require_publisher()
-        self._gathers += 1
+        default_name = steps.next_gather_name()
         if not children:
             return []
         if name is None:
-            if steps.wait or len(self._running) > 1:
+            enclosing = steps.current is not None
+            if steps.wait or len(self._running) > 1 + enclosing:
                 raise ConfigError("branches may come to a gather in another order next time: give it a name=")
-            name = f"gather {self._gathers}"
-        prefix = f"child:{self.task.task_id}:{blake2b(name.encode(), digest_size=8).hexdigest()}"
+            name = default_name
+        prefix = f"child:{self.task.task_id}:{digest([name])}"
         items = [BatchItem(f"{prefix}:{number}", child) for number, child in enumerate(children)]
-        submit, read = partial(self._request, publisher.publish_all, items), partial(self._request, publisher.outcomes)
-        outcomes = yield from steps.gather(name, len(items), submit, read)
+        gather = Gather(
+            name=name,
+            children=children,
+            site=site,
+            submit=partial(self._request, publisher.publish_all, items),
+            read_tasks=partial(self._request, publisher.tasks),
+            read_outcomes=partial(self._request, publisher.outcomes),
+        )
+        outcomes = yield from steps.gather(gather)
         if not return_exceptions and not all(outcome.succeeded for outcome in outcomes):
             raise ChildFailed(outcomes)
         return [outcome.result if outcome.succeeded else ChildFailed([outcome]) for outcome in outcomes]
@@ -395,6 +389,9 @@ class Context:
         """`child:{task id}:{number or given}`: the same for the same call of every attempt of the parent."""
         if given is not None:
             return f"child:{self.task.task_id}:={given}"
+        # Later attempts skip a recorded step, so the calls inside it must not shift the numbers of those after it.
+        step = None if self._steps is None else self._steps.current
+        scope = "" if step is None else f"step-{digest([step])}:"
         with self._lock:
-            self._children += 1
-            return f"child:{self.task.task_id}:{self._children}"
+            self._published[step] += 1
+            return f"child:{self.task.task_id}:{scope}{self._published[step]}"

@@ -3,17 +3,18 @@
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.errors import InvalidRequest, OrbitError, OutcomeUnknown
+from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, NotFound, OrbitError, OutcomeUnknown
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.models.tasks import Accepted, SubmitTask, TaskSummary
+from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 from orbit_sdk.repeating import Repetition
+from orbit_sdk.values import unmarked
 
 T = TypeVar("T")
 
@@ -50,7 +51,12 @@ class ChildPublisher:
             return self._client
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
-        return _until_known(lambda: self.client.submit_task(key, task))
+        try:
+            return _until_known(partial(self.client.submit_task, key, task))
+        except IdempotencyConflict:
+            # An earlier attempt may have run under release 5c42f5a, which did not mark the Decimals of a payload.
+            plain = replace(task, payload=unmarked(task.payload))
+            return _until_known(partial(self.client.submit_task, key, plain))
 
     def publish_all(self, items: Sequence[BatchItem]) -> list[str]:
         """Submit any number of tasks and return their ids, in order. Raises the error of one that is refused."""
@@ -62,10 +68,19 @@ class ChildPublisher:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid and raises below
             return [self.publish(one.key, one.task).task_id for one in items]
+        if any(isinstance(result.error, IdempotencyConflict) for result in results):
+            return [self.publish(one.key, one.task).task_id for one in items]
         for result in results:
             if result.error is not None:
                 raise OutcomeUnknown(str(result.error)) if result.to_repeat else result.error
         return [result.receipt.task_id for result in results if result.receipt is not None]
+
+    def tasks(self, task_ids: Sequence[str]) -> list[Task] | None:
+        """These tasks with their payloads; None if one has been pruned."""
+        try:
+            return [_until_known(partial(self.client.get_task, task_id)) for task_id in task_ids]
+        except NotFound:
+            return None
 
     def outcomes(self, task_ids: Sequence[str]) -> list[ChildOutcome] | None:
         """The outcomes of these children of one parent, or of their replays; None if one has not ended."""

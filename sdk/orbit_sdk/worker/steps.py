@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import re
 import threading
 import time
 from base64 import b64decode, b64encode
+from collections import Counter
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -18,11 +20,14 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from orbit_sdk.errors import ConfigError, WaitTimeout
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
 from orbit_sdk.instants import format_instant, parse_instant
 from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
+from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.names import checked_name
+from orbit_sdk.values import marked
+from orbit_sdk.worker.fingerprints import Fingerprint, digest, positions
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
 from orbit_sdk.worker.publishing import ChildOutcome
 
@@ -35,6 +40,14 @@ SHORT_SECONDS = 1.0  # a shorter sleep is not worth another attempt
 LONGEST_WAIT = timedelta(days=30)  # a longer sleep takes several waits
 REPLAY_POLL = timedelta(seconds=30)  # a replay polls the children of its original: their end does not wake it
 NO_DEFAULT: Any = object()
+STEP_CHANGED = "STEP_CHANGED"
+
+# Workers of release 5c42f5a reject a record with an additional member, and may share tasks with this one during a
+# deploy. So the kind of a wait is stored as the UTC offset of its deadline, and the fingerprint of a gather follows the
+# id in `parent`. Records written by that release have the offset Z and no fingerprint.
+_SLEEP, _WAIT_FOR = "-00:00", "-00:01"
+_DEADLINE = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|(?P<kind>-00:0[01]))")
+_PARENT = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
 
 # Reports (name, event, result as JSON text). The future ends once that is committed, or raises what ends the attempt.
 ReportStep = Callable[[str, str, str | None], Future[None]]
@@ -52,7 +65,38 @@ def _unpacked(packed: str) -> list[str]:
 
 def _changed(name: str) -> Fail:
     message = f"{name!r} was recorded as something else by an earlier attempt: give a changed step another name"
-    return Fail("STEP_CHANGED", message)
+    return Fail(STEP_CHANGED, message)
+
+
+def _children_changed(name: str) -> Fail:
+    advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
+    return Fail(STEP_CHANGED, f"an earlier attempt submitted other children for {name!r}: {advice}")
+
+
+def _is_wait_record(value: Any) -> bool:
+    """Whether the value has the form in which a sleep, a wait for a signal or a gather is recorded."""
+    if not isinstance(value, dict):
+        return False
+    if value.keys() == {"until"}:
+        return _DEADLINE.fullmatch(str(value["until"])) is not None
+    return value.keys() == {"parent", "children"} and _PARENT.fullmatch(str(value["parent"])) is not None
+
+
+def _result_marker(name: str) -> str:
+    """The name of the record which says that step `name` returned a value that only looks like a wait's record."""
+    return f"result of step {digest([name])}"
+
+
+@dataclass(frozen=True, slots=True)
+class Gather:
+    """One call of `ctx.gather`. `site` identifies the call: its name, or else the code that led to it."""
+
+    name: str
+    children: Sequence[SubmitTask]
+    site: str
+    submit: Callable[[], Sequence[str]]
+    read_tasks: Callable[[Sequence[str]], Sequence[Task] | None]
+    read_outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +112,7 @@ class Call:
 Work = Generator[Future[Any] | Call, Any, Any]
 
 _inside_once: ContextVar[Steps | None] = ContextVar("orbit_inside_once", default=None)  # set during a once step
+_current_step: ContextVar[tuple[Steps, str] | None] = ContextVar("orbit_current_step", default=None)
 
 
 class Steps:
@@ -93,9 +138,26 @@ class Steps:
         self._pause: Callable[[float], Any] = asyncio.sleep if in_coroutine else time.sleep
         self._numbers = numbers
         self.wait: dict[str, Any] = {}  # what the attempt ends for, once it has come to a wait
+        self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
         self._named: set[str] = set()
         self._once_over: Future[None] | None = None  # ends with the latest once step
+        self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
         self._lock = threading.Lock()
+
+    @property
+    def current(self) -> str | None:
+        """The name of the step whose function is the caller, if any."""
+        steps, name = _current_step.get() or (None, None)
+        return name if steps is self else None
+
+    def next_gather_name(self) -> str:
+        """Number a gather. Those inside a step are counted separately, because later attempts skip them."""
+        step = self.current
+        unscoped = self.done.get(f"gather {self._gathers[None] + 1}", {})
+        if _is_wait_record(unscoped) and "parent" in unscoped and " " not in unscoped["parent"]:
+            step = None  # Records without a fingerprint were numbered across steps.
+        self._gathers[step] += 1
+        return f"gather {self._gathers[step]}" + ("" if step is None else f" in step {digest([step])}")
 
     def use(self, name: str) -> None:
         """Claim a name for one step of this attempt. Raises DuplicateStep, and ConfigError for an invalid name."""
@@ -127,18 +189,37 @@ class Steps:
             return (yield from self._once(name, call, refused))
         self.use(name)
         if name in self.done:
-            return self.done[name]
-        result = yield call
+            return self._result_of(name)
+        result = yield from self._call(name, call)
         try:
-            return (yield from self.record(name, result))
+            return (yield from self._record_result(name, result))
         except InvalidJson as error:
             raise Fail("INVALID_RESULT", f"the result of step {name!r} cannot be recorded: {error}") from error
+
+    def _call(self, name: str, call: Call) -> Work:
+        outside = _current_step.set((self, name))
+        try:
+            return (yield call)
+        finally:
+            _current_step.reset(outside)
+
+    def _result_of(self, name: str) -> Any:
+        """The recorded result of a step. Raises Fail if the name belonged to a wait before."""
+        if _is_wait_record(self.done[name]) and _result_marker(name) not in self.done:
+            raise _changed(name)
+        return self.done[name]
+
+    def _record_result(self, name: str, result: Any) -> Work:
+        is_ambiguous = isinstance(result, dict) and (result.keys() == {"until"} or _is_wait_record(result))
+        if is_ambiguous and _result_marker(name) not in self.done:
+            yield from self.record(_result_marker(name), None)
+        return (yield from self.record(name, result))
 
     def _once(self, name: str, call: Call, refused: tuple[type[BaseException], ...]) -> Work:
         """Once steps run one at a time, also from several threads: Orbit can ask an operator about only one."""
         self._use_outside(name)
         if name in self.done:
-            return self.done[name]
+            return self._result_of(name)
         over: Future[None] = Future()
         with self._lock:
             before, self._once_over = self._once_over, over
@@ -152,7 +233,7 @@ class Steps:
                 raise
             outside = _inside_once.set(self)
             try:
-                result = yield call
+                result = yield from self._call(name, call)
             except refused:
                 yield self._report(name, "UNDONE", None)
                 raise
@@ -163,7 +244,7 @@ class Steps:
             finally:
                 _inside_once.reset(outside)
             try:
-                return (yield from self.record(name, result))
+                return (yield from self._record_result(name, result))
             except (InvalidJson, Fail) as error:
                 raise Unknown(f"the result of step {name!r} cannot be recorded: {error}", step=name) from error
         finally:
@@ -175,7 +256,7 @@ class Steps:
         if name not in self.done and seconds < SHORT_SECONDS:
             yield Call(self._pause, (max(0.0, seconds),))
             return
-        until = yield from self._until(name, seconds)
+        until = yield from self._until(name, seconds, _SLEEP)
         left = 0.0 if self._woken_at >= until else (until - self._now()).total_seconds()
         if left >= SHORT_SECONDS:
             raise self._suspended(until=until)
@@ -190,7 +271,7 @@ class Steps:
         if over not in self.done:
             if signal in self.done:
                 return self.done[signal]
-            until = None if seconds is None else (yield from self._until(name, seconds))
+            until = None if seconds is None else (yield from self._until(name, seconds, _WAIT_FOR))
             if until is None or self._woken_at < until:  # only an attempt that began later knows all that came in time
                 raise self._suspended(until=until, signals=[name])
             yield from self.record(over, None)  # a signal that comes from now on is too late for every later attempt
@@ -198,40 +279,68 @@ class Steps:
             raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
         return default
 
-    def gather(
-        self,
-        name: str,
-        count: int,
-        submit: Callable[[], Sequence[str]],
-        outcomes: Callable[[Sequence[str]], Sequence[ChildOutcome] | None],
-    ) -> Work:
-        """The outcomes of so many children, in order. See `Context.gather`."""
+    def gather(self, gather: Gather) -> Work:
+        """The outcomes of the children, in order. See `Context.gather`."""
+        name = gather.name
         self._use_outside(name)
-        over = f"{name}:ended"
-        self.use(over)
+        self.use(f"{name}:ended")
         if name not in self.done:
-            submitted = yield Call(submit, blocks=True)
-            yield from self.record(name, {"parent": self._task_id, "children": _packed(submitted)})
+            try:
+                submitted = yield Call(gather.submit, blocks=True)
+            except IdempotencyConflict as conflict:  # An attempt was lost between submitting and recording.
+                raise _children_changed(name) from conflict
+            fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
+            yield from self.record(name, {"parent": f"{self._task_id} {fingerprint}", "children": _packed(submitted)})
             raise self._suspended(children=True)  # whether they have ended already is known to Orbit
         recorded = self._recorded(name, "parent", "children")
-        if len(task_ids := _unpacked(recorded["children"])) != count:
-            raise _changed(name)
-        is_replay = recorded["parent"] != self._task_id
+        parent_id, _, recorded_fingerprint = recorded["parent"].partition(" ")
+        task_ids = _unpacked(recorded["children"])
+        order = yield from self._match(gather, task_ids, recorded_fingerprint)
+        outcomes = yield from self._outcomes(gather, task_ids, is_replay=parent_id != self._task_id)
+        return [outcomes[position] for position in order]
+
+    def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
+        """For each child, its position among the recorded ones. Raises Fail if those are other children."""
+        if len(task_ids) != len(gather.children):
+            raise _children_changed(gather.name)
+        same_order = range(len(task_ids))
+        if fingerprint:
+            before = Fingerprint.parse(fingerprint)
+            now = Fingerprint.of(gather.children, gather.site, before.since)
+            if now.ordered == before.ordered:
+                return same_order
+            if now.unordered != before.unordered:
+                if now.masked != before.masked:
+                    raise _children_changed(gather.name)
+                return same_order
+        # The order has changed or the record has no fingerprint, so the submitted tasks themselves are compared.
+        submitted = yield Call(gather.read_tasks, (task_ids,), blocks=True)
+        if submitted is None and not fingerprint:
+            return same_order  # They have been pruned, and only their number is left to compare.
+        order = None if submitted is None else positions(gather.children, submitted)
+        if order is None:
+            raise _children_changed(gather.name)
+        return order
+
+    def _outcomes(self, gather: Gather, task_ids: Sequence[str], *, is_replay: bool) -> Work:
+        over = f"{gather.name}:ended"
         if over in self.done:
             known = [ChildOutcome(**outcome) for outcome in self.done[over]]
             if not is_replay or all(outcome.succeeded for outcome in known):
                 return known
         # A replay reads unsuccessful children again: they may have been replayed too.
-        found = yield Call(outcomes, (task_ids,), blocks=True)
+        found = yield Call(gather.read_outcomes, (task_ids,), blocks=True)
         if found is None:
             raise self._suspended(until=self._now() + REPLAY_POLL) if is_replay else self._suspended(children=True)
+        outcomes = [asdict(outcome) for outcome in found]
         if over not in self.done:
             try:
-                yield from self.record(over, [asdict(outcome) for outcome in found])
+                yield from self.record(over, outcomes)
             except Fail as refusal:
                 if refusal.code != _LIMIT:  # outcomes that are too large to record are read again by later attempts
                     raise
-        return found
+        # Numbers get the types with which a later attempt reads them from the record.
+        return [ChildOutcome(**decode(encode_text(marked(outcome)), numbers=self._numbers)) for outcome in outcomes]
 
     def _suspended(
         self, *, until: datetime | None = None, signals: Sequence[str] = (), children: bool = False
@@ -239,29 +348,40 @@ class Steps:
         """Merge the waits of a coroutine's branches into one, which ends with the first of them."""
         if until is not None:
             known = parse_instant(self.wait["until"]) if "until" in self.wait else until
-            self.wait["until"] = format_instant(min(until, known, self._now() + LONGEST_WAIT))
+            first = min(until, known, self._now() + LONGEST_WAIT)
+            self.wait["until"] = self._deadline_texts.get(first) or format_instant(first)
         if signals:
             self.wait["signals"] = [*self.wait.get("signals", ()), *signals][:WAIT_SIGNALS_MAX]
         if children:
             self.wait["children"] = True
         return Suspended(self.wait)
 
-    def _until(self, name: str, seconds: float) -> Generator[Future[Any] | Call, Any, datetime]:
+    def _until(self, name: str, seconds: float, kind: str) -> Generator[Future[Any] | Call, Any, datetime]:
         """The deadline of a wait, as the first attempt that reached it has recorded it."""
         if name not in self.done:
-            yield from self.record(name, {"until": format_instant(self._now() + timedelta(seconds=seconds))})
-        return parse_instant(self._recorded(name, "until")["until"])
+            zone = datetime.strptime(kind, "%z").tzinfo
+            deadline = (self._now() + timedelta(seconds=seconds)).astimezone(zone)
+            yield from self.record(name, {"until": f"{deadline:%Y-%m-%dT%H:%M:%S.%f}{kind}"})
+        text = str(self._recorded(name, "until")["until"])
+        if (match := _DEADLINE.fullmatch(text)) is not None and match["kind"] not in (None, kind):
+            raise _changed(name)
+        try:
+            until = parse_instant(text)
+        except ValueError as error:
+            raise _changed(name) from error
+        self._deadline_texts[until] = text
+        return until
 
     def _recorded(self, name: str, *members: str) -> dict[str, Any]:
         """The record of a wait. Raises Fail if the name belonged to another kind of step before."""
         recorded = self.done[name]
-        if not isinstance(recorded, dict) or recorded.keys() != set(members):
+        if not isinstance(recorded, dict) or recorded.keys() != set(members) or _result_marker(name) in self.done:
             raise _changed(name)
         return recorded
 
     def record(self, name: str, result: Any) -> Work:
         """Record a result and return it as later attempts will see it. Raises InvalidJson, or Fail if it is refused."""
-        text = encode_text(result, level=_RESULT_LEVEL)
+        text = encode_text(marked(result), level=_RESULT_LEVEL)
         if len(text.encode()) > STEP_RESULTS_BYTES_MAX:  # would not even fit into a message
             raise Fail(_LIMIT, f"the result of step {name!r} has more than {STEP_RESULTS_BYTES_MAX} bytes")
         yield self._report(name, "DONE", text)

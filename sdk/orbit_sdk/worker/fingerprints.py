@@ -1,0 +1,115 @@
+"""Decides whether a resumed `ctx.gather` asks for the children that an earlier attempt submitted."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple, dataclass
+from datetime import datetime
+from hashlib import blake2b
+from types import CodeType, FrameType
+from typing import Any, Final, Self
+
+from orbit_sdk.jsoncodec import decode, encode_text
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.values import unmarked
+
+_DAY_SECONDS: Final = 86_400
+_GENERATED: Final = re.compile(
+    r"(?P<instant>\d{4}-\d\d-\d\d[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?)"
+    r"|(?P<id>\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\b)"
+    r"|(?P<number>(?<![\d.])\d{10,19}(?:\.\d+)?(?!\d))"
+)
+_CALLERS_OF_HANDLERS: Final = ("orbit_sdk.worker.execution", "asyncio.events", "threading")
+
+
+@dataclass(frozen=True)
+class Fingerprint:
+    """Digests of the children of one gather: handlers, versions and payloads, but no options such as the priority."""
+
+    ordered: str
+    unordered: str
+    masked: str  # of the call site, and of the children without timestamps and UUIDs
+    since: int  # when the children were submitted, in seconds
+
+    @classmethod
+    def of(cls, children: Sequence[SubmitTask], site: str, since: int) -> Self:
+        contents = [_content(child) for child in children]
+        masked = [site, *(_masked(content, since) for content in contents)]
+        return cls(digest(contents), digest(sorted(contents)), digest(masked), since)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        ordered, unordered, masked, since = text.split()
+        return cls(ordered, unordered, masked, int(since))
+
+    def __str__(self) -> str:
+        return " ".join(map(str, astuple(self)))
+
+
+def positions(children: Sequence[SubmitTask], submitted: Sequence[Task]) -> list[int] | None:
+    """For each child, the position of the submitted task that does the same work. None if one has no such task."""
+    wanted, found = [_content(child) for child in children], [_content(task) for task in submitted]
+    if sorted(wanted) != sorted(found):
+        since = int(submitted[0].created_at.timestamp())
+        wanted, found = [_masked(text, since) for text in wanted], [_masked(text, since) for text in found]
+    if sorted(wanted) != sorted(found):
+        return None
+    free: dict[str, list[int]] = defaultdict(list)
+    for position in reversed(range(len(found))):
+        free[found[position]].append(position)
+    return [free[content].pop() for content in wanted]
+
+
+def call_site(frame: FrameType | None) -> str:
+    """A digest of the code from the handler down to `frame`. Its file and its place in the file do not count."""
+    parts = []
+    while frame is not None and (module := frame.f_globals.get("__name__", "")) not in _CALLERS_OF_HANDLERS:
+        if not module.startswith("orbit_sdk."):
+            parts.append(f"{_code_text(frame.f_code)} {frame.f_lineno - frame.f_code.co_firstlineno}")
+        frame = frame.f_back
+    return digest(parts)
+
+
+def digest(texts: Iterable[str]) -> str:
+    return blake2b("\n".join(texts).encode(errors="backslashreplace"), digest_size=8).hexdigest()
+
+
+def _code_text(value: object) -> str:
+    if isinstance(value, CodeType):
+        return repr((value.co_code, value.co_names, [_code_text(constant) for constant in value.co_consts]))
+    return repr(sorted(map(repr, value)) if isinstance(value, frozenset) else value)
+
+
+def _content(task: SubmitTask | Task) -> str:
+    payload = _with_sorted_keys(decode(encode_text(unmarked(task.payload))))
+    return f"{task.handler} {task.handler_version} {task.payload_version} {encode_text(payload)}"
+
+
+def _with_sorted_keys(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _with_sorted_keys(value[key]) for key in sorted(value)}
+    return [_with_sorted_keys(item) for item in value] if isinstance(value, list) else value
+
+
+def _masked(content: str, since: int) -> str:
+    """Replace the values that a handler may generate again in each attempt: UUIDs, and times near the present."""
+    earliest, latest = since - _DAY_SECONDS, time.time() + 32 * _DAY_SECONDS
+
+    def mask(match: re.Match[str]) -> str:
+        is_generated = match["id"] or any(earliest <= seconds <= latest for seconds in _as_seconds(match))
+        return f"<{match.lastgroup}>" if is_generated else match[0]
+
+    return _GENERATED.sub(mask, content)
+
+
+def _as_seconds(match: re.Match[str]) -> list[float]:
+    """The Unix times that a match may stand for."""
+    if match["number"]:
+        return [float(match[0]) / per_second for per_second in (1, 1e3, 1e6, 1e9)]
+    try:
+        return [datetime.fromisoformat(match[0] + "Z").timestamp()]
+    except ValueError:  # It only looks like a time, so it is compared as text.
+        return []

@@ -1,21 +1,19 @@
 """Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 from django.apps import apps
-from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from orbit_sdk.app import App
-from orbit_sdk.contrib.django import compat
-from orbit_sdk.contrib.django.backend import VERSION, OrbitBackend, class_path, is_payload, worker_ids
-from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.compat import task_backends
+from orbit_sdk.contrib.django.execution import handler_for
+from orbit_sdk.contrib.django.payloads import VERSION
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.worker.context import Context
 from orbit_sdk.worker.handlers import Handlers
-from orbit_sdk.worker.outcomes import Fail, HandlerExit, cut_traceback
+from orbit_sdk.worker.worker import Worker
 
 
 class ProjectTasks:
@@ -26,8 +24,7 @@ class ProjectTasks:
 
     def __init__(self, alias: str = "default") -> None:
         self.backend = orbit_backend(alias)
-        autodiscover_modules("tasks")
-        self.tasks = {path: task for (known, path), task in OrbitBackend.known_tasks.items() if known == alias}
+        self.tasks = discover(alias)
         modules = {f"{app.name}.tasks" for app in apps.get_app_configs()}
         modules.update(task.func.__module__ for task in self.tasks.values())
         defined = [value for name in modules if name in sys.modules for value in vars(sys.modules[name]).values()]
@@ -48,9 +45,40 @@ class ProjectTasks:
         if not self.tasks and not self._apps:
             raise ConfigError("this project has no tasks yet: write one in a module `tasks` of an installed app")
         for path, task in self.tasks.items():
-            handlers.add(_handler(task, self.backend.alias), name=path, version=VERSION)
+            handlers.add(handler_for(task, self.backend.alias), name=path, version=VERSION)
         for app in self._apps.values():
             app.register(handlers)
+
+
+def discover(alias: str) -> dict[str, Any]:
+    """Import the `tasks` modules of the installed apps, and return the backend's tasks by module path.
+
+    Raises ConfigError if the backend is not an OrbitBackend.
+    """
+    orbit_backend(alias)
+    autodiscover_modules("tasks")
+    return {path: task for (known, path), task in OrbitBackend.known_tasks.copy().items() if known == alias}
+
+
+def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None:
+    """Add the Django tasks of a backend to `handlers`. Raises ConfigError.
+
+    `in_worker` has no effect: a worker refreshes the database connections around every handler.
+    """
+    for path, task in discover(alias).items():
+        handlers.add(handler_for(task, alias), name=path, version=VERSION)
+
+
+def task_worker(alias: str = "default", **options: Any) -> Worker:
+    """Return a worker for the Django tasks and queues of a backend, with the options of `Worker`.
+
+    It does not send the outbox. Raises ConfigError.
+    """
+    backend = orbit_backend(alias)
+    queues = backend.queues or {task.queue_name for task in discover(alias).values()}
+    worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
+    register(worker.handlers, alias)
+    return worker
 
 
 def orbit_backend(alias: str) -> OrbitBackend:
@@ -59,35 +87,3 @@ def orbit_backend(alias: str) -> OrbitBackend:
     if not isinstance(backend, OrbitBackend):
         raise ConfigError(f"TASKS[{alias!r}] is not an OrbitBackend")
     return backend
-
-
-def _handler(task: Any, alias: str) -> Callable[[Context, Any], Any]:
-    """A task's function as a handler, with the signals that Django expects."""
-
-    def run(ctx: Context, payload: Any) -> Any:
-        if not is_payload(payload):
-            raise Fail("INVALID_PAYLOAD", 'the payload must be {"id": …, "args": […], "kwargs": {…}, "priority": …}')
-        backend: OrbitBackend = task_backends[alias]
-        args, kwargs, now = payload["args"], payload["kwargs"], timezone.now()
-        result = backend._result(task.using(priority=payload["priority"]), payload["id"], args=args, kwargs=kwargs)
-        result.metadata.update(orbit_state="RUNNING", priority=ctx.priority, task_id=ctx.task.task_id)
-        result._set(status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now)
-        result.worker_ids.extend(worker_ids(ctx.attempt))
-        compat.task_started.send(type(backend), task_result=result)
-        try:
-            context = [compat.TaskContext(task_result=result)] if task.takes_context else []
-            value = task.call(*context, *args, **kwargs)
-        except HandlerExit:
-            raise
-        except Exception as error:
-            path, trace = class_path(type(error)), cut_traceback(error)
-            result.errors.append(compat.TaskError(exception_class_path=path, traceback=trace))
-            result._set(status=TaskResultStatus.FAILED, finished_at=timezone.now())
-            compat.task_finished.send(type(backend), task_result=result)
-            details = {"exception_class": path, "traceback": trace}
-            raise Fail(type(error).__name__, str(error), details=details, retryable=True) from error
-        result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
-        compat.task_finished.send(type(backend), task_result=result)
-        return value
-
-    return run

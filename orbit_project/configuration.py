@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, Final
 
 from orbit_project import setting_values as values
@@ -31,8 +32,9 @@ PROCESSES_MAX: Final = 99
 PROCESS_LENGTH: Final = len(f"/{PROCESSES_MAX}")  # of the suffix in the node id of one process
 LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 HOUR_MS: Final = 3_600_000
-# In debug only: a node that forgot its database would accept tasks into a file that nobody looks at.
-DEBUG_DATABASE_URL: Final = "sqlite:///var/orbit.sqlite3"
+# Created only in debug mode: a node without its database setting must not accept tasks into a new, empty file.
+DEFAULT_DATABASE_FILE: Final = "var/orbit.sqlite3"
+DEFAULT_DATABASE_URL: Final = f"sqlite:///{DEFAULT_DATABASE_FILE}"
 # Good enough on a loopback address, where ORBIT_DEBUG is allowed; `make run` makes a private one.
 DEBUG_SECRET_KEY: Final = "orbit-debug-only-key-that-everybody-can-read-in-the-source"  # noqa: S105
 
@@ -102,7 +104,7 @@ class Configuration:
         values.DATABASE_URL,
         None,
         "the one database; a relative SQLite path starts at the project's folder",
-        default_note=f"none; `{DEBUG_DATABASE_URL}` in debug",
+        default_note=f"`{DEFAULT_DATABASE_URL}` if that file exists or in debug, else required",
     )
     accept_relaxed_durability: bool = _setting(
         values.BOOLEAN, "0", "1: start on a MySQL or MariaDB server that may lose its last commits in a crash"
@@ -191,7 +193,7 @@ class Configuration:
     def bound_to(self, address: Address) -> Configuration:
         """This configuration for a node that listens elsewhere (`--bind`): node id and allowed hosts follow the address
         unless they were set. Raises ConfigurationError if the new address needs something that was not set."""
-        return _complete(self.given, http_addr=address)
+        return _complete(self.given, http_addr=address, database_url=self.database_url)
 
     def describe(self) -> list[dict[str, Any]]:
         """Every setting as `manage.py orbit_settings` shows it. Of secrets it says only whether they are set."""
@@ -255,8 +257,8 @@ RELATIONS: Final[tuple[Relation, ...]] = (
 )
 
 
-def load(environ: Mapping[str, str]) -> Configuration:
-    """The configuration that the environment describes.
+def load(environ: Mapping[str, str], *, base: Path | None = None) -> Configuration:
+    """The configuration that the environment describes. `base` is where the default SQLite file is looked for.
 
     Raises ConfigurationError naming every wrong value, unknown `ORBIT_…` name and broken relation.
     """
@@ -274,6 +276,8 @@ def load(environ: Mapping[str, str]) -> Configuration:
             problems.append(variable.problem(text, error))
     if problems:
         raise ConfigurationError("\n".join(problems))
+    if "database_url" not in given and base is not None and (base / DEFAULT_DATABASE_FILE).is_file():
+        return _complete(given, database_url=parse_database_url(DEFAULT_DATABASE_URL))
     return _complete(given)
 
 
@@ -283,7 +287,7 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     known = {**fixed, **given, **overrides}
     address, debug = known["http_addr"], known["debug"]
     derived = {
-        "database_url": parse_database_url(DEBUG_DATABASE_URL) if debug else None,
+        "database_url": parse_database_url(DEFAULT_DATABASE_URL) if debug else None,
         "secret_key": DEBUG_SECRET_KEY if debug else None,
         "allowed_hosts": LOOPBACK_HOSTS if address.is_loopback else None,
         "node_id": default_node_id(address),

@@ -16,9 +16,11 @@ PACKAGE = Path(__file__).resolve().parent
 IS_CHECKOUT = (PACKAGE.parent / "manage.py").exists()
 # Templates and translations are here; in an installed package they stand inside it (setup.py).
 BASE_DIR = PACKAGE.parent if IS_CHECKOUT else PACKAGE
+# Relative paths of data files start here.
+DATA_DIR = BASE_DIR if IS_CHECKOUT else Path.cwd()
 
 try:
-    ORBIT = load(os.environ)
+    ORBIT = load(os.environ, base=DATA_DIR)
 except ConfigurationError as error:
     sys.stderr.write(f"orbit: the settings are wrong, nothing was started\n{error}\n")
     raise SystemExit(2) from None
@@ -91,7 +93,7 @@ TEMPLATES = [
 ]
 
 # -- Database
-DATABASES = {"default": database_settings(ORBIT.database_url, base=BASE_DIR if IS_CHECKOUT else Path.cwd())}
+DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}
 SILENCED_SYSTEM_CHECKS = [
     "fields.W163",  # SQLite keeps no comments on columns and tables; the server databases do
     "models.W046",
@@ -168,6 +170,15 @@ LOCALE_PATHS = [BASE_DIR / "locale"]
 STATIC_URL = "/static/"
 WHITENOISE_USE_FINDERS = True
 WHITENOISE_AUTOREFRESH = False
+# `collectstatic` is optional: it copies the files for a proxy to serve. STATIC_ROOT stays unset, so a node never reads
+# that copy, which may be missing or outdated.
+STORAGES = {
+    "default": {"BACKEND": "django.core.files.storage.FileSystemStorage"},
+    "staticfiles": {
+        "BACKEND": "django.contrib.staticfiles.storage.StaticFilesStorage",
+        "OPTIONS": {"location": DATA_DIR / "var" / "static"},
+    },
+}
 
 TRACES_WANTED = are_wanted(os.environ)
 METRICS_ARE_SHARED = "PROMETHEUS_MULTIPROC_DIR" in os.environ  # the variable of prometheus_client

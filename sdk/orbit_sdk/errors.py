@@ -127,8 +127,11 @@ class ApiError(_Refusal):
     `docs` is the anchor of the code in the server's table of errors.
     """
 
+    code_of_class: ClassVar[str | None] = None
+
     def __init_subclass__(cls, code: str = "") -> None:
         if code:
+            cls.code_of_class = code
             ERROR_CLASSES[code] = cls
 
     def __init__(

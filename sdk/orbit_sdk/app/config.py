@@ -102,6 +102,12 @@ class Config:
         lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
         return None if priority is None else checked_integer(priority, what, lowest, highest)
 
+    def resolve_priority(self, *, call: int | None, task: int | None, queue: str) -> int | None:
+        """The first priority that is set, in this order: the call's, the task's, the queue's, `default_priority`."""
+        queue_priority = self.queues[queue].default_priority if queue in self.queues else None
+        candidates = (call, task, queue_priority, self.default_priority)
+        return next((priority for priority in candidates if priority is not None), None)
+
 
 def _check_seconds(value: Any, what: str) -> None:
     try:

@@ -1,1 +1,48 @@
 """Frozen dataclasses for what is sent to Orbit and what comes back."""
+
+from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
+from orbit_sdk.models.events import AttemptLog, Event, EventPage
+from orbit_sdk.models.operations import Operation, Reconciliation
+from orbit_sdk.models.plans import Firing, Plan, PlanVersion
+from orbit_sdk.models.queues import Queue, QueueStats, StartRate
+from orbit_sdk.models.tasks import (
+    Accepted,
+    Attempt,
+    LateReport,
+    Receipt,
+    RetryPolicy,
+    Step,
+    SubmitTask,
+    Task,
+    TaskError,
+    TaskSummary,
+    Waiting,
+)
+
+__all__ = [
+    "Accepted",
+    "Attempt",
+    "AttemptLog",
+    "BatchItem",
+    "BatchItemResult",
+    "BatchResult",
+    "Event",
+    "EventPage",
+    "Firing",
+    "LateReport",
+    "Operation",
+    "Plan",
+    "PlanVersion",
+    "Queue",
+    "QueueStats",
+    "Receipt",
+    "Reconciliation",
+    "RetryPolicy",
+    "StartRate",
+    "Step",
+    "SubmitTask",
+    "Task",
+    "TaskError",
+    "TaskSummary",
+    "Waiting",
+]

@@ -19,6 +19,9 @@ class StartRate(Model):
     starts: int
     per_ms: int
 
+    def as_json(self) -> dict[str, int]:
+        return {"starts": self.starts, "per_ms": self.per_ms}
+
 
 @dataclass(frozen=True)
 class Queue(RawModel):

@@ -17,7 +17,7 @@ from django.test import override_settings
 
 from orbit_sdk import ApiError, InvalidRequest, Policy, SubmitTask, TaskState, WaitTimeout
 from orbit_sdk.contrib.django import compat, outbox
-from orbit_sdk.contrib.django.backend import OrbitBackend, orbit_priority
+from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, TaskResultDoesNotExist, package, task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.outbox import OutboxConflict
@@ -140,18 +140,9 @@ def test_queue_and_priority_reach_orbit(orbit: InMemoryOrbit, tasks: Any) -> Non
     row = orbit.get_task(sent(orbit, result))
 
     assert row.queue_id == orbit.credentials.queue_id("email")
-    assert row.priority == 5
+    assert row.priority == 7
     assert row.handler == "tests.sdk.contrib.tasks.send"
     assert tasks.send.get_result(result.id).task.priority == 57
-
-
-@pytest.mark.parametrize(
-    ("priority", "strict", "aged"),
-    [(-100, -9, 0), (-50, -4, 0), (-6, -1, 0), (0, 0, 0), (5, 0, 0), (6, 1, 1), (50, 4, 4), (94, 8, 8), (100, 9, 9)],
-)
-def test_priorities_are_mapped_as_documented(priority: int, strict: int, aged: int) -> None:
-    assert orbit_priority(priority, Policy.STRICT) == strict
-    assert orbit_priority(priority, Policy.AGED) == aged
 
 
 @in_turn(
@@ -233,15 +224,18 @@ def test_a_result_can_be_read_and_waited_for_before_orbit_has_the_task(orbit: In
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_orbit_refuses_is_no_end_and_says_why(
+def test_a_refused_entry_is_failed_and_says_why(
     orbit: InMemoryOrbit, tasks: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     result = tasks.add.enqueue(1)
-    OutboxEntry.objects.update(request=OutboxEntry.objects.get().request.replace('"priority":0,', '"priority":99,', 1))
+    OutboxEntry.objects.update(request=OutboxEntry.objects.get().request.replace('"priority":1,', '"priority":99,', 1))
     Relay(orbit).run_once()
     result.refresh()
 
-    assert (result.status, result.metadata["orbit_state"]) == ("READY", "REFUSED")
+    assert (result.status, result.metadata["orbit_state"]) == ("FAILED", "REFUSED")
+    (error,) = result.errors
+    assert error.exception_class is OrbitTaskFailed and "INVALID_ARGUMENT" in error.traceback
+    assert result.finished_at is not None
     assert "INVALID_ARGUMENT" in result.metadata["refusal"]
     with pytest.raises(ApiError, match="priority"):
         result.wait()
@@ -439,8 +433,8 @@ def test_the_system_check_finds_a_wrong_set_up(no_orbit: None) -> None:
     unreadable, *_ = findings(URL="http://127.0.0.1:1", CREDENTIALS_FILE="/no/such/file")
     assert "/no/such/file" in unreadable.msg
 
-    wrong = [found.msg for found in findings(POLICY="FIFO", SUBMIT_SECONDS=3) if isinstance(found, Error)]
-    assert ["SUBMIT_SECONDS" in wrong[0], "FIFO" in wrong[1]] == [True, True]
+    wrong = [found.msg for found in findings(POLICY="FIFO", SECONDS=3) if isinstance(found, Error)]
+    assert ["has no SECONDS" in wrong[0], "FIFO" in wrong[1]] == [True, True]
 
 
 def test_the_system_check_finds_a_task_that_nobody_would_hear(no_orbit: None) -> None:

@@ -24,11 +24,14 @@ def development_credentials() -> Path:
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment name an Orbit, so that `manage.py orbit` needs no node of its own."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-    return bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
+    return "CLIENT" in options or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
     """Those of the OPTIONS of a `TASKS` backend, else of the environment, else of development. Raises ConfigError."""
+    if "CLIENT" in options:
+        given: Credentials = options["CLIENT"].credentials
+        return given
     url = options.get("URL") or os.environ.get(URL_VARIABLE)
     if options.get("CREDENTIALS_FILE"):
         return Credentials.from_file(options["CREDENTIALS_FILE"], url=url)

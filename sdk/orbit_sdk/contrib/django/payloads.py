@@ -14,8 +14,6 @@ from typing import Any
 
 from django.utils.module_loading import import_string
 
-from orbit_sdk.contrib.django import compat
-
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
 _REQUIRED = {"args", "kwargs", "priority"}
@@ -54,6 +52,8 @@ def is_payload(payload: Any) -> bool:
 
 def known_task(path: str) -> Any:
     """The task of this project that has this module path, or None."""
+    from orbit_sdk.contrib.django import compat  # not at the top: the relay reads payloads without a tasks library
+
     try:
         found = import_string(path)
     except ImportError:

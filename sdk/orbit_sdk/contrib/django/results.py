@@ -114,9 +114,9 @@ def result_of_entry(backend: "OrbitBackend", result_id: str, entry: "OutboxEntry
     return result
 
 
-def result_of_task(backend: "OrbitBackend", result_id: str, task_id: str) -> tasks.OrbitTaskResult:
-    """The result of a task that has no outbox entry. Raises TaskResultDoesNotExist."""
-    row = _get_task(backend.client, task_id, result_id)
+def result_of_task(backend: "OrbitBackend", result_id: str) -> tasks.OrbitTaskResult:
+    """The result of a task that was submitted directly: its id is Orbit's. Raises TaskResultDoesNotExist."""
+    row = _get_task(backend.client, result_id, result_id)
     result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
     _read_submission(result, backend.client, row)
     _read_outcome(result, backend.client, row)
@@ -281,7 +281,7 @@ def _errors_of(attempts: Sequence[Attempt]) -> list[Any]:
 
 def _ended_the_task(last: Attempt, row: Task) -> bool:
     """Whether the task ended with its last attempt, and not later, for example by a cancel before a retry."""
-    return row.state is TaskState.FAILED or last.finished_at is None or last.finished_at == row.finished_at
+    return row.state is TaskState.FAILED or last.state == "CANCELED" or last.finished_at == row.finished_at
 
 
 def _final_error(row: Task) -> Any:

@@ -1,0 +1,31 @@
+"""Maps Django's priorities, −100 to 100, to the levels of an Orbit namespace. In both, larger is more urgent.
+
+The steps are finest near 0, because projects mostly use small numbers. An AGED namespace has no level below 0, so
+there the default priority is level 1, which leaves level 0 for negative priorities. If the policy is not known, the
+default stays at 0: in a STRICT namespace, level 1 would always outrank the default of every other client.
+"""
+
+from bisect import bisect_right
+
+from orbit_sdk.limits import AGED_PRIORITY_MAX
+from orbit_sdk.states import Policy
+
+_LEVEL_STARTS = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest priority of the levels 1 to 9
+_AGED_DEFAULT = 1
+
+
+def orbit_priority(priority: int, policy: Policy | None) -> int:
+    """The level for a Django priority. With `policy` None, a level that both kinds of namespace accept."""
+    level = bisect_right(_LEVEL_STARTS, abs(priority))
+    if policy is Policy.STRICT:
+        return level if priority >= 0 else -level
+    if priority > 0:
+        return max(level, _AGED_DEFAULT + 1)
+    return _AGED_DEFAULT if priority == 0 and policy is Policy.AGED else 0
+
+
+def possible_levels(priority: int) -> list[int]:
+    """Every level that a stored task with this Django priority can have, whichever process or release enqueued it."""
+    linear = round(priority * AGED_PRIORITY_MAX / 100)  # the mapping of earlier releases
+    current = [orbit_priority(priority, policy) for policy in (*Policy, None)]
+    return list(dict.fromkeys([max(0, linear), linear, *current]))

@@ -55,7 +55,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
 
 
 def _report_of_error(error: BaseException, context: Context, *, with_traceback: bool) -> Report:
-    error = _decisive(error)
+    error = context._failure_of(_decisive(error))
     if not isinstance(error, HandlerExit | Unknown | Suspended):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
     return outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)

@@ -426,7 +426,7 @@ class Runtime:
 
     async def _run_coroutine(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report = None
-        with errors_printed(f"running {handler.label}", also=BaseException):
+        with errors_printed(f"running {handler.label}", also=asyncio.CancelledError):
             async with self._database_threads.own_thread():
                 report = await execute_coroutine(handler, context, with_traceback=self._settings.with_traceback)
         self._end(attempt, report)

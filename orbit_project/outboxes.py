@@ -2,10 +2,12 @@
 
 `ORBIT_OUTBOXES` says where they are. The table is that of `orbit_sdk.contrib.django`, and the rules are those of its
 own relay: an entry leaves PENDING only by an answer that is certain, and its key makes it one task however often it is
-sent.
+sent. Only the entries of the project's main `TASKS` alias are sent. The project may be on any release of the SDK.
 """
 
+import itertools
 import json
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
@@ -29,7 +31,9 @@ from tasks_app.errors import (
     NotFound,
     OrbitError,
     PayloadTooLarge,
+    PermissionDenied,
 )
+from tasks_app.ids import is_id
 from tasks_app.models import Namespace
 from tasks_app.periodic import Loop
 from tasks_app.strict_json import parse_document
@@ -38,9 +42,22 @@ from tasks_app.submission_request import check_idempotency_key, digest, read_tas
 ENTRIES: Final = 32
 LOOK_SECONDS: Final = 0.2
 LONGEST_DELAY_SECONDS: Final = 60
+KEPT: Final = timedelta(days=30)
+PRUNE_SECONDS: Final = 60.0
+PRUNE_ENTRIES: Final = 500
+BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
+BY_AGE: Final = "next_attempt_at, id"
+ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches, so that no entry starves
 TABLE: Final = "orbit_outbox_outboxentry"
 # The outcome is known and will not change by itself: a person has to look.
-_PERMANENT: Final = (InvalidArgument, PayloadTooLarge, NotFound, IdempotencyConflict, FailedPrecondition)
+_PERMANENT: Final = (
+    InvalidArgument,
+    PayloadTooLarge,
+    NotFound,
+    PermissionDenied,
+    IdempotencyConflict,
+    FailedPrecondition,
+)
 
 
 def loops() -> list[Loop]:
@@ -60,19 +77,55 @@ class Outbox:
             # on a server with binlog_format=STATEMENT.
             database["OPTIONS"]["isolation_level"] = "repeatable read"
         self._databases = ConnectionHandler({"default": database})
+        self._orders = itertools.cycle(ORDERS)
+        self._prune_at = 0.0
 
     def send(self) -> bool:
-        """Send some of what is due; whether there may be more."""
+        """Send some of what is due and delete some of what has expired. Return whether there may be more."""
         # Not the node's own database, so nobody else looks after the connection.
         self._databases["default"].close_if_unusable_or_obsolete()
+        if self._has_destinations():
+            own, order = "AND destination = ''", next(self._orders)
+        else:
+            own, order = "", BY_AGE
         name = self._databases["default"].ops.quote_name("key")
         entries = self._execute(
-            f"SELECT id, {name}, request, attempts FROM {TABLE} WHERE state = 'PENDING' AND next_attempt_at <= %s"
-            f" ORDER BY next_attempt_at, id LIMIT {ENTRIES}",
+            f"SELECT id, {name}, request, attempts FROM {TABLE} WHERE state = 'PENDING' {own} AND next_attempt_at <= %s"
+            f" ORDER BY {order} LIMIT {ENTRIES}",
             self._moment(),
         )
-        if not entries:
+        if entries:
+            self._submit(entries)
+        has_more_to_prune = self._prune_if_due(own)
+        return has_more_to_prune or bool(entries)
+
+    def _has_destinations(self) -> bool:
+        """Whether the table has the columns of the SDK's migration 0003, which can be applied at any moment."""
+        with self._databases["default"].cursor() as cursor:
+            cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
+            return {"priority", "destination"} <= {column[0] for column in cursor.description}
+
+    def _prune_if_due(self, own: str) -> bool:
+        """Delete one batch of the entries that were sent more than KEPT ago. Return whether there may be more."""
+        if time.monotonic() < self._prune_at:
             return False
+        cutoff = self._moment(seconds=-KEPT.total_seconds())
+        # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
+        expired = self._execute(
+            f"SELECT id FROM {TABLE} WHERE state = 'SENT' {own} AND next_attempt_at < %s AND updated_at < %s"
+            f" ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}",
+            cutoff,
+            cutoff,
+        )
+        if expired:
+            placeholders = ", ".join(["%s"] * len(expired))
+            self._execute(f"DELETE FROM {TABLE} WHERE id IN ({placeholders})", *(entry_id for (entry_id,) in expired))
+        if len(expired) == PRUNE_ENTRIES:
+            return True
+        self._prune_at = time.monotonic() + PRUNE_SECONDS
+        return False
+
+    def _submit(self, entries: list[Any]) -> None:
         principal = self._principal()
         known = queues_by_name(principal.namespace_id)
         valid = []
@@ -86,7 +139,6 @@ class Outbox:
             # Entries without an outcome stay due.
             for (entry_id, attempts, _), outcome in zip(valid, outcomes, strict=False):
                 self._record(entry_id, attempts, outcome)
-        return True
 
     def _principal(self) -> Principal:
         application, _, namespace = self._place.namespace.partition("/")
@@ -100,7 +152,7 @@ class Outbox:
         check_idempotency_key([key])
         members = {name: node.raw for name, node in parse_document(request).members().items()}
         queue = json.loads(members.pop("queue"))
-        members["queue_id"] = json.dumps(queue if queue in known.values() else _queue_id(principal, known, queue))
+        members["queue_id"] = json.dumps(_queue_id(principal, known, queue))
         text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
         submit = read_task(parse_document(f"{{{text}}}"))
         return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
@@ -109,14 +161,17 @@ class Outbox:
         """Guarded by the state: what another relay has ended meanwhile stays ended."""
         if not isinstance(outcome, OrbitError):
             telemetry.outbox_entry("sent")
-            changes: dict[str, Any] = {"state": "SENT", "task_id": outcome.receipt.task_id, "error_code": ""}
+            changes: dict[str, Any] = {"state": "SENT", "task_id": outcome.receipt.task_id}
+            changes |= {"error_code": "", "error_message": ""}
         elif isinstance(outcome, _PERMANENT):
             telemetry.outbox_entry("refused", entry=f"{self._place.namespace} {entry_id}", code=outcome.code)
             changes = {"state": "REFUSED", "error_code": outcome.code, "error_message": outcome.message}
         else:
             telemetry.outbox_entry("later")
-            later = self._moment(seconds=min(2**attempts, LONGEST_DELAY_SECONDS))
-            changes = {"attempts": attempts + 1, "next_attempt_at": later, "error_code": outcome.code}
+            backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
+            later = self._moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
+            changes = {"attempts": attempts + 1, "next_attempt_at": later}
+            changes |= {"error_code": outcome.code, "error_message": outcome.message}
         changes["updated_at"] = self._moment()
         columns = ", ".join(f"{name} = %s" for name in changes)
         self._execute(f"UPDATE {TABLE} SET {columns} WHERE id = %s AND state = 'PENDING'", *changes.values(), entry_id)
@@ -132,7 +187,9 @@ class Outbox:
 
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
-    """The id of the named queue, which is created with its first task."""
+    """The id of the named queue, which is created with its first task. An id is never taken for a new name."""
+    if name not in known and is_id(name):
+        return name
     if name not in known:
         try:
             known[name] = queues.create(principal, QueueSettings(name), actor=SYSTEM).queue_id

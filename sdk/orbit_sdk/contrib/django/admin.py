@@ -32,10 +32,14 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # no argume
     ordering = ("-id",)
     fields = readonly_fields = (
         *("task", "state", "error_code", "error_message", "attempts", "next_attempt_at", "created_at", "updated_at"),
-        *("key", "task_id", "request"),
+        *("key", "task_id", "priority", "destination", "request"),
     )
     actions = ("send_again",)
     change_form_template = "orbit_outbox/change_form.html"
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
+        """Not from a replica: `send_again` writes to the database that an entry was read from."""
+        return super().get_queryset(request).using(outbox.database())
 
     @admin.display(description=_("task"))
     def task(self, entry: OutboxEntry) -> str:
@@ -57,7 +61,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # no argume
         return super().log_change(request, obj, gettext("Sent again."))
 
     def response_change(self, request: HttpRequest, obj: OutboxEntry) -> HttpResponse:
-        self.send_again(request, OutboxEntry.objects.filter(pk=obj.pk))
+        self.send_again(request, self.get_queryset(request).filter(pk=obj.pk))
         return self.response_post_save_change(request, obj)
 
     def has_add_permission(self, request: HttpRequest) -> bool:

@@ -39,6 +39,12 @@ class OutboxEntry(models.Model):
     error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
     created_at: Moment = models.DateTimeField(help_text="when the business wrote it")
     updated_at: Moment = models.DateTimeField(help_text="the last change of state or attempt")
+    priority: models.SmallIntegerField[int, int] = models.SmallIntegerField(
+        default=0, db_default=0, help_text="higher priorities are sent first"
+    )
+    destination: Text = models.CharField(
+        max_length=100, blank=True, default="", db_default="", help_text="the alias in TASKS; empty for the main one"
+    )
 
     objects: models.Manager[OutboxEntry] = models.Manager()
 
@@ -47,6 +53,9 @@ class OutboxEntry(models.Model):
         indexes = [
             # The relay's read: what is pending and due, oldest first.
             models.Index(fields=["state", "next_attempt_at", "id"], name="orbit_outbox_due"),
+            models.Index(
+                fields=["state", "destination", "-priority", "next_attempt_at", "id"], name="orbit_outbox_urgent"
+            ),
         ]
         constraints = [
             models.CheckConstraint(

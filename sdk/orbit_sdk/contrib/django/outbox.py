@@ -13,13 +13,14 @@ import hashlib
 import secrets
 import time
 
-from django.db import router, transaction
+from django.db import IntegrityError, connections, router, transaction
 from django.utils import timezone
 
+from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
 from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text
-from orbit_sdk.limits import PAYLOAD_BYTES_MAX
+from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.typed_json import read
 from orbit_sdk.wire import check_key
@@ -30,6 +31,14 @@ POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 class OutboxConflict(OrbitError):
     """The outbox has this key with other content."""
 
+    entry: OutboxEntry | None = None  # the entry that has the key, if it has the same destination
+
+
+def database() -> str:
+    """The alias of the outbox's database. Reads use it too, because a replica may not have an entry yet."""
+    alias: str = router.db_for_write(OutboxEntry)
+    return alias
+
 
 def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEntry:
     """Write a submission into the business's own transaction. The same key and content again is the same entry.
@@ -38,7 +47,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     count from acceptance by Orbit, not from here. Raises TransactionManagementError outside a transaction,
     InvalidRequest for what Orbit could not take, OutboxConflict for a key with other content.
     """
-    alias = using or router.db_for_write(OutboxEntry)
+    alias = using or database()
     if not transaction.get_connection(alias).in_atomic_block:
         raise transaction.TransactionManagementError(
             "outbox.submit() belongs into the transaction of the business that wants the task: use atomic()"
@@ -51,24 +60,73 @@ def new_key() -> str:
     return f"django:{secrets.token_hex(16)}"
 
 
-def add(key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False) -> OutboxEntry:
-    """Write a submission into whatever transaction is open. `is_new`: nobody can have used the key before.
+def add(
+    key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
+) -> OutboxEntry:
+    """Write a submission into whatever transaction is open.
 
+    `is_new` promises that nobody has used the key. `backend` is the alias in TASKS whose relay must send the entry.
     Raises InvalidRequest and OutboxConflict.
     """
-    entries = OutboxEntry.objects.using(using or router.db_for_write(OutboxEntry))
-    request = encode_request(task)
-    digest = _digest(key)
-    known = None if is_new else entries.filter(key_digest=digest).first()
-    if known is not None:
-        if known.request != request:
-            raise OutboxConflict(f"the key {key!r} stands in the outbox with other content")
-        return known
-    now = timezone.now()
-    # Two transactions with one new key at the same time: the unique digest lets one of them through.
-    return entries.create(
-        key=key, key_digest=digest, request=request, next_attempt_at=now, created_at=now, updated_at=now
+    alias, now = using or database(), timezone.now()
+    entry = OutboxEntry(
+        key=key,
+        key_digest=_digest(key),
+        request=encode_request(task),
+        priority=_sending_priority(task),
+        destination=destination_of(backend),
+        next_attempt_at=now,
+        created_at=now,
+        updated_at=now,
     )
+    if is_new:
+        entry.save(using=alias, force_insert=True)
+        return entry
+    stored = _get_or_insert(entry, alias)
+    if stored.destination != entry.destination:
+        raise OutboxConflict(f"the key {key!r} is already in the outbox for another alias in TASKS")
+    if stored.request != entry.request:
+        conflict = OutboxConflict(f"the key {key!r} is already in the outbox with other content")
+        conflict.entry = stored
+        raise conflict
+    return stored
+
+
+def _sending_priority(task: SubmitTask) -> int:
+    """The task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
+    if not isinstance(task.priority, int):
+        return 0
+    return max(-AGED_PRIORITY_MAX, min(task.priority, AGED_PRIORITY_MAX))
+
+
+def _get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
+    """Return the entry that has this key, inserting `entry` if there is none.
+
+    If another open transaction has inserted the key, the unique index makes this one wait for its end.
+    """
+    vendor = connections[alias].vendor
+    same_key = OutboxEntry.objects.using(alias).filter(key_digest=entry.key_digest)
+    # On SQLite, a transaction that has read does not wait for another writer: it fails with "database is locked".
+    if vendor != "sqlite" and (stored := same_key.first()) is not None:
+        return stored
+    try:
+        with transaction.atomic(using=alias):  # The savepoint keeps the caller's transaction usable.
+            entry.save(using=alias, force_insert=True)
+    except IntegrityError:
+        stored = same_key.first()
+        if stored is None and vendor == "mysql":
+            stored = _read_past_snapshot(entry.key_digest, alias)
+        if stored is None:
+            raise
+        return stored
+    return entry
+
+
+def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
+    """Read an entry that was committed after this REPEATABLE READ transaction began, on MySQL and MariaDB."""
+    # Not select_for_update(): every failed insert holds a shared lock, and two that upgrade theirs would deadlock.
+    statement = "SELECT * FROM orbit_outbox_outboxentry WHERE key_digest = %s LOCK IN SHARE MODE"
+    return next(iter(OutboxEntry.objects.raw(statement, [digest], using=alias)), None)
 
 
 def reference_of(key: str) -> str:
@@ -78,9 +136,16 @@ def reference_of(key: str) -> str:
 
 def find(reference: str) -> OutboxEntry | None:
     """The entry whose key has this reference (see `reference_of`)."""
-    # A range and no LIKE, which MariaDB would answer without the index.
-    entries = OutboxEntry.objects.using(router.db_for_write(OutboxEntry))  # a replica may not have it yet
-    return entries.filter(key_digest__gte=reference, key_digest__lt=f"{reference}g").first()
+    alias = database()
+    # A range depends on the collation: in Danish, "aa" sorts after "z". Each engine needs its own form to use an index.
+    if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
+        has_prefix = {"key_digest__gte": reference, "key_digest__lt": f"{reference}g"}
+    elif connections[alias].vendor == "mysql":  # `startswith` is LIKE BINARY, which cannot use the index
+        has_prefix = {"key_digest__istartswith": reference}
+    else:  # On PostgreSQL, Django adds a pattern index to every unique text column.
+        has_prefix = {"key_digest__startswith": reference}
+    # Not first(): its ORDER BY id could make the planner scan the primary key.
+    return next(iter(OutboxEntry.objects.using(alias).filter(**has_prefix)), None)
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
@@ -96,7 +161,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
             return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
         if entry is not None and entry.state == OutboxState.REFUSED:
             raise api_error(code=entry.error_code, status=409, message=entry.error_message)
-        if transaction.get_connection(router.db_for_write(OutboxEntry)).in_atomic_block:
+        if transaction.get_connection(database()).in_atomic_block:
             raise transaction.TransactionManagementError("the task is sent when this transaction commits")
         if deadline is not None and time.monotonic() >= deadline:
             raise WaitTimeout(reference, "in the outbox", timeout or 0.0, held_back_by="manage.py orbit")

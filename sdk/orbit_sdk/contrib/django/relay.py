@@ -4,21 +4,27 @@ An entry leaves PENDING only by an answer that is certain. Whatever else happens
 between answer and update) it stays, and goes again with the same key and the same content: Orbit gives the original
 receipt. Several relays may run; they may send the same entry, and make one task of it. No transaction is open while
 the network is used.
+
+Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
+`orbit_project.outboxes` follows the same rules inside a node.
 """
 
+import itertools
 import logging
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from django.db import DatabaseError, close_old_connections
+from django.db import Error as DatabaseError
+from django.db import close_old_connections
 from django.utils import timezone
 
 from orbit_sdk.client import OrbitClient
+from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import decode_request
+from orbit_sdk.contrib.django.outbox import database, decode_request
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
@@ -30,6 +36,10 @@ LONGEST_DELAY_SECONDS = 60.0
 LOOK_SECONDS = 0.2  # how often an empty outbox is polled
 FAILURE_SECONDS = 2.0  # after the project's database or Orbit refused the relay itself
 PRUNE_SECONDS = 60.0
+PRUNE_ENTRIES = 500
+BY_PRIORITY = ("-priority", "next_attempt_at", "id")
+BY_AGE = ("next_attempt_at", "id")
+ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
 KEPT = timedelta(days=30)  # results can be read as long; Orbit keeps its tasks as long unless told otherwise
 _ENTRY_BYTES = 512  # around an entry's request in the batch: key, member names, the queue's id
 # Refusals that a repeat would not change. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
@@ -52,30 +62,65 @@ class RoundResult:
 
 
 class Relay:
-    """Sends the entries of one database."""
+    """Sends the entries of one database to one namespace.
 
-    def __init__(self, client: OrbitClient, *, using: str = "default", batch: int = BATCH_ITEMS_MAX) -> None:
+    `using` defaults to the database that the routers write the outbox to. `backend` is the alias in TASKS that `client`
+    belongs to, by default the main one.
+    """
+
+    def __init__(
+        self, client: OrbitClient, *, using: str | None = None, batch: int = BATCH_ITEMS_MAX, backend: str | None = None
+    ) -> None:
         if not 1 <= batch <= BATCH_ITEMS_MAX:
             raise InvalidRequest("batch", f"must be 1 to {BATCH_ITEMS_MAX}")
         self._client = client
-        self._entries = OutboxEntry.objects.using(using)
+        self._entries = OutboxEntry.objects.using(using or database())
+        self._own_entries = self._entries.filter(destination=destination_of(backend))
         self._batch = batch
+        self._orders = itertools.cycle(ORDERS)
+        self._prune_at = 0.0
 
-    def run(self, stopping: threading.Event) -> None:
-        """Send what is due until `stopping` is set. Errors are logged, and the batch is retried."""
-        pause, prune_at = 0.0, 0.0
+    def run(
+        self,
+        stopping: threading.Event,
+        *,
+        interval: float = LOOK_SECONDS,
+        kept: timedelta = KEPT,
+        report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
+    ) -> None:
+        """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
+
+        Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
+        """
+        pause = 0.0
         while not stopping.wait(pause):
             try:
                 done = self.run_once()
-                pause = LOOK_SECONDS if done.seen == done.later else 0.0
-                if pause and time.monotonic() >= prune_at:
-                    prune_at = time.monotonic() + PRUNE_SECONDS
-                    self.prune_sent(timezone.now() - KEPT)
+                report(done)
+                has_more_to_prune = self._prune_if_due(kept)
+                pause = 0.0 if has_more_to_prune or done.seen > done.later else interval
             except (OrbitError, DatabaseError) as error:
                 # The entries stay PENDING, and are sent once that is fixed.
                 _log.error("the outbox cannot be sent: %s", error)
+                if isinstance(error, OrbitError):
+                    report(error)
                 close_old_connections()
                 pause = FAILURE_SECONDS
+
+    def _prune_if_due(self, kept: timedelta) -> bool:
+        """Delete one batch of expired entries, and return whether there may be more."""
+        if time.monotonic() < self._prune_at:
+            return False
+        if self.prune_sent(timezone.now() - kept) == PRUNE_ENTRIES:
+            return True
+        self._prune_at = time.monotonic() + min(PRUNE_SECONDS, kept.total_seconds())
+        return False
+
+    def retry_refused(self) -> int:
+        """Make every refused entry pending again, and return how many there were."""
+        now = timezone.now()
+        refused = self._own_entries.filter(state=OutboxState.REFUSED)
+        return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only where Orbit refuses the relay itself (401, 403)."""
@@ -86,10 +131,10 @@ class Relay:
         return done
 
     def _due(self) -> list[OutboxEntry]:
-        due = self._entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
+        due = self._own_entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
         chosen: list[OutboxEntry] = []
         room = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
-        for entry in due.order_by("next_attempt_at", "id")[: self._batch]:
+        for entry in due.order_by(*next(self._orders))[: self._batch]:
             size = len(entry.request.encode()) + _ENTRY_BYTES
             if chosen and size > room:
                 break
@@ -142,9 +187,9 @@ class Relay:
         """Guarded by the state: what another relay has ended meanwhile stays ended."""
         self._entries.filter(pk=entry.pk, state=OutboxState.PENDING).update(**changes, updated_at=timezone.now())
 
-    def prune_sent(self, before: datetime, *, limit: int = 500) -> int:
+    def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent before a moment, and return how many."""
         # `next_attempt_at` is never later than `updated_at`, and it is in the index.
-        sent = self._entries.filter(state=OutboxState.SENT, next_attempt_at__lt=before, updated_at__lt=before)
+        sent = self._own_entries.filter(state=OutboxState.SENT, next_attempt_at__lt=before, updated_at__lt=before)
         ids = list(sent.order_by("next_attempt_at", "id").values_list("id", flat=True)[:limit])
         return self._entries.filter(id__in=ids).delete()[0]

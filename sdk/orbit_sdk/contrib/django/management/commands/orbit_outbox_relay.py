@@ -1,35 +1,100 @@
 """`manage.py orbit_outbox_relay`: send what the outbox holds, for projects whose workers are elsewhere."""
 
+import math
 import time
 from argparse import ArgumentParser
+from contextlib import AbstractContextManager, nullcontext
+from datetime import timedelta
+from functools import partial
 from typing import Any
 
-from django.core.management.base import BaseCommand
+from django.conf import settings
+from django.core.management.base import BaseCommand, CommandError
+from django.utils import timezone
 
 from orbit_sdk import in_memory
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django.connection import find_credentials
+from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors, in_background
-from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.relay import KEPT, LOOK_SECONDS, Relay, RoundResult
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.queue_names import make_missing_queues
-from orbit_sdk.stop_signals import LOOK_SECONDS, stop_signals
+from orbit_sdk.stop_signals import stop_signals
+
+PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
 
 
 class Command(BaseCommand):
     help = "Send committed submissions of the outbox to Orbit. Survives being killed at any point."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--database", default="default", help="where the outbox is")
-        parser.add_argument("--once", action="store_true", help="send what is due and leave")
+        add = parser.add_argument
+        add("--backend", help="alias in TASKS whose entries are sent (default: the main OrbitBackend)")
+        add("--database", help="alias in DATABASES of the outbox (default: where the routers write it)")
+        add("--batch", type=int, default=BATCH_ITEMS_MAX, help=f"entries per request, 1 to {BATCH_ITEMS_MAX}")
+        add("--interval", type=float, default=LOOK_SECONDS, metavar="SECONDS", help="between polls of an empty outbox")
+        add("--once", action="store_true", help="send what is due and exit")
+        add("--retry-refused", action="store_true", help="first make refused entries pending again")
+        add(
+            "--prune-after",
+            type=float,
+            metavar="DAYS",
+            help=f"delete sent entries after this time (default: {KEPT.days}; with --once, never)",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        with command_errors(), in_memory.orbit or OrbitClient.from_credentials(find_credentials({})) as client:
+        _check_options(options)
+        kept = None if options["prune_after"] is None else timedelta(days=options["prune_after"])
+        with stop_signals() as signals, command_errors(), _client(options["backend"]) as client:
             make_missing_queues(client)
-            relay = Relay(client, using=options["database"])
+            relay = Relay(client, using=options["database"], batch=options["batch"], backend=options["backend"])
+            if options["retry_refused"]:
+                self.stdout.write(f"{relay.retry_refused()} refused entries will be sent again")
             if options["once"]:
-                while (done := relay.run_once()).seen > done.later:
-                    self.stdout.write(f"sent={done.sent} refused={done.refused} later={done.later}")
-            else:
-                with in_background(relay.run), stop_signals() as signals:
-                    while not signals:
-                        time.sleep(LOOK_SECONDS)
+                self._send_due(relay, kept, signals)
+                return
+            kept = KEPT if kept is None else kept
+            with in_background(partial(relay.run, interval=options["interval"], kept=kept, report=self._report)):
+                while not signals:
+                    time.sleep(LOOK_SECONDS)
+
+    def _send_due(self, relay: Relay, kept: timedelta | None, signals: list[int]) -> None:
+        while not signals:
+            done = relay.run_once()
+            self._report(done)
+            if done.seen == done.later:
+                break
+        while kept is not None and not signals:
+            if not relay.prune_sent(timezone.now() - kept):
+                break
+
+    def _report(self, outcome: RoundResult | Exception) -> None:
+        if not isinstance(outcome, RoundResult):
+            self.stderr.write(f"orbit refuses the relay: {outcome}")
+        elif outcome.seen:
+            self.stdout.write(f"sent={outcome.sent} refused={outcome.refused} later={outcome.later}")
+            self.stdout.flush()
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    if not 0 <= options["interval"] < math.inf:
+        raise CommandError("--interval must be 0 or more seconds", returncode=2)
+    if options["prune_after"] is not None and not 0 <= options["prune_after"] <= PRUNE_DAYS_MAX:
+        raise CommandError(f"--prune-after must be 0 to {PRUNE_DAYS_MAX} days", returncode=2)
+    if options["database"] is not None and options["database"] not in settings.DATABASES:
+        raise CommandError(f"--database: DATABASES has no alias {options['database']!r}", returncode=2)
+
+
+def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
+    """The client for an alias in TASKS, or for the main one. Raises ConfigError."""
+    options_by_alias = {name: backend.options for name, backend in orbit_backends().items()}
+    if alias is None:
+        options = next(iter(options_by_alias.values()), {})
+    elif alias in options_by_alias:
+        options = options_by_alias[alias]
+    else:
+        raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
+    shared = options.get("CLIENT") or in_memory.orbit
+    return nullcontext(shared) if shared else OrbitClient.from_credentials(find_credentials(options))

@@ -1,0 +1,37 @@
+"""Decides which relay sends an outbox entry when several `TASKS` aliases share the outbox table.
+
+The main alias is "default", or the first OrbitBackend if "default" is another kind of backend. Aliases whose OPTIONS
+name the same connection have the same destination.
+"""
+
+from typing import Any
+
+from django.conf import settings
+
+MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
+
+
+def orbit_backends() -> dict[str, Any]:
+    """The project's OrbitBackends by alias, with the main one first."""
+    if not getattr(settings, "TASKS", None):
+        return {}  # A project that only uses the outbox needs no tasks library.
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+    from orbit_sdk.contrib.django.compat import task_backends
+
+    aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
+    return {alias: backend for alias in aliases if isinstance(backend := task_backends[alias], OrbitBackend)}
+
+
+def destination_of(alias: str | None) -> str:
+    """The value of `OutboxEntry.destination` for the tasks of an alias. None means the main alias."""
+    if alias is None:
+        return MAIN
+    connections = {name: _connection(backend.options) for name, backend in orbit_backends().items()}
+    if alias not in connections:
+        return alias if connections else MAIN  # a backend that was built without the TASKS setting
+    first_alike = next(name for name in connections if connections[name] == connections[alias])
+    return MAIN if first_alike == next(iter(connections)) else first_alike
+
+
+def _connection(options: dict[str, Any]) -> tuple[object, str, str]:
+    return options.get("CLIENT"), str(options.get("URL") or ""), str(options.get("CREDENTIALS_FILE") or "")

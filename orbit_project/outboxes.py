@@ -15,6 +15,7 @@ from django.conf import settings
 from django.db.utils import ConnectionHandler
 
 from orbit_project.databases import database_settings
+from orbit_project.outbox_forms import earlier_forms
 from orbit_project.setting_values import OutboxPlace
 from tasks_app import telemetry
 from tasks_app.domain.audit import SYSTEM
@@ -131,14 +132,28 @@ class Outbox:
         valid = []
         for entry_id, key, request, attempts in entries:
             try:
-                valid.append((entry_id, attempts, self._submission(principal, known, key, request)))
+                valid.append((entry_id, attempts, request, self._submission(principal, known, key, request)))
             except OrbitError as error:
                 self._record(entry_id, attempts, error)
         if valid:
-            outcomes = accept_some(principal, [submission for _, _, submission in valid])
+            outcomes = accept_some(principal, [submission for *_, submission in valid])
             # Entries without an outcome stay due.
-            for (entry_id, attempts, _), outcome in zip(valid, outcomes, strict=False):
-                self._record(entry_id, attempts, outcome)
+            for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
+                is_conflict = isinstance(outcome, IdempotencyConflict)
+                same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
+                self._record(entry_id, attempts, outcome if same_call is None else same_call)
+
+    def _same_call(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Outcome | None:
+        """The outcome if an earlier release submitted the same call under this key, which is taken. Else None."""
+        for form in earlier_forms(request):
+            try:
+                submission = self._submission(principal, known, key, form)
+            except InvalidArgument:  # a priority that this namespace does not have
+                continue
+            for outcome in accept_some(principal, [submission]):
+                if not isinstance(outcome, IdempotencyConflict | InvalidArgument):
+                    return outcome
+        return None
 
     def _principal(self) -> Principal:
         application, _, namespace = self._place.namespace.partition("/")

@@ -167,3 +167,12 @@ def test_a_failing_receiver_does_not_fail_the_enqueue(orbit: InMemoryOrbit, task
     run_attempts(orbit, result, 1)
 
     assert result.return_value == "done"
+
+
+def test_a_result_of_an_alias_with_another_connection_does_not_exist(no_orbit: None) -> None:
+    with override_settings(TASKS={**settings_of(), "other": settings_of(URL="http://127.0.0.1:1")["default"]}):
+        result = fresh_tasks().add.using(backend="other").enqueue(1)
+
+        assert task_backends["other"].get_result(result.id).backend == "other"
+        with pytest.raises(compat.TaskResultDoesNotExist, match="other"):
+            task_backends["default"].get_result(result.id)

@@ -63,6 +63,18 @@ def test_the_key_of_an_earlier_outbox_entry_is_the_same_task(orbit: InMemoryOrbi
         repeat(2)
 
 
+@pytest.mark.django_db
+@pytest.mark.parametrize(("first", "status"), [(1, "SUCCESSFUL"), (2, "FAILED")])
+def test_the_relay_accepts_an_earlier_key_for_the_same_call_only(orbit: InMemoryOrbit, first: int, status: str) -> None:
+    orbit.submit_task(KEY, earlier_submission())
+    result = repeat(first)
+
+    assert orbit.run_pending() == 1
+    result.refresh()
+    assert result.status == status
+    assert len(list(orbit.list_tasks())) == 1
+
+
 @pytest.mark.parametrize("more", [{}, {"id": outbox.reference_of(KEY)}])
 def test_an_earlier_key_is_the_same_task_without_the_outbox(more: dict[str, str]) -> None:
     orbit = InMemoryOrbit(queues=["default", "email"])

@@ -36,6 +36,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
+from orbit_sdk.contrib.django.destinations import MAIN, destination_of
 from orbit_sdk.contrib.django.payloads import VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.priorities import orbit_priority
 from orbit_sdk.contrib.django.results import class_path, worker_ids
@@ -201,10 +202,10 @@ class OrbitBackend(compat.BaseTaskBackend):
         call = Call(result.args, result.kwargs, result.task.priority, reference)
         request = submissions.submission_of(result.task, call, self._known_policy())
         try:
-            entry = outbox.add(key, request, is_new=given_key is None)
-        except outbox.OutboxConflict:
+            entry = outbox.add(key, request, is_new=given_key is None, backend=self.alias)
+        except outbox.OutboxConflict as conflict:
             same_call = {outbox.encode_request(form) for form in submissions.other_forms(key, request)}
-            holder = outbox.find(reference)
+            holder = conflict.entry
             if holder is None or holder.request not in same_call:
                 raise
             entry = holder
@@ -261,4 +262,8 @@ class OrbitBackend(compat.BaseTaskBackend):
         if not isinstance(result_id, str) or not is_id(result_id):
             raise compat.TaskResultDoesNotExist(result_id)
         # Tests that pass a client may forbid database queries.
-        return None if "CLIENT" in self.options else results.find_entry(result_id)
+        entry = None if "CLIENT" in self.options else results.find_entry(result_id)
+        # Entries from before the column existed have the main destination, whichever alias wrote them.
+        if entry is not None and entry.destination not in (MAIN, destination_of(self.alias)):
+            raise compat.TaskResultDoesNotExist(f"{result_id} belongs to TASKS[{entry.destination!r}]")
+        return entry

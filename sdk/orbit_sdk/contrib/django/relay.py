@@ -25,6 +25,7 @@ from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import database, decode_request
+from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
@@ -48,7 +49,6 @@ _FINAL_CODES = {
     "PAYLOAD_TOO_LARGE",
     "NOT_FOUND",
     "PERMISSION_DENIED",
-    "IDEMPOTENCY_CONFLICT",
     "FAILED_PRECONDITION",
 }
 
@@ -161,13 +161,29 @@ class Relay:
         else:
             for entry, item in zip(entries, result.items, strict=True):
                 if item.receipt is not None:
-                    task_id = item.receipt.task_id
-                    self._update(entry, state=OutboxState.SENT, task_id=task_id, error_code="", error_message="")
-                    done.sent += 1
+                    self._mark_sent(entry, item.receipt.task_id, done)
+                elif item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
+                    self._resolve_conflict(entry, item.error, done)
                 elif item.error is not None and item.error.code in _FINAL_CODES:
                     self._refuse(entry, item.error.code, item.error.message, done)
                 else:
                     self._postpone(entry, item.error, done)
+
+    def _resolve_conflict(self, entry: OutboxEntry, conflict: BatchItemError, done: RoundResult) -> None:
+        """Refuse the entry, unless the task that holds its key is the same call in another form."""
+        try:
+            holder = find_same_call(self._client, entry.key, decode_request(entry.request))
+        except OrbitError as error:
+            self._postpone(entry, error, done)
+            return
+        if holder is None:
+            self._refuse(entry, conflict.code, conflict.message, done)
+        else:
+            self._mark_sent(entry, holder.task_id, done)
+
+    def _mark_sent(self, entry: OutboxEntry, task_id: str, done: RoundResult) -> None:
+        self._update(entry, state=OutboxState.SENT, task_id=task_id, error_code="", error_message="")
+        done.sent += 1
 
     def _refuse(self, entry: OutboxEntry, code: str, message: str, done: RoundResult) -> None:
         _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.pk, entry.key, code, message)

@@ -419,18 +419,24 @@ class ClaimScheduler:
         In a STRICT namespace a claim looks across all queues of the session, so it is one line; in an AGED one it is
         one line for each queue, and no slot is kept for normal work.
         """
+        handler_refs = frozenset(claimant.handler_refs)  # shared by the lines: there may be thousands in each
         if claimant.policy == Policy.STRICT:
             queue_set = tuple(sorted(claimant.queue_ids))
             return tuple(
-                (self._line(application, claimant, queue_set, takes_urgent),) for takes_urgent in (True, False)
+                (self._line(application, claimant, handler_refs, queue_set, takes_urgent),)
+                for takes_urgent in (True, False)
             )
         queues = dict.fromkeys(claimant.queue_ids)
-        return (tuple(self._line(application, claimant, (queue_id,), True) for queue_id in queues),)
+        return (tuple(self._line(application, claimant, handler_refs, (queue_id,), True) for queue_id in queues),)
 
     def _line(
-        self, application: Application, claimant: Claimant, queue_ids: tuple[str, ...], takes_urgent: bool
+        self,
+        application: Application,
+        claimant: Claimant,
+        handler_refs: frozenset[int],
+        queue_ids: tuple[str, ...],
+        takes_urgent: bool,
     ) -> Line:
-        handler_refs = frozenset(claimant.handler_refs)
         key = LineKey(claimant.namespace_id, queue_ids, handler_refs, claimant.resource_keys, takes_urgent)
         line = self._lines.get(key)
         if line is None:

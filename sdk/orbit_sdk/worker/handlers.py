@@ -9,10 +9,13 @@ from inspect import Parameter
 from typing import Any
 
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import HELLO_HANDLERS_MAX
+from orbit_sdk.jsoncodec import encode_text
+from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
 from orbit_sdk.names import checked_name
 from orbit_sdk.typed_json import Misfit, Reader, reader_of
 from orbit_sdk.worker.outcomes import Fail
+
+_ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.
 
 
 class RunIn(enum.Enum):
@@ -55,12 +58,13 @@ class Handlers:
 
     def __init__(self) -> None:
         self._handlers: dict[tuple[str, str], Handler] = {}
+        self._announced_bytes = 0
 
     def __len__(self) -> int:
         return len(self._handlers)
 
     def __iter__(self) -> Iterator[Handler]:
-        return iter(self._handlers.values())
+        return iter(list(self._handlers.values()))  # Another thread may add a handler.
 
     def get(self, name: str, version: str) -> Handler | None:
         return self._handlers.get((name, version))
@@ -75,6 +79,9 @@ class Handlers:
             raise ConfigError(f"there is a handler for {name!r} in version {version!r} already")
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
             raise ConfigError(f"a worker has at most {HELLO_HANDLERS_MAX} handlers")
+        size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
+        if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:
+            raise ConfigError(f"the names of a worker's handlers must fit into {_ANNOUNCED_BYTES_MAX} bytes of JSON")
         is_coroutine = inspect.iscoroutinefunction(function)
         if is_coroutine and process:
             raise ConfigError(f"{name}: a coroutine does not run in a process of its own")
@@ -82,6 +89,7 @@ class Handlers:
             raise ConfigError(f"{name}: a handler with steps does not run in a process of its own")
         run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
         handler = self._handlers[name, version] = _handler(name, version, function, run_in, steps)
+        self._announced_bytes += size
         return handler
 
 

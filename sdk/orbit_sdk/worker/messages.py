@@ -12,12 +12,14 @@ from orbit_sdk.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.version import VERSION
 from orbit_sdk.worker.attempts import Attempt, StepReport
+from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.logs import Unsent
 
 # Of the frames that a connection may have in flight, some are kept for what must never wait: renewals and heartbeats.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
+_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # the limits of older nodes
 _ANSWER_OF = {
     "start": "started",
     "renew": "renewed",
@@ -53,6 +55,12 @@ class Profile:
     def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
         """The first message on a connection."""
         handlers = list(self.handlers)
+        if for_old_server and (len(handlers) > _OLD_HANDLERS_MAX or len(self.queue_ids) > _OLD_QUEUES_MAX):
+            logger.error(
+                "The node refused a worker with %d handlers and %d queues. Older nodes accept at most %d handlers and "
+                "%d queues: upgrade the node, or divide the tasks among several workers.",
+                *(len(handlers), len(self.queue_ids), _OLD_HANDLERS_MAX, _OLD_QUEUES_MAX),
+            )
         # Every worker that knows steps runs the chains, groups and chords of its queues.
         if not for_old_server and len(handlers) < HELLO_HANDLERS_MAX and (FLOW_HANDLER, FLOW_VERSION) not in handlers:
             handlers.append((FLOW_HANDLER, FLOW_VERSION))

@@ -9,6 +9,7 @@ guarded update decides.
 """
 
 import contextlib
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -55,7 +56,7 @@ class Candidate(NamedTuple):
 
 
 _Seek = tuple[str, int, int]  # queue, lane, handler
-_Ranges = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there
+_Ranges = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there, sorted
 _Rows = Sequence[tuple[Any, ...]]
 # (candidates, limit, weights by queue, how many of `limit` may have a priority above 0)
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
@@ -342,7 +343,7 @@ def _candidates(
 
 def _ranges(order: ClaimOrder, queue_ids: Sequence[str]) -> _Ranges:
     lanes = (Lane.OPEN.value, Lane.KEYED.value) if order.claimant.resource_keys else (Lane.OPEN.value,)
-    refs = order.claimant.handler_refs
+    refs = sorted(order.claimant.handler_refs)
     return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
 
 
@@ -393,7 +394,7 @@ def _bounds_queries(tx: Tx, ranges: _Ranges) -> list[Query]:
     """For each range, the lowest and the highest handler with READY rows."""
     rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
     return [
-        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, min(handler_refs), max(handler_refs)])
+        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, handler_refs[0], handler_refs[-1]])
         for place, handler_refs in ranges.items()
     ]
 
@@ -409,8 +410,9 @@ def _seeks_with_work(tx: Tx, room: _Room, ranges: _Ranges, bounds: Sequence[_Row
         left: _Ranges = {}
         for (place, handler_refs), ((lowest, highest),) in zip(ranges.items(), bounds, strict=True):
             if lowest is not None and place[0] in room.by_queue:
-                seeks += [(*place, ref) for ref in handler_refs if ref in (lowest, highest)]
-                if between := [ref for ref in handler_refs if lowest < ref < highest]:
+                found = handler_refs[bisect_left(handler_refs, lowest) : bisect_right(handler_refs, highest)]
+                seeks += [(*place, ref) for ref in sorted({*found[:1], *found[-1:]}) if ref in (lowest, highest)]
+                if between := found[bisect_right(found, lowest) : bisect_left(found, highest)]:
                     left[place] = between
         if not left:
             return seeks

@@ -5,20 +5,26 @@ from typing import Any
 
 from django.apps import apps
 from django.conf import settings
-from django.core.checks import CheckMessage, Error, register
+from django.core.checks import CheckMessage, Error, Tags, Warning, register
+from django.db import connections, router
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.limits import HELLO_QUEUES_MAX
 
 
 @register
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
     """The options of every OrbitBackend, and the tasks that `on_settled` names."""
     for backend in _backends():
-        from orbit_sdk.contrib.django.backend import known_task
         from orbit_sdk.contrib.django.compat import package
+        from orbit_sdk.contrib.django.payloads import known_task
         from orbit_sdk.contrib.django.task_worker import ProjectTasks
 
         if package == "django_tasks" and not apps.is_installed(package):
             yield from backend.check()  # else Django's own check, or the package's, does this
-        for path, task in ProjectTasks(backend.alias).tasks.items():
+        project = ProjectTasks(backend.alias)
+        yield from _check_worker(project)
+        for path, task in project.tasks.items():
             if isinstance(task.on_settled, str) and known_task(task.on_settled) is None:
                 yield Error(f"{path}: on_settled names no task: {task.on_settled!r}", id="orbit_sdk.E002")
 
@@ -28,6 +34,42 @@ def check_connections(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]
     """Check that there are credentials. Only for deployments: development and tests need none."""
     for backend in _backends():
         yield from backend.check_connection()
+
+
+@register(Tags.database)
+def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) -> Iterator[CheckMessage]:
+    """On MySQL and MariaDB, a rollback removes an outbox entry only if the table uses InnoDB."""
+    from orbit_sdk.contrib.django.models import OutboxEntry
+
+    alias, table = router.db_for_write(OutboxEntry), OutboxEntry._meta.db_table
+    if alias not in (databases or ()) or connections[alias].vendor != "mysql":
+        return
+    with connections[alias].cursor() as cursor:
+        cursor.execute(
+            "SELECT engine FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = %s", [table]
+        )
+        found = cursor.fetchone()  # None before the first migration
+    if found is not None and found[0] != "InnoDB":
+        yield Warning(
+            f"The table {table} uses the {found[0]} engine. A task runs even if its transaction is rolled back.",
+            hint=f"Run: ALTER TABLE {table} ENGINE=InnoDB",
+            id="orbit_sdk.W011",
+        )
+
+
+def _check_worker(project: Any) -> Iterator[CheckMessage]:
+    """Report what would stop a worker from starting. These are warnings, because the web process still works."""
+    from orbit_sdk.worker.handlers import Handlers
+
+    problems = []
+    if len(project.queues) > HELLO_QUEUES_MAX:
+        problems.append(f"a worker has at most {HELLO_QUEUES_MAX} queues, and there are {len(project.queues)}")
+    try:
+        project.register(Handlers())
+    except ConfigError as error:
+        problems.append(str(error))
+    for problem in problems:
+        yield Warning(f"TASKS[{project.backend.alias!r}]: a worker cannot start: {problem}", id="orbit_sdk.W010")
 
 
 def _backends() -> list[Any]:

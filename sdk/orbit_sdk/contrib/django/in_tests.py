@@ -3,6 +3,7 @@
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
+from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handlers import Handlers
 
@@ -18,4 +19,5 @@ def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:
         now = orbit.run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now
         if not settled.run_once() and not sent and not now:
+            UnknownTasks(orbit).check()
             return ran

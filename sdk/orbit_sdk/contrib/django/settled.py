@@ -9,20 +9,23 @@ read the feed.
 import inspect
 import logging
 import threading
+from collections.abc import Callable
 from typing import Any
 
-from django.db import DatabaseError, close_old_connections, router, transaction
+from django.db import router, transaction
 
 from orbit_sdk.client import OrbitClient
-from orbit_sdk.contrib.django.backend import is_payload, known_task
 from orbit_sdk.contrib.django.models import FeedPosition
-from orbit_sdk.errors import InvalidRequest, NotFound, OrbitError
+from orbit_sdk.contrib.django.payloads import known_task, read_payload
+from orbit_sdk.contrib.django.polling import poll
+from orbit_sdk.contrib.django.task_worker import project_task
+from orbit_sdk.errors import InvalidRequest, NotFound
 from orbit_sdk.models.events import Event
-from orbit_sdk.states import ENDS, EventType, TaskState
+from orbit_sdk.states import ENDS, EventType
 
 _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
-FAILURE_SECONDS = 5.0
+IDLE_SECONDS = 1.0
 
 
 class SettledTasks:
@@ -31,17 +34,16 @@ class SettledTasks:
     def __init__(self, client: OrbitClient) -> None:
         self._client = client
 
-    def run(self, stopping: threading.Event) -> None:
-        """Read events until `stopping` is set. Errors are logged, and the read is retried."""
-        pause = 0.0
-        while not stopping.wait(pause):
-            try:
-                self.run_once(wait_ms=WAIT_MS)
-                pause = 0.0
-            except (OrbitError, DatabaseError) as error:
-                _log.error("what operators settled cannot be read: %s", error)
-                close_old_connections()
-                pause = FAILURE_SECONDS
+    def run(self, stopping: threading.Event, is_needed: Callable[[], bool] = lambda: True) -> None:
+        """Read events while `is_needed()`, until `stopping` is set. After an error, the read is retried."""
+
+        def read() -> float:
+            if not is_needed():
+                return IDLE_SECONDS
+            self.run_once(wait_ms=WAIT_MS)
+            return 0.0
+
+        poll(stopping, read, "enqueue on_settled tasks")
 
     def run_once(self, *, wait_ms: int | None = None) -> int:
         """Handle one page of events, and return how many there were."""
@@ -62,26 +64,20 @@ class SettledTasks:
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""
         # An operator may also have decided that it runs again.
-        is_settled = event.type is EventType.RECONCILED and event.state in ENDS
-        if not is_settled and event.type is not EventType.UNKNOWN:
+        if event.type is not EventType.RECONCILED or event.state not in ENDS:
             return None
         try:
             settled = self._client.get_task(event.task_id)
         except NotFound:
             return None
-        if not is_settled:
-            if settled.state is TaskState.UNKNOWN:
-                page = f"{self._client.credentials.url}/admin/tasks_app/task/{event.task_id}/change/"
-                _log.warning("orbit: %s is UNKNOWN: look whether it was done, and say so at %s", settled.handler, page)
-            return None
-        task = known_task(settled.handler) if is_payload(settled.payload) else None
-        if task is None or task.on_settled is None:
+        call, task = read_payload(settled.payload), project_task(settled)
+        if call is None or getattr(task, "on_settled", None) is None:
             return None
         follower = known_task(task.on_settled) if isinstance(task.on_settled, str) else task.on_settled
         if follower is None:
             _log.error("%s.on_settled: there is no task %s", settled.handler, task.on_settled)
             return None
-        args, kwargs = settled.payload["args"], {**settled.payload["kwargs"], "outcome": str(event.state)}
+        args, kwargs = call.args, {**call.kwargs, "outcome": str(event.state)}
         if _takes_result(follower, args, kwargs):
             kwargs["result"] = settled.result
         return follower.using(key=f"settled:{event.task_id}:{event.revision}"), args, kwargs

@@ -1,19 +1,26 @@
 """Turns the tasks of a Django project into handlers of a worker: those of `TASKS`, and those of an `App`."""
 
+import logging
 import sys
 from typing import Any
 
 from django.apps import apps
-from django.utils.module_loading import autodiscover_modules
+from django.utils.module_loading import autodiscover_modules, import_string
 
 from orbit_sdk.app import App
 from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import task_backends
+from orbit_sdk.contrib.django.compat import Task, task_backends
 from orbit_sdk.contrib.django.execution import handler_for
-from orbit_sdk.contrib.django.payloads import VERSION
+from orbit_sdk.contrib.django.payloads import VERSION, read_payload
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.jsoncodec import decode
+from orbit_sdk.models import tasks as rows
+from orbit_sdk.names import is_id
 from orbit_sdk.worker.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
+
+_log = logging.getLogger("orbit_sdk.tasks")
+_failed_imports: set[str] = set()
 
 
 class ProjectTasks:
@@ -38,12 +45,12 @@ class ProjectTasks:
 
     @property
     def follow_settled(self) -> bool:
-        return any(task.on_settled is not None for task in self.tasks.values())
+        """Whether a task has `on_settled`, including tasks that were imported after the start."""
+        known = OrbitBackend.known_tasks.copy().items()
+        return any(alias == self.backend.alias and task.on_settled is not None for (alias, _), task in known)
 
     def register(self, handlers: Handlers) -> None:
         """Give `handlers` every task. Raises ConfigError."""
-        if not self.tasks and not self._apps:
-            raise ConfigError("this project has no tasks yet: write one in a module `tasks` of an installed app")
         for path, task in self.tasks.items():
             handlers.add(handler_for(task, self.backend.alias), name=path, version=VERSION)
         for app in self._apps.values():
@@ -79,6 +86,42 @@ def task_worker(alias: str = "default", **options: Any) -> Worker:
     worker = Worker.from_credentials(backend.client.credentials, queues=sorted(queues), **options)
     register(worker.handlers, alias)
     return worker
+
+
+def project_task(row: rows.Task) -> Any:
+    """Return the Django task that `row` calls, or None.
+
+    Any client can submit any handler name, so a module is imported only if the project's own outbox names it.
+    """
+    task = loaded_task(row.handler)
+    if task is None and outbox_entry(row) is not None:
+        try:
+            task = import_string(row.handler)
+        except (Exception, SystemExit):  # A module can raise anything when it is imported.
+            if row.handler not in _failed_imports:
+                _failed_imports.add(row.handler)
+                _log.exception("The task %s cannot be imported.", row.handler)
+    return task if isinstance(task, Task) else None
+
+
+def loaded_task(path: str) -> Any:
+    """Return the Django task with this module path if its module is already imported, or None."""
+    module, _, name = path.rpartition(".")
+    task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    if isinstance(task, Task):
+        return task
+    return next((task for (_, known), task in OrbitBackend.known_tasks.copy().items() if known == path), None)
+
+
+def outbox_entry(row: rows.Task) -> Any:
+    """Return the outbox entry that has the result id and the handler of `row`, or None."""
+    call = read_payload(row.payload)
+    if call is None or call.reference is None or not is_id(call.reference) or row.handler_version != VERSION:
+        return None
+    from orbit_sdk.contrib.django import outbox  # Its models need the app, which `task_worker()` does not.
+
+    entry = outbox.find(call.reference)
+    return entry if entry is not None and decode(entry.request)["handler"] == row.handler else None
 
 
 def orbit_backend(alias: str) -> OrbitBackend:

@@ -10,6 +10,7 @@ import time
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from django.conf import settings
@@ -22,10 +23,13 @@ from orbit_sdk.contrib.django.development import USER, DevelopmentNode
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks, orbit_backend
+from orbit_sdk.contrib.django.unknown import UnknownTasks
+from orbit_sdk.contrib.django.unserved import UnservedTasks
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, Worker
 
 CONNECT_SECONDS = 2.0
@@ -38,7 +42,7 @@ class Command(BaseCommand):
         "code changes."
     )
 
-    relays = True  # whether the outbox is sent here too
+    starts_node = True  # in development, if no Orbit is configured
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="alias in TASKS")
@@ -46,11 +50,13 @@ class Command(BaseCommand):
         parser.add_argument("--prefetch", type=int, help="attempts held at once (default: concurrency)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
+        parser.add_argument("--no-relay", action="store_true", help="leave the outbox to another process or the node")
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():
-            own_node = settings.DEBUG and not connection.is_configured(orbit_backend(options["backend"]).options)
-            if own_node and self.relays:
+            backend_options = orbit_backend(options["backend"]).options
+            is_configured = "CLIENT" in backend_options or connection.is_configured(backend_options)
+            if self.starts_node and settings.DEBUG and not is_configured:
                 self._develop()
             else:
                 self._work(options)
@@ -76,17 +82,37 @@ class Command(BaseCommand):
 
     def _work(self, options: dict[str, Any]) -> None:
         tasks = ProjectTasks(options["backend"])
-        with OrbitClient.from_credentials(connection.find_credentials(tasks.backend.options)) as client:
+        given = tasks.backend.options.get("CLIENT")
+        credentials = connection.find_credentials(tasks.backend.options) if given is None else given.credentials
+        with OrbitClient.from_credentials(credentials) as client:
             make_missing_queues(client)
-            loops = [Relay(client).run] if self.relays else []
-            if tasks.follow_settled:
-                loops.append(SettledTasks(client).run)
-            with in_background(*loops):
-                worker = self._worker(client, tasks.queues, options)
-                tasks.register(worker.handlers)
-                left = worker.run(json=options["json"])
+            relays = [Relay(client).run] if self._relays(client, options) else []
+            settled = partial(SettledTasks(client).run, is_needed=lambda: tasks.follow_settled)
+            with in_background(*relays, settled):
+                worker = self._worker(client, tasks.queues or ["default"], options)
+                self._register(tasks, worker)
+                unserved = UnservedTasks(client, worker, options["backend"])
+                with in_background(unserved.run, UnknownTasks(client).run):
+                    left = worker.run(json=options["json"])
         if left:
             raise CommandError(f"{left} attempts were left to their leases")
+
+    def _relays(self, client: OrbitClient, options: dict[str, Any]) -> bool:
+        """Whether this process sends the outbox. Orbit would refuse the entries if the credential cannot submit."""
+        if options["no_relay"]:
+            return False
+        actions = client.credentials.actions  # empty if there is no credentials file
+        if actions and "tasks:submit" not in actions:
+            self.stderr.write("orbit: this worker does not send the outbox, because its credential lacks tasks:submit")
+            return False
+        return True
+
+    def _register(self, tasks: ProjectTasks, worker: Worker) -> None:
+        tasks.register(worker.handlers)
+        if not len(worker.handlers):
+            self.stderr.write("orbit: no `tasks` module of an installed app defines a task; waiting for enqueued tasks")
+            # A worker must announce at least one handler, and every worker has this one.
+            worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
 
     def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> Worker:
         """Waits until Orbit can be reached: a worker needs the ids of its queues."""

@@ -1,0 +1,35 @@
+"""Repeats a background check of a project's worker, and logs a lasting failure once."""
+
+import logging
+import threading
+from collections.abc import Callable
+
+from django.db import Error as DatabaseError
+from django.db import close_old_connections
+
+from orbit_sdk.errors import OrbitError, PermissionDenied
+
+_log = logging.getLogger("orbit_sdk.tasks")
+FAILURE_SECONDS = 5.0
+DENIED_SECONDS = 300.0
+
+
+def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) -> None:
+    """Call `check` until `stopping` is set. It returns the seconds to wait before the next call.
+
+    `purpose` completes the log message "This worker cannot …".
+    """
+    pause = 0.0
+    last_failure: type[Exception] | None = None
+    while not stopping.wait(pause):
+        try:
+            pause, last_failure = check(), None
+        except PermissionDenied as error:
+            if last_failure is not type(error):
+                _log.warning("This worker cannot %s: %s. Give its credential the action tasks:read.", purpose, error)
+            pause, last_failure = DENIED_SECONDS, type(error)
+        except (OrbitError, DatabaseError) as error:
+            if last_failure is not type(error):
+                _log.error("This worker cannot %s: %s. It keeps trying.", purpose, error)
+            close_old_connections()
+            pause, last_failure = FAILURE_SECONDS, type(error)

@@ -1,0 +1,38 @@
+"""Logs the tasks whose outcome is UNKNOWN, because they wait for an operator."""
+
+import logging
+import threading
+
+from orbit_sdk.client import OrbitClient
+from orbit_sdk.contrib.django.polling import poll
+from orbit_sdk.contrib.django.task_worker import loaded_task, project_task
+from orbit_sdk.states import TaskState
+
+_log = logging.getLogger("orbit_sdk.settled")
+CHECK_SECONDS = 10.0
+
+
+class UnknownTasks:
+    """Logs each UNKNOWN attempt once per process. It lists current tasks, so it replays no history."""
+
+    def __init__(self, client: OrbitClient) -> None:
+        self._client = client
+        self._logged: set[tuple[str, int]] = set()
+
+    def run(self, stopping: threading.Event) -> None:
+        poll(stopping, self.check, "report UNKNOWN tasks")
+
+    def check(self) -> float:
+        """Log the tasks that are new since the last check, and return the seconds until the next one."""
+        unknown = self._client.list_tasks(states=[TaskState.UNKNOWN], page_size=200)
+        current = {(task.task_id, task.attempts): task for task in unknown}
+        self._logged.intersection_update(current)
+        for attempt, task in current.items():
+            if attempt in self._logged:
+                continue
+            self._logged.add(attempt)
+            page = f"{self._client.credentials.url}/admin/tasks_app/task/{task.task_id}/change/"
+            _log.warning("orbit: %s is UNKNOWN: look whether it was done, and say so at %s", task.handler, page)
+            if loaded_task(task.handler) is None:
+                project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
+        return CHECK_SECONDS

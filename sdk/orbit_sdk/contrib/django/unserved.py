@@ -1,0 +1,141 @@
+"""Finds READY tasks whose function or queue the worker did not know at its start, and runs or reports them.
+
+Orbit's list of READY tasks shows them, whoever sent the outbox and however long ago. The project's database is read
+only when such a task exists.
+"""
+
+import logging
+import threading
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any
+
+from django.db import close_old_connections
+
+from orbit_sdk.client import OrbitClient
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.compat import task_backends
+from orbit_sdk.contrib.django.execution import handler_for
+from orbit_sdk.contrib.django.payloads import VERSION, is_payload
+from orbit_sdk.contrib.django.polling import poll
+from orbit_sdk.contrib.django.task_worker import outbox_entry, project_task
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.jsoncodec import decode
+from orbit_sdk.models.tasks import Task, TaskSummary
+from orbit_sdk.states import TaskState
+from orbit_sdk.worker.announcing import announce
+from orbit_sdk.worker.flows import built_in_handler
+from orbit_sdk.worker.worker import Worker
+
+_log = logging.getLogger("orbit_sdk.tasks")
+CHECK_SECONDS = 10.0
+CONNECT_SECONDS = 0.2
+PAGE_SIZE = 200
+TASKS_PER_CHECK = 1000  # A longer backlog is read over several checks.
+SAMPLES_PER_KIND = 3  # A task of another client must not hide one of the project with the same handler and queue.
+_ADVICE = (
+    "If it is a task of this project, import its module in the `tasks` module of an installed app, list its queue in "
+    "QUEUES of TASKS (for an App, in Config.queues), and restart the worker. Otherwise, start a worker for it."
+)
+
+_Kind = tuple[str, str, str]  # handler, version, queue id
+
+
+class UnservedTasks:
+    """Extends `worker` by the Django tasks and queues that the project's own outbox names."""
+
+    def __init__(self, client: OrbitClient, worker: Worker, alias: str) -> None:
+        self._client = client
+        self._worker = worker
+        self._alias = alias
+        self._backlog: Iterator[TaskSummary] | None = None
+        self._samples: dict[_Kind, list[str]] = {}  # the ids that were examined in this pass over the backlog
+        self._reported: set[str] = set()  # ids that need no further examination
+        self._reported_kinds: set[_Kind] = set()
+
+    def run(self, stopping: threading.Event) -> None:
+        poll(stopping, self.check, "look for tasks that no worker serves")
+
+    def check(self) -> float:
+        """Examine the next part of the backlog, and return the seconds until the next check."""
+        if not self._worker.connected:
+            return CONNECT_SECONDS
+        for summary in self._next_tasks():
+            kind = (summary.handler, summary.handler_version, summary.queue_id)
+            if self._is_served(summary):
+                continue
+            samples = self._samples.setdefault(kind, [])
+            if len(samples) < SAMPLES_PER_KIND:
+                samples.append(summary.task_id)
+                if summary.task_id not in self._reported:
+                    self._examine(self._client.get_task(summary.task_id), kind)
+        return CHECK_SECONDS
+
+    def _next_tasks(self) -> list[TaskSummary]:
+        backlog, self._backlog = self._backlog, None  # After an error, the next check starts a new pass.
+        if backlog is None:
+            self._reported.intersection_update(task_id for ids in self._samples.values() for task_id in ids)
+            self._samples.clear()
+            backlog = self._client.list_tasks(states=[TaskState.READY], page_size=PAGE_SIZE)
+        tasks = list(islice(backlog, TASKS_PER_CHECK))
+        if len(tasks) == TASKS_PER_CHECK:
+            self._backlog = backlog
+        return tasks
+
+    def _is_served(self, task: TaskSummary) -> bool:
+        name, version = task.handler, task.handler_version
+        handler = self._worker.handlers.get(name, version) or built_in_handler(name, version)
+        return handler is not None and task.queue_id in self._worker.queue_ids
+
+    def _examine(self, row: Task, kind: _Kind) -> None:
+        advice = _ADVICE
+        if is_payload(row.payload):
+            close_old_connections()  # This thread may not have used its connection for days.
+        entry = outbox_entry(row)
+        if entry is not None and not entry.task_id:
+            return  # The relay has not stored the receipt yet.
+        if entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None):
+            try:
+                self._adopt(row)
+                return
+            except ConfigError as error:
+                advice = f"This worker cannot take it: {error}."
+        if row.waiting is not None and row.waiting.reason == "NO_COMPATIBLE_WORKER":
+            self._reported.add(row.task_id)
+            if kind not in self._reported_kinds:
+                self._reported_kinds.add(kind)
+                message = "No worker runs %s in queue %s, so task %s stays READY. %s"
+                _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice)
+
+    def _adopt(self, row: Task) -> None:
+        """Serve the handler and the queue of `row`. Raises ConfigError."""
+        task, queue = project_task(row), self._queue_name(row)
+        if task is None:
+            raise ConfigError("its code has no such task. Deploy the code that defines it, and restart the worker")
+        if not self._is_responsible(task, queue):
+            raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
+        if self._worker.handlers.get(row.handler, VERSION) is None:
+            self._worker.handlers.add(handler_for(task, self._alias), name=row.handler, version=VERSION)
+        announce(self._worker, row.queue_id)
+        message = (
+            "This worker did not know %s in queue %s at its start, and reconnects to run it. To avoid the delay, "
+            "import its module in the `tasks` module of an installed app, and list the queue in QUEUES of TASKS."
+        )
+        _log.warning(message, row.handler, queue)
+
+    def _is_responsible(self, task: Any, queue: str) -> bool:
+        """The outbox does not record the alias, and `using(backend=…)` may have changed it: the queue decides."""
+        accepting = [
+            backend.alias
+            for backend in task_backends.all()
+            if isinstance(backend, OrbitBackend) and (not backend.queues or queue in backend.queues)
+        ]
+        if task.backend in accepting or not accepting:
+            return bool(task.backend == self._alias)
+        return self._alias in accepting
+
+    def _queue_name(self, row: Task) -> str:
+        entry = outbox_entry(row)
+        if entry is not None and entry.task_id == row.task_id:
+            return str(decode(entry.request)["queue"])
+        return self._client.credentials.queue_name(row.queue_id)

@@ -1,0 +1,72 @@
+"""The system checks of the worker and the outbox table, and the worker's background checks."""
+
+import threading
+
+import pytest
+from django.core.checks import run_checks
+from django.db import connection
+from django.test import override_settings
+
+from orbit_sdk.contrib.django import polling
+from orbit_sdk.contrib.django.checks import check_outbox_engine
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.contrib.django.task_worker import discover, register, task_worker
+from orbit_sdk.errors import api_error
+from orbit_sdk.limits import HELLO_QUEUES_MAX
+from orbit_sdk.testing import orbit_in_memory
+from orbit_sdk.worker.handlers import Handlers
+from tests.sdk.contrib.test_backend import BACKEND, fresh_tasks, settings_of
+
+
+def test_check_reports_more_queues_than_a_worker_can_serve():
+    queues = [f"queue-{number}" for number in range(HELLO_QUEUES_MAX + 1)]
+
+    with override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": queues}}):
+        messages = [found.msg for found in run_checks() if found.id == "orbit_sdk.W010"]
+
+    assert len(messages) == 1 and f"at most {HELLO_QUEUES_MAX} queues" in messages[0]
+
+
+@pytest.mark.database
+@pytest.mark.django_db(transaction=True)
+def test_check_reports_an_outbox_table_without_transactions(monkeypatch):
+    assert not list(check_outbox_engine(None, databases=["default"]))
+    if connection.vendor != "mysql":
+        return
+    with connection.cursor() as cursor, monkeypatch.context() as patch:
+        patch.setattr(OutboxEntry._meta, "db_table", "outbox_on_myisam")
+        cursor.execute("CREATE TABLE outbox_on_myisam (id INT PRIMARY KEY) ENGINE=MyISAM")
+        try:
+            found = [message.id for message in check_outbox_engine(None, databases=["default"])]
+        finally:
+            cursor.execute("DROP TABLE outbox_on_myisam")
+
+    assert found == ["orbit_sdk.W011"]
+
+
+def test_a_missing_permission_is_logged_once(monkeypatch, caplog):
+    monkeypatch.setattr(polling, "DENIED_SECONDS", 0.0)
+    stopping, calls = threading.Event(), []
+
+    def denied():
+        calls.append(None)
+        if len(calls) == 3:
+            stopping.set()
+        raise api_error(code="PERMISSION_DENIED", status=403, message="denied")
+
+    polling.poll(stopping, denied, "report UNKNOWN tasks")
+
+    assert (len(calls), caplog.text.count("tasks:read")) == (3, 1)
+
+
+def test_a_program_can_build_its_own_worker():
+    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
+        path = fresh_tasks().add.module_path
+        queue_ids = [orbit.create_queue(name).queue_id for name in ("default", "email")]
+        handlers = Handlers()
+
+        register(handlers, "default", in_worker=True)
+        worker = task_worker(concurrency=2)
+
+        assert path in discover("default") and handlers.get(path, "v1") is not None
+        assert (worker.concurrency, worker.queue_ids, len(worker.handlers)) == (2, queue_ids, len(handlers))

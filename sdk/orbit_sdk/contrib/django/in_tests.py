@@ -1,5 +1,6 @@
 """Runs a Django project's tasks in its own tests, on an Orbit in memory: see `orbit_sdk.testing.orbit_in_memory`."""
 
+from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
@@ -12,10 +13,11 @@ def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:
     """Do what `manage.py orbit` does, until nothing is left to do. Returns how many attempts ran."""
     handlers = Handlers()
     ProjectTasks().register(handlers)
-    relay, settled = Relay(orbit), SettledTasks(orbit)
+    relays = [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
+    settled = SettledTasks(orbit)
     ran = 0
     while True:
-        sent = relay.run_once().sent
+        sent = sum(relay.run_once().sent for relay in relays)
         now = orbit.run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now
         if not settled.run_once() and not sent and not now:

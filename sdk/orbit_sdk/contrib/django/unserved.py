@@ -13,8 +13,7 @@ from typing import Any
 from django.db import close_old_connections
 
 from orbit_sdk.client import OrbitClient
-from orbit_sdk.contrib.django.backend import OrbitBackend
-from orbit_sdk.contrib.django.compat import task_backends
+from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.execution import handler_for
 from orbit_sdk.contrib.django.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.polling import poll
@@ -124,11 +123,11 @@ class UnservedTasks:
         _log.warning(message, row.handler, queue)
 
     def _is_responsible(self, task: Any, queue: str) -> bool:
-        """The outbox does not record the alias, and `using(backend=…)` may have changed it: the queue decides."""
+        """Choose among the aliases that share this Orbit. `using(backend=…)` may have overridden the task's own."""
         accepting = [
-            backend.alias
-            for backend in task_backends.all()
-            if isinstance(backend, OrbitBackend) and (not backend.queues or queue in backend.queues)
+            alias
+            for alias, backend in orbit_backends().items()
+            if destination_of(alias) == destination_of(self._alias) and (not backend.queues or queue in backend.queues)
         ]
         if task.backend in accepting or not accepting:
             return bool(task.backend == self._alias)

@@ -54,8 +54,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():
-            backend_options = orbit_backend(options["backend"]).options
-            is_configured = "CLIENT" in backend_options or connection.is_configured(backend_options)
+            is_configured = connection.is_configured(orbit_backend(options["backend"]).options)
             if self.starts_node and settings.DEBUG and not is_configured:
                 self._develop()
             else:
@@ -82,11 +81,9 @@ class Command(BaseCommand):
 
     def _work(self, options: dict[str, Any]) -> None:
         tasks = ProjectTasks(options["backend"])
-        given = tasks.backend.options.get("CLIENT")
-        credentials = connection.find_credentials(tasks.backend.options) if given is None else given.credentials
-        with OrbitClient.from_credentials(credentials) as client:
+        with OrbitClient.from_credentials(connection.find_credentials(tasks.backend.options)) as client:
             make_missing_queues(client)
-            relays = [Relay(client).run] if self._relays(client, options) else []
+            relays = [Relay(client, backend=options["backend"]).run] if self._relays(client, options) else []
             settled = partial(SettledTasks(client).run, is_needed=lambda: tasks.follow_settled)
             with in_background(*relays, settled):
                 worker = self._worker(client, tasks.queues or ["default"], options)

@@ -1,16 +1,20 @@
 """A node that sends the outbox of a Django project by itself (`ORBIT_OUTBOXES`)."""
 
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
 from django.conf import settings
+from django.core.management import call_command
 from django.db import transaction
+from django.utils import timezone
 
+from orbit_project import outboxes
 from orbit_project.configuration import ConfigurationError, load
 from orbit_project.outboxes import Outbox
 from orbit_project.setting_values import OutboxPlace
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django import outbox, relay
 from orbit_sdk.contrib.django.models import OutboxEntry
 from tasks_app.models import Namespace, Task
 from tests.tasks_app.factories import make_tenant
@@ -49,3 +53,72 @@ def test_the_setting_names_a_namespace_and_a_database() -> None:
     with pytest.raises(ConfigurationError) as refused:
         load({**environ, "ORBIT_OUTBOXES": PLACE})
     assert "hunter2" not in str(refused.value)
+
+
+@pytest.fixture
+def node(transactional_db: None) -> Outbox:
+    namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
+    return Outbox(OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url))
+
+
+def write(key: str, *, priority: int | None = None, queue: str = "work") -> None:
+    outbox.add(key, SubmitTask(queue, "h", None, priority=priority))
+
+
+def keys(state: str) -> set[str]:
+    return set(OutboxEntry.objects.filter(state=state).values_list("key", flat=True))
+
+
+@pytest.mark.database
+def test_urgent_entries_go_first_and_old_ones_do_not_starve(node: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outboxes, "ENTRIES", 1)
+    write("old")
+    write("second")
+    for number in range(5):
+        write(f"urgent{number}", priority=9)
+
+    for _ in range(4):
+        node.send()
+
+    assert keys("SENT") == {"urgent0", "urgent1", "urgent2", "old"}
+
+
+@pytest.mark.database
+def test_entries_of_another_alias_stay_and_an_unknown_queue_id_is_refused(node: Outbox) -> None:
+    write("other")
+    OutboxEntry.objects.update(destination="other")
+    write("unknown-queue", queue="0" * 32)
+
+    node.send()
+
+    assert (keys("PENDING"), keys("REFUSED")) == ({"other"}, {"unknown-queue"})
+
+
+@pytest.mark.database
+def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outboxes, "PRUNE_ENTRIES", 1)
+    for key, state, hours in (("a", "SENT", 1), ("b", "SENT", 1), ("recent", "SENT", -1), ("refused", "REFUSED", 1)):
+        write(key)
+        moment = timezone.now() - relay.KEPT - timedelta(hours=hours)
+        task_id = "1" * 32 if state == "SENT" else ""
+        OutboxEntry.objects.filter(key=key).update(
+            state=state, task_id=task_id, next_attempt_at=moment, updated_at=moment
+        )
+
+    while node.send():
+        pass
+
+    assert (keys("SENT"), keys("REFUSED")) == ({"recent"}, {"refused"})
+
+
+@pytest.mark.database
+@pytest.mark.parametrize("migration", ["0001", "0002"])
+def test_a_project_on_an_earlier_release_is_served(node: Outbox, migration: str) -> None:
+    write("k")
+    call_command("migrate", "orbit_outbox", migration, verbosity=0)
+    try:
+        node.send()
+    finally:
+        call_command("migrate", "orbit_outbox", verbosity=0)
+
+    assert keys("SENT") == {"k"}

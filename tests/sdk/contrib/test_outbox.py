@@ -56,6 +56,10 @@ def test_the_same_key_and_content_is_the_same_entry() -> None:
         write("k", payload=2)
 
 
+def test_only_the_first_use_of_a_key_creates_an_entry() -> None:
+    assert [outbox.get_or_add("k", a_task())[1] for _ in range(2)] == [True, False]
+
+
 def test_keys_are_compared_byte_for_byte() -> None:
     write("Order", "order")
 

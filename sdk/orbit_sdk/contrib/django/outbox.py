@@ -68,6 +68,13 @@ def add(
     `is_new` promises that nobody has used the key. `backend` is the alias in TASKS whose relay must send the entry.
     Raises InvalidRequest and OutboxConflict.
     """
+    return get_or_add(key, task, using=using, is_new=is_new, backend=backend)[0]
+
+
+def get_or_add(
+    key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
+) -> tuple[OutboxEntry, bool]:
+    """Like `add`, but also return whether this call created the entry."""
     alias, now = using or database(), timezone.now()
     entry = OutboxEntry(
         key=key,
@@ -81,7 +88,7 @@ def add(
     )
     if is_new:
         entry.save(using=alias, force_insert=True)
-        return entry
+        return entry, True
     stored = _get_or_insert(entry, alias)
     if stored.destination != entry.destination:
         raise OutboxConflict(f"the key {key!r} is already in the outbox for another alias in TASKS")
@@ -89,7 +96,7 @@ def add(
         conflict = OutboxConflict(f"the key {key!r} is already in the outbox with other content")
         conflict.entry = stored
         raise conflict
-    return stored
+    return stored, stored is entry
 
 
 def _sending_priority(task: SubmitTask) -> int:

@@ -1,0 +1,170 @@
+"""A Django project whose outbox is routed to a second database: `database_program URL [ISOLATION_LEVEL]`.
+
+It runs its own checks with real transactions, and needs only Django, the SDK and the database's driver.
+"""
+
+import sys
+import threading
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from io import StringIO
+from typing import Any
+from urllib.parse import unquote, urlsplit
+
+import django
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.db.migrations.executor import MigrationExecutor
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+
+from orbit_sdk import SubmitTask
+from orbit_sdk.testing import orbit_in_memory
+
+ALIAS = "outbox"
+WAIT_SECONDS = 30
+
+
+class WriteRouter:
+    """Routes only writes and migrations, so an unrouted read fails: the default database has no outbox table."""
+
+    def db_for_write(self, model: Any, **hints: Any) -> str:
+        return ALIAS
+
+    def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+        return db == ALIAS
+
+
+def set_up(url: str, isolation_level: str | None = None) -> None:
+    parts = urlsplit(url)
+    database: dict[str, Any] = {"NAME": unquote(parts.path[1:]), "OPTIONS": {"timeout": WAIT_SECONDS}}
+    if parts.scheme != "sqlite":
+        database |= {"HOST": parts.hostname, "PORT": parts.port or "", "USER": parts.username}
+        database["PASSWORD"] = unquote(parts.password or "")
+        database["OPTIONS"] = {"isolation_level": isolation_level} if isolation_level else {}
+    database["ENGINE"] = f"django.db.backends.{parts.scheme.replace('sqlite', 'sqlite3')}"
+    settings.configure(
+        INSTALLED_APPS=["orbit_sdk.contrib.django"],
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}, ALIAS: database},
+        DATABASE_ROUTERS=[WriteRouter()],
+        USE_TZ=True,
+    )
+    django.setup()
+    call_command("migrate", database=ALIAS, verbosity=0)
+
+
+def task(payload: object = 1) -> SubmitTask:
+    return SubmitTask("work", "h", payload)
+
+
+class OutboxChecks(unittest.TestCase):
+    def setUp(self) -> None:
+        from orbit_sdk.contrib.django import models, outbox
+
+        self.outbox, self.model = outbox, models.OutboxEntry
+        self.entries = self.model.objects.using(ALIAS)
+        self.entries.all().delete()
+
+    def overlap(self, second_task: SubmitTask, *, commit: bool) -> tuple[Any, Any]:
+        """Submit one key in two transactions. The first ends only when the second has begun its INSERT."""
+        inserting = threading.Event()
+
+        def announce(execute: Any, sql: str, *arguments: Any) -> Any:
+            if sql.startswith("INSERT"):
+                inserting.set()
+            return execute(sql, *arguments)
+
+        def second() -> Any:
+            entry = None
+            try:
+                with connections[ALIAS].execute_wrapper(announce), transaction.atomic(using=ALIAS):
+                    with suppress(self.outbox.OutboxConflict):
+                        entry = self.outbox.submit("shared", second_task)
+                    self.outbox.submit("afterwards", task())
+            finally:
+                connections[ALIAS].close()
+            return entry
+
+        with ThreadPoolExecutor(1) as pool:
+            with transaction.atomic(using=ALIAS):
+                first = self.outbox.submit("shared", task())
+                future = pool.submit(second)
+                self.assertTrue(inserting.wait(WAIT_SECONDS))
+                transaction.set_rollback(not commit, using=ALIAS)
+            entry = future.result(WAIT_SECONDS)
+        self.assertEqual(sorted(self.entries.values_list("key", flat=True)), ["afterwards", "shared"])
+        return first, entry
+
+    def test_an_overlapping_transaction_gets_the_same_entry(self) -> None:
+        first, second = self.overlap(task(), commit=True)
+        self.assertEqual((second.pk, second.created_at), (first.pk, first.created_at))
+
+    def test_an_overlapping_transaction_with_other_content_gets_a_conflict(self) -> None:
+        self.assertIsNone(self.overlap(task(2), commit=True)[1])
+
+    def test_the_key_is_free_if_the_first_transaction_rolls_back(self) -> None:
+        _, second = self.overlap(task(2), commit=False)
+        self.assertEqual(self.entries.get(key="shared").request, second.request)
+
+    def test_a_generated_key_costs_one_statement(self) -> None:
+        with CaptureQueriesContext(connections[ALIAS]) as statements:
+            self.outbox.add(self.outbox.new_key(), task(), is_new=True)
+        self.assertEqual(len(statements), 1)
+
+    def test_the_relay_follows_the_router(self) -> None:
+        self.outbox.add("k", task())
+        with orbit_in_memory():
+            call_command("orbit_outbox_relay", "--once", stdout=StringIO())
+        self.assertEqual(self.entries.get().state, "SENT")
+
+    def test_results_are_found_in_any_collation_and_reads_use_indexes(self) -> None:
+        from orbit_sdk.contrib.django.relay import BY_AGE, BY_PRIORITY
+
+        connection = connections[ALIAS]
+        table = self.model._meta.db_table
+        if connection.vendor == "mysql":
+            danish = "CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_danish_ci"
+            connection.cursor().execute(f"ALTER TABLE {table} {danish}")
+        keys = [f"k{number}" for number in range(1000)]
+        with transaction.atomic(using=ALIAS):
+            for key in keys:
+                self.outbox.add(key, task(), is_new=True)
+        connection.cursor().execute(f"ANALYZE {'TABLE' if connection.vendor == 'mysql' else ''} {table}")
+
+        with CaptureQueriesContext(connection) as statements:
+            missing = [key for key in keys if self.outbox.find(self.outbox.reference_of(key)) is None]
+            due = self.entries.filter(state="PENDING", destination="", next_attempt_at__lte=timezone.now())
+            for order in (BY_PRIORITY, BY_AGE):
+                list(due.order_by(*order)[:32])
+
+        self.assertEqual(missing, [])
+        traditional = connection.vendor == "mysql" and not connection.mysql_is_mariadb
+        prefix = connection.ops.explain_query_prefix("TRADITIONAL" if traditional else None)
+        if traditional and "FORMAT" not in prefix:
+            prefix += " FORMAT=TRADITIONAL"
+        for statement in statements.captured_queries[-3:]:
+            with connection.cursor() as cursor:
+                cursor.execute(f"{prefix} {statement['sql']}")
+                plan = str(cursor.fetchall())
+            self.assertNotRegex(plan, "Seq Scan|Sort|filesort|'ALL'|'index'|SCAN|TEMP B-TREE", statement["sql"])
+
+    def test_entries_of_earlier_releases_survive_the_migration_and_can_still_be_written(self) -> None:
+        earlier = MigrationExecutor(connections[ALIAS]).migrate([("orbit_outbox", "0001_outbox")])
+        earlier_entries = earlier.apps.get_model("orbit_outbox", "OutboxEntry").objects.using(ALIAS)
+        times = dict.fromkeys(("next_attempt_at", "created_at", "updated_at"), timezone.now())
+        request = self.outbox.encode_request(task())
+
+        earlier_entries.create(key="before", key_digest="1", request=request, **times)
+        call_command("migrate", database=ALIAS, verbosity=0)
+        earlier_entries.create(key="after", key_digest="2", request=request, **times)
+
+        with orbit_in_memory():
+            call_command("orbit_outbox_relay", "--once", stdout=StringIO())
+        self.assertEqual(dict(earlier_entries.values_list("key", "state")), {"before": "SENT", "after": "SENT"})
+
+
+if __name__ == "__main__":
+    set_up(*sys.argv[1:])
+    unittest.main(argv=sys.argv[:1])

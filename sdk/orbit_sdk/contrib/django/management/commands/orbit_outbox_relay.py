@@ -89,6 +89,7 @@ def _check_options(options: dict[str, Any]) -> None:
 
 def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
     """The client for an alias in TASKS, or for the main one. Raises ConfigError."""
+    options: dict[str, Any]
     options_by_alias = {name: backend.options for name, backend in orbit_backends().items()}
     if alias is None:
         options = next(iter(options_by_alias.values()), {})

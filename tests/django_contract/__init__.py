@@ -1,0 +1,1 @@
+"""A Django project that checks the contract of `django.tasks` on Orbit."""

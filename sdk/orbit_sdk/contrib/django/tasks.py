@@ -45,6 +45,13 @@ class OrbitTask(Task):
         own = {"key": key, "retry": retry, "resource_key": resource_key}
         return replace(changed, **{name: value for name, value in own.items() if value is not None})
 
+    def __copy__(self) -> "OrbitTask":
+        # Django 6.1 would import the task by its function's name and validate it again. Either can fail in a worker.
+        copied = object.__new__(type(self))
+        for member in fields(self):
+            object.__setattr__(copied, member.name, getattr(self, member.name))
+        return copied
+
     def get_result(self, result_id: str) -> Any:
         """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch."""
         return self._own_result(self.get_backend().get_result(result_id))

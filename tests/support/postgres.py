@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from tests.support.mariadb import free_port
 from tests.support.scratch import PID_FILE, scratch_directory
@@ -51,7 +52,9 @@ class PrivatePostgres:
     def run(self, program: str, *arguments: str) -> None:
         """Run one of PostgreSQL's programs as the owner of the data. Raises PostgresUnavailable."""
         owner = self.home.stat()
-        account = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": []} if os.geteuid() == 0 else {}
+        account: dict[str, Any] = {}
+        if os.geteuid() == 0:
+            account = {"user": owner.st_uid, "group": owner.st_gid, "extra_groups": []}
         log = self.home / "server.log"
         with log.open("ab") as output:
             done = subprocess.run(

@@ -14,6 +14,11 @@ def plain():
     return "plain"
 
 
+@task(backend="dummy", retry=3)
+def only_recorded():
+    """On Django 6.1, DummyBackend can copy only a task that is a module attribute."""
+
+
 class Definition(TestCase):
     def test_defaults(self):
         for defined in (tasks.echo, task(plain), task()(plain)):
@@ -50,7 +55,8 @@ class Definition(TestCase):
             self.assertIs(getattr(api.default_task_backend, f"supports_{feature}"), True)
 
     def test_the_backends_for_tests_accept_orbits_options(self):
-        for alias, status in (("immediate", "SUCCESSFUL"), ("backport", "SUCCESSFUL"), ("dummy", "READY")):
+        for alias in ("immediate", "backport"):
             with self.subTest(alias):
-                self.assertEqual(task(backend=alias, retry=3)(plain).using(key="k").enqueue().status, status)
+                self.assertEqual(task(backend=alias, retry=3)(plain).using(key="k").enqueue().status, "SUCCESSFUL")
+        self.assertEqual(only_recorded.using(key="k").enqueue().status, "READY")
         self.assertEqual(tasks.watched.using(backend="immediate").enqueue("change", []).status, "SUCCESSFUL")

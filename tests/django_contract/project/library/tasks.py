@@ -86,6 +86,13 @@ def watched(trouble, items):
     return items
 
 
+def catalogue():
+    return "catalogued"
+
+
+catalogue_later = task(catalogue)
+
+
 @django_tasks.task()
 def of_a_package():
     return "indexed"

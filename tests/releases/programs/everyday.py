@@ -1,13 +1,15 @@
-"""What a program asks of a client and a worker every day; `test_previous_version.py` runs it with two versions."""
+"""Everyday use of the client, a worker and an App. With the argument `steps`, it also runs a task with steps."""
 
 import secrets
+import sys
 import threading
 from typing import Any
 
 import orbit_sdk
-from orbit_sdk import BatchItem, Context, Fail, OrbitClient, Retry, RetryPolicy, SubmitTask, Worker
+from orbit_sdk import App, BatchItem, Config, Context, Fail, OrbitClient, Retry, RetryPolicy, SubmitTask, Worker
 
 SECONDS = 60.0
+HAS_STEPS = "steps" in sys.argv
 running = threading.Event()
 
 
@@ -45,7 +47,8 @@ def main() -> None:
         worker = Worker.from_credentials(orbit.credentials, queues=[queue], concurrency=4)
         for function in (add, second_time, refuse, until_stopped):
             worker.handler(function.__name__)(function)
-        worker.handler("charge", steps=True)(charge)
+        if HAS_STEPS:
+            worker.handler("charge", steps=True)(charge)
 
         def task(handler: str, payload: Any, **more: Any) -> SubmitTask:
             return SubmitTask(queue=queue, handler=handler, payload=payload, **more)
@@ -69,12 +72,27 @@ def main() -> None:
             orbit.cancel_task(stopped, orbit.get_task(stopped).revision)
             assert orbit.wait_task(stopped, timeout=SECONDS).state == "CANCELED"
 
-            charged = orbit.submit_task(f"{queue}/charge", task("charge", 5, retry=RetryPolicy.safe())).task_id
-            orbit.signal_task(f"{queue}/receipt", charged, "receipt", "sent")
-            assert orbit.wait_task(charged, timeout=SECONDS).result == [6, "sent"]
+            if HAS_STEPS:
+                charged = orbit.submit_task(f"{queue}/charge", task("charge", 5, retry=RetryPolicy.safe())).task_id
+                orbit.signal_task(f"{queue}/receipt", charged, "receipt", "sent")
+                assert orbit.wait_task(charged, timeout=SECONDS).result == [6, "sent"]
             assert {task.state for task in orbit.list_tasks(queue=queue)} == {"SUCCEEDED", "FAILED", "CANCELED"}
+
+
+def use_an_app() -> None:
+    queue = f"everyday-{secrets.token_hex(6)}"
+    app = App(Config.from_env(default_queue=queue, concurrency=2, submit_seconds=SECONDS))
+
+    @app.task(name="everyday.multiply")
+    def multiply(left: int, right: int = 1) -> int:
+        return left * right
+
+    app.ensure_queues()
+    with app.worker(queues=[queue], prefetch=2):
+        assert multiply.delay(6, right=7).get(timeout=SECONDS) == 42
 
 
 if __name__ == "__main__":
     main()
-    print(orbit_sdk.__file__)  # the test looks whose SDK it was
+    use_an_app()
+    print(orbit_sdk.__file__)  # the test checks which SDK ran

@@ -1,0 +1,92 @@
+"""A node and the programs around it, which start on a release and are then upgraded to the current code."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.releases.archive import HERE, ROOT, unpack
+from tests.support.databases import private_database
+from tests.support.server import ServerProcess, manage, orbit_environ
+
+SECONDS_MAX = 240.0
+# A short lease, so that the tasks of a killed worker are noticed soon.
+NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
+
+
+class Programs:
+    """Runs Python in `folder`, with the SDK of `checkout` and the modules of `programs/` on its path."""
+
+    def __init__(self, checkout: Path, folder: Path, url: str, credentials: Path) -> None:
+        self.checkout = checkout
+        self.folder = folder
+        self.python = Path(sys.executable)
+        self.environ = {"PYTHONUTF8": "1", "ORBIT_URL": url, "ORBIT_CREDENTIALS_FILE": str(credentials)}
+
+    def run(self, *arguments: str) -> str:
+        done = subprocess.run(
+            [self.python, *arguments],
+            env=self._environ(),
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=SECONDS_MAX,
+        )
+        assert done.returncode == 0, f"{' '.join(arguments)}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+    @contextlib.contextmanager
+    def running(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+        """A service that gets SIGTERM at the end. Its output goes to the test's."""
+        command = [self.python, "-u", *arguments]
+        with subprocess.Popen(command, env=self._environ(), cwd=self.folder, start_new_session=True) as process:
+            try:
+                yield process
+            finally:
+                process.terminate()
+                try:
+                    process.wait(60)
+                except subprocess.TimeoutExpired:
+                    os.killpg(process.pid, signal.SIGKILL)
+                    raise
+
+    def _environ(self) -> dict[str, str]:
+        return {**self.environ, "PYTHONPATH": os.pathsep.join([str(self.checkout / "sdk"), str(HERE / "programs")])}
+
+
+class Deployment:
+    def __init__(self, release: Path, folder: Path, database_url: str) -> None:
+        self.database_url = database_url
+        self.credentials = folder / "credentials.json"
+        self.node = ServerProcess(database_url, **NODE_SETTINGS)
+        self.node.checkout = release
+        self.programs = Programs(release, folder, self.node.url, self.credentials)
+
+    def install(self) -> None:
+        tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
+        access = ("--queue", "work", "--worker-access", "--output", str(self.credentials))
+        environ = orbit_environ(self.database_url)
+        for command in (["migrate", "--verbosity", "0"], ["orbit_bootstrap", *tenant, *access]):
+            subprocess.run([sys.executable, "manage.py", *command], cwd=self.node.checkout, env=environ, check=True)
+        self.node.start()
+
+    def upgrade(self) -> None:
+        """Migrate, restart the node on the same port, and run later programs with the current SDK."""
+        self.node.stop()
+        manage(self.database_url, "migrate")
+        self.node.checkout = self.programs.checkout = ROOT
+        self.node.start()
+
+
+@contextlib.contextmanager
+def deployed(release: str, folder: Path) -> Iterator[Deployment]:
+    with private_database("release") as url:
+        deployment = Deployment(unpack(release, folder / release), folder, url)
+        try:
+            deployment.install()
+            yield deployment
+        finally:
+            deployment.node.stop()

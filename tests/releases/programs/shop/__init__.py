@@ -1,0 +1,1 @@
+"""A Django project that uses only what the first release offers."""

@@ -1,0 +1,84 @@
+"""Programs and data of each release work with the current code. The releases' own code writes the data."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from orbit_project.database_urls import parse_database_url
+from tests.releases.archive import RECORDED, RELEASES, ROOT, unpack
+from tests.releases.deployment import Programs, deployed
+from tests.support.databases import private_database
+from tests.support.fixtures import RunningOrbit
+from tests.support.server import manage
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.parametrize("release", RELEASES)]
+
+# Options of the TASKS backend that a release documents, and that change how tasks are enqueued.
+BACKEND_OPTIONS = {"ec88f9b": {"SUBMIT_SECONDS": 30}}
+TASKS_WORKER = ("-m", "django", "orbit_tasks_worker", "--concurrency", "2")
+
+
+def features(release: str) -> list[str]:
+    """The arguments that switch on the parts of a program that not every release can run."""
+    return ["steps"] if "call Context.step:" in (RECORDED / f"{release}.txt").read_text() else []
+
+
+def run_everyday_program(programs: Programs, release: str) -> None:
+    printed = programs.run("-m", "everyday", *features(release))
+    assert printed.splitlines()[-1] == f"{programs.checkout}/sdk/orbit_sdk/__init__.py", "it ran with another SDK"
+
+
+@pytest.fixture
+def shop_database() -> Iterator[dict[str, object]]:
+    """The Django project's entry in DATABASES, on the engine of this run."""
+    with private_database("shop") as url:
+        place = parse_database_url(url)
+        login = {"HOST": place.host, "PORT": place.port, "USER": place.user, "PASSWORD": place.password}
+        options = {"timeout": 30} if place.engine == "sqlite" else {"charset": "utf8mb4", **place.option}
+        engine = "sqlite3" if place.engine == "sqlite" else "mysql"
+        yield {"ENGINE": f"django.db.backends.{engine}", "NAME": place.name, "OPTIONS": options, **login}
+
+
+def test_a_released_sdk_works_with_the_current_node(release: str, orbit_server: RunningOrbit, tmp_path: Path) -> None:
+    checkout = unpack(release, tmp_path / release)
+
+    run_everyday_program(Programs(checkout, tmp_path, orbit_server.url, orbit_server.aged.path), release)
+
+
+@pytest.mark.sqlite_only("the current code does not touch the database, and SQLite migrates fastest")
+@pytest.mark.each_engine
+def test_the_current_sdk_works_with_a_released_node(release: str, tmp_path: Path) -> None:
+    with deployed(release, tmp_path) as deployment:
+        run_everyday_program(Programs(ROOT, tmp_path, deployment.node.url, deployment.credentials), release)
+
+
+@pytest.mark.each_engine
+def test_work_stored_by_a_release_is_finished_after_an_upgrade(
+    release: str, shop_database: dict[str, object], tmp_path: Path
+) -> None:
+    with deployed(release, tmp_path) as deployment:
+        programs = deployment.programs
+        programs.environ |= {
+            "DJANGO_SETTINGS_MODULE": "shop.settings",
+            "SHOP_DATABASE": json.dumps(shop_database),
+            "SHOP_OPTIONS": "{}",
+        }
+        programs.run("-m", "shop.phases", "migrate")
+        with programs.running(*TASKS_WORKER):
+            programs.run("-m", "shop.phases", "finish_tasks")
+        programs.run("-m", "shop.phases", "leave_tasks")
+        programs.run("-m", "stored_tasks", "before", *features(release))
+
+        deployment.upgrade()
+        programs.run("-m", "django", "migrate")
+
+        programs.run("-m", "stored_tasks", "after", *features(release))
+        with programs.running(*TASKS_WORKER):
+            programs.run("-m", "shop.phases", "check_tasks")
+            if release in BACKEND_OPTIONS:
+                programs.environ["SHOP_OPTIONS"] = json.dumps(BACKEND_OPTIONS[release])
+                programs.run("-m", "django", "check", "--fail-level", "WARNING")
+                programs.run("-m", "shop.phases", "check_results")
+        manage(deployment.database_url, "orbit_check")

@@ -1,0 +1,1 @@
+"""A Wagtail project without tasks of its own."""

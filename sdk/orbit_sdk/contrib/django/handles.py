@@ -14,8 +14,9 @@ class OutboxHandle(TaskHandle[Any]):
 
     def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
         """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
-        self._was_known = key is not None and outbox.find(outbox.reference_of(check_key(key))) is not None
-        entry = outbox.add(outbox.new_key() if key is None else check_key(key), task, is_new=key is None)
+        entry_key = outbox.new_key() if key is None else check_key(key)
+        entry, created = outbox.get_or_add(entry_key, task, is_new=key is None)
+        self._was_known = not created
         self._app = app
         self.reference = outbox.reference_of(entry.key)
 

@@ -37,7 +37,7 @@ from orbit_sdk.client import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of
-from orbit_sdk.contrib.django.payloads import VERSION, Call, is_payload, known_task
+from orbit_sdk.contrib.django.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.priorities import orbit_priority
 from orbit_sdk.contrib.django.results import class_path, worker_ids
 from orbit_sdk.contrib.django.tasks import (
@@ -81,8 +81,7 @@ class OrbitBackend(compat.BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    # Backends are made per thread; the functions that were made tasks belong to the process.
-    known_tasks: ClassVar[dict[tuple[str, str], Any]] = {}
+    known_tasks: ClassVar[dict[tuple[str, str], Any]] = DECLARED_TASKS
 
     # -- Set-up
 

@@ -19,6 +19,9 @@ EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …
 _REQUIRED = {"args", "kwargs", "priority"}
 _PRIORITIES = range(-100, 101)
 
+# Every task that a backend has validated, by alias and module path. Backends are made per thread; tasks are not.
+DECLARED_TASKS: dict[tuple[str, str], Any] = {}
+
 
 @dataclass(frozen=True)
 class Call:
@@ -58,4 +61,12 @@ def known_task(path: str) -> Any:
         found = import_string(path)
     except ImportError:
         return None
-    return found if isinstance(found, compat.Task) else None
+    if isinstance(found, compat.Task):
+        return found
+    # After `later = task(function)`, the path names the plain function.
+    return declared_task(path)
+
+
+def declared_task(path: str) -> Any:
+    """The task with this module path among those that are imported already, or None."""
+    return next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)

@@ -11,7 +11,7 @@ from orbit_sdk.app import App
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
 from orbit_sdk.contrib.django.execution import handler_for
-from orbit_sdk.contrib.django.payloads import VERSION, read_payload
+from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.jsoncodec import decode
 from orbit_sdk.models import tasks as rows
@@ -108,9 +108,7 @@ def loaded_task(path: str) -> Any:
     """Return the Django task with this module path if its module is already imported, or None."""
     module, _, name = path.rpartition(".")
     task = getattr(sys.modules.get(module), "__dict__", {}).get(name)
-    if isinstance(task, Task):
-        return task
-    return next((task for (_, known), task in OrbitBackend.known_tasks.copy().items() if known == path), None)
+    return task if isinstance(task, Task) else declared_task(path)
 
 
 def outbox_entry(row: rows.Task) -> Any:

@@ -40,9 +40,9 @@ class Signals(TestCase):
                 self.assertEqual((ended(result).return_value, result.attempts), ([1], 1))
 
     def test_a_task_that_is_not_named_after_its_function_runs(self):
-        result = tasks.catalogue_later.enqueue()
-        result.task.get_backend().wait_for(result.id, 60)
+        result = ended(tasks.catalogue_later.enqueue())
 
+        self.assertEqual(result.return_value, "catalogued")
         self.assertIn("finished SUCCESSFUL", notes(result.id))
 
     def test_django_logs_each_outcome(self):

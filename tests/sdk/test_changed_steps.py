@@ -155,3 +155,7 @@ def test_an_app_task_takes_its_arguments_in_place_of_the_payload() -> None:
 def test_an_argument_that_would_have_no_effect_is_refused(code: Code) -> None:
     run = run_handler(lambda ctx, payload: code(ctx), None)
     assert run.error is not None and (run.error.code, run.published) == ("TypeError", ())
+
+
+def test_another_child_published_at_the_same_position_fails_the_task() -> None:
+    assert resumed(lambda ctx: ctx.publish("echo", 1).task_id, lambda ctx: ctx.publish("echo", 2).task_id) == CHANGED

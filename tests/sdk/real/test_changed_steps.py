@@ -1,15 +1,14 @@
 """A task that waits during a deploy resumes under the SDK of another release, in both directions."""
 
-import io
 import os
 import secrets
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
+from tests.releases.archive import unpack
 from tests.support.fixtures import RunningOrbit
 
 ROOT = Path(__file__).parents[3]
@@ -49,11 +48,7 @@ with worker:
 @pytest.mark.slow
 @pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
 def test_a_waiting_task_resumes_under_the_other_release(direction: str, node: RunningOrbit, tmp_path: Path) -> None:
-    archive = subprocess.run(["git", "archive", "5c42f5a", "sdk/orbit_sdk"], cwd=ROOT, capture_output=True, check=True)
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        for member in filter(tarfile.TarInfo.isfile, files):
-            (tmp_path / member.name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / member.name).write_bytes(files.extractfile(member).read())
+    unpack("5c42f5a", tmp_path)
     access = {"ORBIT_URL": node.url, "ORBIT_CREDENTIALS_FILE": str(node.aged.path)}
     releases = [tmp_path, ROOT] if direction == "upgrade" else [ROOT, tmp_path]
     queue = f"deploy-{secrets.token_hex(6)}"

@@ -10,7 +10,7 @@ from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminSelectWidget
 from tasks_app.admin import fields
 from tasks_app.admin.verbs import FormData, Outcome, ReasonForm, VerbForm, Verbs
 from tasks_app.domain.operations.operators import Operator, Right, allowed
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks import children, replays
 from tasks_app.domain.tasks.cancellation import cancel
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict, correct_step, reconcile
 from tasks_app.domain.tasks.signals import signal
@@ -295,8 +295,10 @@ def _signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     is_dangerous=True,
 )
 def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
-    row = cancel(allowed(operator, Right.CANCEL, task), task.pk, reason=data["reason"], **_guarded(operator, data))
-    if row.state is TaskState.CANCELED:
+    principal = allowed(operator, Right.CANCEL, task)
+    action = children.cancel_family if children.is_flow(principal.namespace_id, task.pk) else cancel
+    action(principal, task.pk, reason=data["reason"], **_guarded(operator, data))
+    if Task.objects.filter(task_id=task.pk, state=TaskState.CANCELED).exists():
         return Outcome(_("The task is canceled."))
     return Outcome(_("The worker is asked to stop. The task ends when it says so, or when its lease does."))
 

@@ -254,12 +254,12 @@ COMPONENTS: Final[dict[str, Schema]] = {
         ["revision"],
         revision=ref("Revision"),
         reason=_REASON,
-        children=described(BOOLEAN, "Cancel the unfinished descendants too (false)."),
+        children=described(BOOLEAN, "Cancel the unfinished descendants too (false). Implied for a flow."),
     ),
     "Canceled": shown(
         ["children_canceled"],
         task=ref("Task"),
-        children_canceled={"type": "integer", "minimum": 0, "description": "With `children`: how many."},
+        children_canceled={"type": "integer", "minimum": 0, "description": "With `children`, or for a flow."},
     ),
     "SignalRequest": closed(
         ["name"],

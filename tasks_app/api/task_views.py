@@ -229,7 +229,7 @@ class TaskCancel(TaskEndpoint):
         action=Action.TASKS_CANCEL,
         summary="Cancel a task",
         description="A task that has not started is CANCELED at once; a running one is asked to stop. Repeatable. "
-        "With `children` its unfinished descendants are canceled too, but for UNKNOWN ones.",
+        "With `children`, and always for a flow, its unfinished descendants are canceled too, except UNKNOWN ones.",
         body="CancelRequest",
         answers={200: Returns(ref("Canceled"), "Canceled, or the cancel is requested.")},
         refusals=[409],
@@ -237,7 +237,7 @@ class TaskCancel(TaskEndpoint):
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
         revision, reason = revision_of(fields), reason_of(fields)
-        if not fields.boolean("children"):
+        if not fields.boolean("children") and not children.is_flow(self.principal.namespace_id, task_id):
             cancellation.cancel(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)
             return self.shown(task_id)
         canceled = children.cancel_family(self.principal, task_id, revision=revision, reason=reason, actor=self.actor)

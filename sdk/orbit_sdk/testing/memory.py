@@ -29,7 +29,7 @@ from orbit_sdk.testing.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.testing.submissions import Refused
 from orbit_sdk.wire import Request, Response
 from orbit_sdk.worker.context import OfferedTask
-from orbit_sdk.worker.flows import built_in_handler
+from orbit_sdk.worker.flows import FLOW_HANDLER, built_in_handler
 from orbit_sdk.worker.handlers import Handler, Handlers
 from orbit_sdk.worker.publishing import ChildPublisher
 from orbit_sdk.worker.worker import Worker
@@ -254,7 +254,7 @@ class _MemoryTransport:
                 return _page([event for event in store.events if event["task_id"] == task.task_id], query)
             case "POST /v1/tasks/{id}:cancel":
                 task = store.cancel(task_id, document["revision"])
-                if document.get("children"):
+                if document.get("children") or task.document["handler"] == FLOW_HANDLER:
                     store.cancel_children(task)
                 return _task(task)
             case "POST /v1/tasks/{id}:reconcile":

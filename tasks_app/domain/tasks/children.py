@@ -19,12 +19,14 @@ from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.hints import Hint, HintKind, subscribe
+from tasks_app.models import Task
 from tasks_app.states import UNFINISHED, TaskState
 from tasks_app.transactions import Tx, reading, unit
 
 SWEEP_ROWS = 20_000  # parents that one sweep checks; the next one continues behind them
 TOGETHER_SECONDS = 0.05  # hints that arrive within this time are checked together
 CANCEL_BATCH = 200
+FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
 _CANCELABLE = UNFINISHED - {TaskState.UNKNOWN}
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
@@ -99,6 +101,11 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
     ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [left, parent_id])
     ledger.flush()
     faults.point("children.before_commit")
+
+
+def is_flow(namespace_id: str, task_id: str) -> bool:
+    """Whether the task is a flow. Its children are its parts, so canceling it always cancels them."""
+    return Task.objects.filter(task_id=task_id, namespace_id=namespace_id, handler__handler=FLOW_HANDLER).exists()
 
 
 def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> int:

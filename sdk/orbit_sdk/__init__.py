@@ -79,6 +79,7 @@ from orbit_sdk.worker import (
     Unknown,
     Worker,
     WorkerRefused,
+    WorkerStuck,
 )
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
@@ -103,4 +104,4 @@ __all__ += ["UnsupportedMediaType", "UnverifiableResponse", "UpstreamFailed", "W
 
 # Workers, and what their handlers use and raise
 __all__ += ["Cancelled", "ChildFailed", "Context", "DuplicateStep", "Fail", "Retry", "TaskLogHandler", "Unknown"]
-__all__ += ["Worker", "WorkerRefused"]
+__all__ += ["Worker", "WorkerRefused", "WorkerStuck"]

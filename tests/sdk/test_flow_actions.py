@@ -6,8 +6,10 @@ from typing import Any
 import pytest
 
 from orbit_sdk import App, Context, Fail, RetryPolicy, SubmitTask, Worker, chain, group
+from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.publishing import ChildPublisher
 
 
 class Project:
@@ -117,3 +119,17 @@ def test_a_parent_resumes_after_submitting_an_unmarked_decimal(submit: str) -> N
     orbit.run_pending(worker)
 
     assert [task.state for task in orbit.list_tasks()] == ["SUCCEEDED"] * 2
+
+
+def test_a_batch_that_was_accepted_with_an_unmarked_decimal_can_be_sent_again() -> None:
+    """The attempt that submitted the children of a gather was lost before it recorded them."""
+    orbit = InMemoryOrbit(queues=["default"])
+    publisher = ChildPublisher(orbit.credentials, client=orbit)
+    charge = App().task(name="charge")(lambda amount: None)
+
+    def publish(payload: Any) -> list[str]:
+        return publisher.publish_all([BatchItem("child", SubmitTask("default", "charge", payload))])
+
+    accepted = publish({"args": [Decimal("19.99")], "kwargs": {}})
+
+    assert publish(charge.payload([Decimal("19.99")], None)) == accepted

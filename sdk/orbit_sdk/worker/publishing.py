@@ -68,7 +68,7 @@ class ChildPublisher:
             results = self.client.submit_tasks(items).items
         except InvalidRequest:  # too large for one batch, or one of them is invalid and raises below
             return [self.publish(one.key, one.task).task_id for one in items]
-        if any(isinstance(result.error, IdempotencyConflict) for result in results):
+        if any(result.error is not None and result.error.code == "IDEMPOTENCY_CONFLICT" for result in results):
             return [self.publish(one.key, one.task).task_id for one in items]
         for result in results:
             if result.error is not None:

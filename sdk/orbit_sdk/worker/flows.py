@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from orbit_sdk.errors import BatchItemError, FailedPrecondition
 from orbit_sdk.jsoncodec import Numbers
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.values import marked
@@ -19,6 +20,7 @@ from orbit_sdk.worker.outcomes import ChildFailed, Fail
 
 FLOW_HANDLER: Final = "orbit.flow"
 FLOW_VERSION: Final = "v1"
+_CANCEL_NOTICE_SECONDS: Final = 60.0
 
 
 def run_flow(ctx: Context, payload: Any) -> Any:
@@ -29,6 +31,12 @@ def run_flow(ctx: Context, payload: Any) -> Any:
         if part.state != "FAILED" or not part.error:
             raise
         raise Fail(part.error["code"], part.error["message"], details={"part_task_id": part.task_id}) from failure
+    except (BatchItemError, FailedPrecondition) as refusal:
+        # Orbit refuses new parts of a flow that is being canceled, possibly before its cancel message arrives.
+        if any(detail.get("reason") == "is being canceled" for detail in refusal.details):
+            ctx.wait_cancelled(_CANCEL_NOTICE_SECONDS)
+            ctx.raise_if_cancelled()
+        raise
 
 
 def _run(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Any:

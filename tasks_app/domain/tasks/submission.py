@@ -20,6 +20,7 @@ from tasks_app.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
+from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
@@ -354,6 +355,9 @@ def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:
             reason = "is not the current token of a running parent"
             message = "the parent is not running under this fencing token"
             raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
+        if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+            message = "the parent is a flow that is being canceled"
+            raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
         default = parent.priority
     elif seen.principal.policy is Policy.AGED:
         default = 0

@@ -4,6 +4,7 @@ import pytest
 
 from tasks_app.domain.tasks.children import FLOW_HANDLER
 from tasks_app.domain.tasks.claims import Offer
+from tasks_app.errors import FailedPrecondition
 from tasks_app.states import TaskState
 from tests.support.api import Answer
 from tests.tasks_app import factories as f
@@ -39,3 +40,13 @@ def test_a_flow_with_a_part_outside_the_scope_is_not_canceled(tenant: Tenant):
     cancel(Caller.of(tenant, queue_ids=[tenant.queue_id]), flow).expect(403)
 
     assert [f.state(task) for task in (flow, *parts)] == [TaskState.SCHEDULED, TaskState.READY, TaskState.READY]
+
+
+def test_only_a_flow_gets_no_new_children_once_it_is_asked_to_stop(tenant: Tenant, caller: Caller):
+    flow, ordinary = running_parent(tenant), running_parent(tenant, "h")
+    cancel(caller, flow).expect(200)
+    cancel(caller, ordinary).expect(200)
+
+    assert f.state(f.submit_child(tenant, ordinary)) is TaskState.READY
+    with pytest.raises(FailedPrecondition, match="being canceled"):
+        f.submit_child(tenant, flow)

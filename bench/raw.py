@@ -4,7 +4,13 @@ import time
 from typing import Any
 
 from tasks_app import ids
-from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.databases.columns import (
+    ATTEMPT_COLUMNS,
+    AUDIT_COLUMNS,
+    EVENT_COLUMNS,
+    RECORD_COLUMNS,
+    TASK_INSERT_COLUMNS,
+)
 from tasks_app.states import Lane
 
 PAYLOAD = '{"x": "' + "p" * 1000 + '"}'

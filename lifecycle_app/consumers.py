@@ -9,11 +9,12 @@ from lifecycle_app.domain import storage_nodes
 from lifecycle_app.node_gateway.connection import NodeConnection
 from lifecycle_app.node_gateway.gateway import TOO_MANY, NodeGateway
 from lifecycle_app.node_protocol.session import CloseReason
-from tasks_app import handshakes, limits
+from tasks_app import limits
+from tasks_app.databases.transactions import AWAY
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import PermissionDenied, Unauthenticated
-from tasks_app.threads import PoolSaturated
-from tasks_app.transactions import AWAY
+from tasks_app.runtime.threads import PoolSaturated
+from tasks_app.wire import handshakes
 
 CLOSE_NORMAL = 1000
 _REASON_BYTES_MAX = 123

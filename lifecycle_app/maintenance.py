@@ -15,11 +15,11 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.domain.transitions import DATABASE_ERRORS
 from lifecycle_app.limits import HEARTBEAT_SECONDS, RECOVERY_SWEEP_SECONDS
 from lifecycle_app.startup import StartOrder
-from tasks_app import faults
+from tasks_app.databases import crash_points
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
+from tasks_app.databases.transactions import error_code, is_lost
 from tasks_app.models import NodeState
-from tasks_app.periodic import Loop
-from tasks_app.transactions import error_code, is_lost
+from tasks_app.runtime.periodic import Loop
 
 NODES, MAINTENANCE = "nodes", "maintenance"
 NOTIFY_SECONDS = 1.0
@@ -92,7 +92,7 @@ class LifecycleMaintenance:
         try:
             recovery.sweep(self._owner)
             if not self._order.is_recovered:
-                faults.point("lifecycle.recovery.done")
+                crash_points.point("lifecycle.recovery.done")
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
                 wakeups.DELIVER.set()

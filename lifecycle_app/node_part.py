@@ -12,7 +12,7 @@ from lifecycle_app.maintenance import NODES, LifecycleMaintenance, set_owner
 from lifecycle_app.node_gateway.gateway import NodeGateway
 from lifecycle_app.node_gateway.tcp import TcpNodeServer
 from lifecycle_app.startup import StartOrder
-from tasks_app import readiness
+from tasks_app.runtime import readiness
 
 
 class LifecyclePart:

@@ -6,8 +6,8 @@ from prometheus_client import Counter, Gauge
 
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.states import StorageProtocol
-from tasks_app.telemetry import is_news
-from tasks_app.transactions import is_away
+from tasks_app.databases.transactions import is_away
+from tasks_app.observability.telemetry import is_news
 
 logger = logging.getLogger("orbit.lifecycle")
 

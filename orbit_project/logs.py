@@ -1,6 +1,7 @@
 """Configures logging: structlog in front of the standard library, one line per event on stderr.
 
-Every library logs through `logging`, Orbit's own code through `tasks_app.telemetry`; both end in the same renderer.
+Every library logs through `logging`, Orbit's own code through `tasks_app.observability.telemetry`; both end in the same
+renderer.
 """
 
 import contextlib

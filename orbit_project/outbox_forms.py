@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-from tasks_app.strict_json import parse_document
+from tasks_app.wire.strict_json import parse_document
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
 _DJANGO_PRIORITIES: Final = range(-100, 101)

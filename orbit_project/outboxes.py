@@ -17,7 +17,6 @@ from django.db.utils import ConnectionHandler
 from orbit_project.databases import database_settings
 from orbit_project.outbox_forms import earlier_forms
 from orbit_project.setting_values import OutboxPlace
-from tasks_app import telemetry
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
@@ -36,9 +35,10 @@ from tasks_app.errors import (
 )
 from tasks_app.ids import is_id
 from tasks_app.models import Namespace
-from tasks_app.periodic import Loop
-from tasks_app.strict_json import parse_document
-from tasks_app.submission_request import check_idempotency_key, digest, read_task
+from tasks_app.observability import telemetry
+from tasks_app.rules.submission_request import check_idempotency_key, digest, read_task
+from tasks_app.runtime.periodic import Loop
+from tasks_app.wire.strict_json import parse_document
 
 ENTRIES: Final = 32
 LOOK_SECONDS: Final = 0.2

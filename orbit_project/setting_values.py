@@ -22,7 +22,7 @@ from orbit_project.setting_text import (
     unquoted,
     without_password,
 )
-from tasks_app.printable import printable_fault
+from tasks_app.wire.printable import printable_fault
 
 EVERY_ADDRESS: Final = "0.0.0.0"  # noqa: S104  (what an operator asks for with an empty host)
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from django.conf import settings
 from django.core.management import CommandError
 
-from tasks_app import tracing
+from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 
 _WHERE = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")

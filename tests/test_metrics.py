@@ -12,7 +12,7 @@ import yaml
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from tasks_app.domain.operations import observation
+from tasks_app.domain.upkeep import observation
 from tests.support.api import Api
 from tests.support.databases import connect
 from tests.support.fixtures import RunningOrbit, make_site

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from orbit_project.traces import are_wanted, start_if_wanted
-from tasks_app import tracing
+from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
 from tests.support.fixtures import RunningOrbit

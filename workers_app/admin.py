@@ -12,7 +12,7 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.start_page import add_tile
 from tasks_app.admin.verbs import Outcome, Verb
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators.rights import Operator
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED
 from workers_app.connected_workers import silent_workers, stranded

@@ -7,8 +7,8 @@ class WorkersAppConfig(AppConfig):
     verbose_name = _("Workers")
 
     def ready(self) -> None:
-        from tasks_app.domain.operations.observation import register_need
-        from tasks_app.domain.tasks.waiting import know_workers_by
+        from tasks_app.domain.tasks.wait_reasons import know_workers_by
+        from tasks_app.domain.upkeep.observation import register_need
         from workers_app.connected_workers import connected_workers, silent_workers
 
         know_workers_by(connected_workers)

@@ -4,13 +4,13 @@ import json
 
 from django.db.models import Count, Min
 
-from tasks_app import dialect
-from tasks_app.domain.operations.attention import SILENT_NODE_SECONDS, Need, Tenants, only_of
-from tasks_app.domain.tasks.waiting import Worker
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import reading
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, Need, Tenants, only_of
+from tasks_app.domain.tasks.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Handler, Queue
 from tasks_app.states import Lane
-from tasks_app.transactions import reading
 from workers_app.models import WorkerSession
 
 

@@ -7,12 +7,13 @@ from typing import Any
 from channels.consumer import AsyncConsumer
 from django.conf import settings
 
-from tasks_app import handshakes, limits
+from tasks_app import limits
+from tasks_app.databases.transactions import AWAY
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import Unauthenticated
+from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Action
-from tasks_app.threads import PoolSaturated
-from tasks_app.transactions import AWAY
+from tasks_app.wire import handshakes
 from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import CloseCode

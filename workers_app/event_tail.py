@@ -11,11 +11,12 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from tasks_app import ids, overload
-from tasks_app.hints import Hint, HintKind
+from tasks_app import ids
+from tasks_app.databases.transactions import reading
 from tasks_app.instants import US_PER_MS
+from tasks_app.runtime import overload
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, TaskState
-from tasks_app.transactions import reading
 
 ROWS_MAX = 500
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen

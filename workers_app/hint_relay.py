@@ -4,14 +4,14 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from tasks_app import hints
-from tasks_app.hints import Hint
+from tasks_app.runtime import hints
+from tasks_app.runtime.hints import Hint
 
 PENDING_MAX = 100_000  # past that the oldest are dropped: a lost hint costs at most a scan cycle
 
 
 class HintRelay:
-    """Listens to `tasks_app.hints` from `start` to `stop` and calls its subscribers in the loop."""
+    """Listens to `tasks_app.runtime.hints` from `start` to `stop` and calls its subscribers in the loop."""
 
     def __init__(self) -> None:
         self._pending: deque[Hint] = deque(maxlen=PENDING_MAX)

@@ -15,10 +15,10 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import process_now_us
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Admit, Dispatcher

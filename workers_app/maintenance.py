@@ -4,13 +4,14 @@ Each has a thread of its own, so that a long retention never delays a sweep. Wha
 row's own stored policy.
 """
 
-from tasks_app.domain.operations import observation, throughput
-from tasks_app.domain.operations.retention import Retention
-from tasks_app.domain.operations.webhook_deliveries import Deliveries
 from tasks_app.domain.plans import firing
+from tasks_app.domain.reports import throughput
 from tasks_app.domain.tasks import sweeps
 from tasks_app.domain.tasks.children import Parents
-from tasks_app.periodic import Loop
+from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep.retention import Retention
+from tasks_app.domain.webhooks.deliveries import Deliveries
+from tasks_app.runtime.periodic import Loop
 from workers_app import sessions
 
 

@@ -3,12 +3,12 @@
 from collections.abc import Collection
 from enum import Enum
 
-from tasks_app import dialect
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain import audit
-from tasks_app.domain.operations.operators import Operator, given_reason, require_own_namespace
+from tasks_app.domain.operators.rights import Operator, given_reason, require_own_namespace
 from tasks_app.errors import NotFound, RevisionConflict
 from tasks_app.states import AttemptState
-from tasks_app.transactions import Tx, reading, unit
 from workers_app.models import WorkerSession
 
 ABSENT = "no such worker session"

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 
 from django.db.models import F
 
-from tasks_app import dialect, ids
-from tasks_app.attempt_items import Claimant, Held
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.tasks.attempts import release_in
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.submission import handler_refs
@@ -21,8 +22,8 @@ from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import SESSION_RESUME_SECONDS
 from tasks_app.models import Queue
+from tasks_app.rules.attempt_items import Claimant, Held
 from tasks_app.states import Action
-from tasks_app.transactions import Tx, unit
 from workers_app.models import WorkerSession
 from workers_app.protocol.client_messages import Capability, Hello
 

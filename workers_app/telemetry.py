@@ -5,9 +5,9 @@ import logging
 import structlog
 from prometheus_client import Counter, Gauge
 
-from tasks_app.telemetry import database_failed
-from tasks_app.threads import BoundedPool, PoolSaturated
-from tasks_app.transactions import is_away
+from tasks_app.databases.transactions import is_away
+from tasks_app.observability.telemetry import database_failed
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from workers_app.protocol.server_messages import RevokeReason
 
 _log = structlog.get_logger("orbit.workers")

@@ -11,10 +11,10 @@ from django.conf import settings
 
 from tasks_app.domain.tasks import sweeps, yields
 from tasks_app.domain.tasks.claims import ClaimOrder
-from tasks_app.hints import Hint
 from tasks_app.limits import YIELD_JITTER_RATIO
+from tasks_app.runtime.hints import Hint
+from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
-from tasks_app.threads import BoundedPool
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections.connection import WorkerConnection

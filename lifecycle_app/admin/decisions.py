@@ -12,7 +12,7 @@ from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.admin.verbs import Outcome, ReasonForm, Verb, Words
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators.rights import Operator
 
 
 class DecisionForm(ReasonForm):

@@ -20,7 +20,7 @@ from lifecycle_app.statuses import DisplayStatus
 from tasks_app.admin import start_page
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import only_own
-from tasks_app.domain.operations.operators import Operator, Right
+from tasks_app.domain.operators.rights import Operator, Right
 
 start_page.add_tile(
     "intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent"

@@ -16,8 +16,8 @@ from lifecycle_app.statuses import TEXTS
 from tasks_app.admin import credentials, filters, start_page
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
-from tasks_app.domain.operations.operators import Operator
-from tasks_app.transactions import reading
+from tasks_app.databases.transactions import reading
+from tasks_app.domain.operators.rights import Operator
 
 
 def status_shown(status: str) -> str:

@@ -8,7 +8,8 @@ from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.api.openapi import Parameter, add_components
-from tasks_app.json_schema import (
+from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.wire.json_schema import (
     BOOLEAN,
     INTEGER,
     STRING,
@@ -22,7 +23,6 @@ from tasks_app.json_schema import (
     shown,
     text,
 )
-from tasks_app.limits import REASON_LENGTH_MAX
 
 _GID: Final[Schema] = integer(limits.GID_MIN, limits.GID_MAX, description="Positive, 63 bits; unique in the namespace.")
 _STATE: Final[Schema] = one_of(IntentState.values)

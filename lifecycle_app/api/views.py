@@ -21,13 +21,13 @@ from lifecycle_app.upstream.client import configured_upstream
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.envelope import RawJson
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
+from tasks_app.databases.transactions import AWAY
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.instants import format_rfc3339
-from tasks_app.json_fields import Fields
-from tasks_app.json_schema import nullable, page, ref, shown
-from tasks_app.printable import printable_fault
 from tasks_app.states import Action
-from tasks_app.transactions import AWAY
+from tasks_app.wire.json_fields import Fields
+from tasks_app.wire.json_schema import nullable, page, ref, shown
+from tasks_app.wire.printable import printable_fault
 
 _OPERATION: Final = shown(operation=ref("Operation"))
 _GID: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)

@@ -25,11 +25,12 @@ from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.telemetry import logger
 from lifecycle_app.upstream.client import Prepared, SubmitOutcome, SubmitResult, Upstream, refusal
 from lifecycle_app.upstream.concurrency import upstream_turns
-from tasks_app import faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, unit, violated
 from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
-from tasks_app.transactions import CommitOutcomeUnknown, Tx, unit, violated
 
 # What this generation may be when the answer comes, unless an operator decided that it was never submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
@@ -59,7 +60,7 @@ class Generation:
             raise Unavailable("no upstream is configured")
         with in_flight(self.operation_id):
             self._reserve()
-            faults.point("lifecycle.create.reserved")
+            crash_points.point("lifecycle.create.reserved")
             try:
                 with upstream_turns().turn():
                     outcome = self._call(upstream)
@@ -69,7 +70,7 @@ class Generation:
             except Exception:
                 self._release_reservation()
                 raise
-            faults.point("lifecycle.create.answered")
+            crash_points.point("lifecycle.create.answered")
             state = self._conclude(outcome)
         telemetry.OPERATIONS.labels(result=state).inc()
         return state
@@ -92,7 +93,7 @@ class Generation:
                 return
             except metering.WeekRowMissing:
                 metering.ensure_week(self.namespace_id, self.requester)
-                faults.point("lifecycle.create.week_made")
+                crash_points.point("lifecycle.create.week_made")
             except CommitOutcomeUnknown as error:
                 raise Unavailable() from error  # swept as an orphan of this process once the database is back
             except IntegrityError as error:
@@ -125,7 +126,7 @@ class Generation:
         why = Why(self.actor, "operation.create", data={"requester": self.requester})
         transitions.reserve(tx, task, tombstone, why, operation_id=self.operation_id, owner=self.owner)
         metering.require_room(tx, self.namespace_id, self.requester)
-        faults.point("lifecycle.create.before_reserved")
+        crash_points.point("lifecycle.create.before_reserved")
         return True
 
     # -- Unit 2 and the call
@@ -134,11 +135,11 @@ class Generation:
         """None when the call was not made, because this process stood still so long that others may have recovered
         the intent."""
         prepared = upstream.prepare(self.gid)
-        faults.point("lifecycle.create.prepared")
+        crash_points.point("lifecycle.create.prepared")
         began_at = time.monotonic()
         if not self._begin_submit(prepared):
             raise Unavailable("the reservation was taken back before anything was submitted")
-        faults.point("lifecycle.create.submitting")
+        crash_points.point("lifecycle.create.submitting")
         if time.monotonic() - began_at > SUBMIT_DELAY_SECONDS_MAX:
             return None
         try:
@@ -157,7 +158,7 @@ class Generation:
                 return False
             why = Why(self.actor, "operation.submit")
             transitions.move(tx, intent, IntentState.SUBMITTING, why, quantity=prepared.quantity)
-            faults.point("lifecycle.create.before_submitting")
+            crash_points.point("lifecycle.create.before_submitting")
             return True
 
         return unit(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or unit(run))
@@ -168,7 +169,7 @@ class Generation:
         except DATABASE_ERRORS:
             # Swept as an orphan of this process once the database is back; the caller gets the first error.
             logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
-        faults.point("lifecycle.create.released")
+        crash_points.point("lifecycle.create.released")
 
     # -- Unit 3
 
@@ -198,11 +199,11 @@ class Generation:
             if intent.state in CALL_MAY_BE_OPEN:  # else an operator decided first, and was right
                 why = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
                 transitions.mark_submitted(tx, intent, why)
-                faults.point("lifecycle.create.before_submitted")
+                crash_points.point("lifecycle.create.before_submitted")
             return True
 
         is_recorded = unit(run)
-        faults.point("lifecycle.create.submitted")
+        crash_points.point("lifecycle.create.submitted")
         if not is_recorded:
             raise FailedPrecondition(_SETTLED_OTHERWISE)
 
@@ -214,11 +215,11 @@ class Generation:
                 return False
             if intent is not None:
                 transitions.release(tx, intent, Why(self.actor, "operation.refused", data={"answer": outcome.evidence}))
-            faults.point("lifecycle.create.before_refused")
+            crash_points.point("lifecycle.create.before_refused")
             return True
 
         is_recorded = unit(run, on_unknown=lambda: unit(run))
-        faults.point("lifecycle.create.refused")
+        crash_points.point("lifecycle.create.refused")
         if not is_recorded:
             raise FailedPrecondition(_SETTLED_OTHERWISE)
 
@@ -231,7 +232,7 @@ class Generation:
                 return IntentState.SUBMITTED  # the answer to COMMIT was lost, not the commit; or an operator was first
             facts = {"result": outcome.result.value, **outcome.evidence}
             transitions.mark_unknown(tx, intent, evidence.Kind.SUBMIT, facts, Why(self.actor, "operation.unknown"))
-            faults.point("lifecycle.create.before_unknown")
+            crash_points.point("lifecycle.create.before_unknown")
             return IntentState.UNKNOWN
 
         try:
@@ -240,7 +241,7 @@ class Generation:
             # The intent stays SUBMITTING; the sweep of this process makes it UNKNOWN when the database is back.
             logger.warning("UNKNOWN could not be recorded yet", extra={"operation_id": self.operation_id})
             return IntentState.UNKNOWN
-        faults.point("lifecycle.create.unknown")
+        crash_points.point("lifecycle.create.unknown")
         if state is None:
             raise FailedPrecondition(_SETTLED_OTHERWISE)
         return state
@@ -257,7 +258,7 @@ class Generation:
         def run(tx: Tx) -> None:
             if intent := self._locked(*states):
                 transitions.release(tx, intent, Why(self.actor, "operation.release"))
-            faults.point("lifecycle.create.before_released")
+            crash_points.point("lifecycle.create.before_released")
 
         unit(run, on_unknown=lambda: unit(run))
 

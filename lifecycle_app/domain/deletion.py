@@ -6,10 +6,11 @@ from lifecycle_app.domain.transitions import Why
 from lifecycle_app.models import Delivery, LifecycleTask
 from lifecycle_app.states import NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app import faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.audit import Actor
 from tasks_app.errors import FailedPrecondition, NotFound
-from tasks_app.transactions import Tx, unit
 
 
 def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
@@ -37,7 +38,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
             transitions.move(tx, intent, IntentState.DELETE_PENDING, why, delete_operation_id=ids.new_id(tx.now_us))
         if task.status != DisplayStatus.DELETE_PENDING:
             transitions.show(tx, intent, task, DisplayStatus.DELETE_PENDING, delivery=Delivery.WAITING)
-        faults.point("lifecycle.delete.before_requested")
+        crash_points.point("lifecycle.delete.before_requested")
 
     def look_again(tx: Tx) -> None:
         """The answer to COMMIT was lost. A repeat changes nothing, unless the node has confirmed meanwhile."""
@@ -46,4 +47,4 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
             run(tx)
 
     unit(run, on_unknown=lambda: unit(look_again))
-    faults.point("lifecycle.delete.requested")
+    crash_points.point("lifecycle.delete.requested")

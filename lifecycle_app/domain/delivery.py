@@ -17,8 +17,8 @@ from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent, Stora
 from lifecycle_app.node_protocol.messages import Command
 from lifecycle_app.states import COMMANDS, CommandAction, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app import faults
-from tasks_app.transactions import Tx, unit
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 
 _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
@@ -29,7 +29,7 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     for namespace_id in dict(waiting):
         unit(partial(_assign, namespace_id=namespace_id, gids=[gid for of, gid in waiting if of == namespace_id]))
-        faults.point("lifecycle.deliver.assigned")
+        crash_points.point("lifecycle.deliver.assigned")
 
 
 def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
@@ -44,7 +44,7 @@ def _assign(tx: Tx, *, namespace_id: str, gids: list[int]) -> None:
         chosen = least_loaded(load)
         row = _WAITING.filter(pk=intent.task_id, storage_node__isnull=True)
         load[chosen] += row.update(storage_node_id=chosen, updated_at=tx.now_us)
-    faults.point("lifecycle.deliver.before_assigned")
+    crash_points.point("lifecycle.deliver.before_assigned")
 
 
 def unfinished_rows(tx: Tx, namespace_id: str) -> dict[str, int]:
@@ -97,11 +97,11 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
             LifecycleTask.objects.filter(pk=task.pk).update(**mark)
             # By a CHECK, the delete id is set exactly while deleting.
             commands.append(Command(action, intent.gid, task.name, intent.delete_operation_id or intent.operation_id))
-        faults.point("lifecycle.deliver.before_marked")
+        crash_points.point("lifecycle.deliver.before_marked")
         return commands
 
     # When the answer to COMMIT is lost, what is marked was marked here and never left: without a second look it would
     # wait for the node's next connection.
     commands = unit(run, on_unknown=lambda: unit(partial(run, marked_too=True)))
-    faults.point("lifecycle.deliver.marked")
+    crash_points.point("lifecycle.deliver.marked")
     return commands

@@ -4,11 +4,12 @@ from datetime import timedelta
 
 from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, WeeklyUsage
 from lifecycle_app.states import NOT_CERTAIN
-from tasks_app import dialect, faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.errors import QuotaExceeded
 from tasks_app.instants import to_datetime
 from tasks_app.models import Namespace
-from tasks_app.transactions import Tx, unit
 
 
 class WeekRowMissing(Exception):
@@ -31,7 +32,7 @@ def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
         quantity=intent.quantity,
         created_at=to_datetime(tx.now_us),
     )
-    faults.point("lifecycle.metered")
+    crash_points.point("lifecycle.metered")
     _add_to_week(tx, [intent.namespace_id, task.requester, week], intent.quantity)
 
 

@@ -12,10 +12,11 @@ from django.db.models import F
 
 from lifecycle_app import limits, telemetry, wakeups
 from lifecycle_app.models import Notification, OperationIntent
-from tasks_app import faults, ids
-from tasks_app.http_call import call_once
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
-from tasks_app.transactions import Tx, unit
+from tasks_app.outbound.http_call import call_once
 
 # While one process sends a notification, the others leave it alone for at least this long.
 _SENDING_MS = 4 * limits.NOTIFY_TIMEOUT_MS
@@ -69,7 +70,7 @@ def take_due() -> list[Notification]:
 
     due = unit(run)
     if due:
-        faults.point("lifecycle.notify.taken")
+        crash_points.point("lifecycle.notify.taken")
     return due
 
 
@@ -84,14 +85,14 @@ def _send(due: Notification, url: str) -> None:
     }
     content, timeout_ms = json.dumps(body).encode(), limits.NOTIFY_TIMEOUT_MS
     answer = call_once("POST", url, timeout_ms=timeout_ms, body_bytes_max=_ANSWER_BYTES_MAX, content=content)
-    faults.point("lifecycle.notify.sent")
+    crash_points.point("lifecycle.notify.sent")
     row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)
     if answer.is_taken:
         unit(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
     else:  # `due` was read before this attempt was counted
         wait_ms = max(backoff_ms(due.attempts + 1), answer.retry_after_ms)
         unit(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
-    faults.point("lifecycle.notify.recorded")
+    crash_points.point("lifecycle.notify.recorded")
     telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_taken else "FAILED").inc()
 
 

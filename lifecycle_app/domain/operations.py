@@ -12,9 +12,9 @@ from django.db.models import Exists, OuterRef
 from lifecycle_app.domain import transitions
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
-from tasks_app.transactions import Tx, unit
 
 ABSENT = "no such operation"
 _OLD_ROW = "-"  # in a cursor; sorts below every operation id

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field
 from django.conf import settings
 
 from tasks_app import ids
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.instants import process_now_us
 from tasks_app.models import Node, NodeState
 from tasks_app.release import VERSION
-from tasks_app.transactions import Tx, unit
 
 _NODE_ID_LENGTH_MAX = 64
 

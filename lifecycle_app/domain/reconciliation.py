@@ -17,14 +17,15 @@ from lifecycle_app.models import Delivery, LifecycleTask, OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.upstream.client import LookedUp, Upstream
-from tasks_app import faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.operations.operators import Operator, require_own_namespace
+from tasks_app.domain.operators.rights import Operator, require_own_namespace
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, RevisionConflict, Unavailable
 from tasks_app.instants import process_now_us
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import AuditEntry
-from tasks_app.transactions import Tx, unit
 
 _ACTION = "operation.reconcile"
 
@@ -84,7 +85,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
             transitions.bury(tx, intent, why)
         else:
             _reassign(tx, intent, verdict, why)
-        faults.point("lifecycle.reconcile.before_commit")
+        crash_points.point("lifecycle.reconcile.before_commit")
 
     def look_again(tx: Tx) -> None:
         """The answer to COMMIT was lost. Nobody else can have written an entry with this decision's id."""
@@ -96,7 +97,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
             run(tx)
 
     unit(run, on_unknown=lambda: unit(look_again))
-    faults.point("lifecycle.reconcile.committed")
+    crash_points.point("lifecycle.reconcile.committed")
     return None
 
 
@@ -126,7 +127,7 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looke
     if upstream is None:
         raise Unavailable("no upstream is configured")
     looked_up = upstream.lookup(verdict.gid)
-    faults.point("lifecycle.lookup.answered")
+    crash_points.point("lifecycle.lookup.answered")
     facts = {"found": looked_up.found, **looked_up.evidence}
     if looked_up.is_of_another(verdict.seen_operation_id):
         facts["known_generation"] = looked_up.operation_id
@@ -136,10 +137,10 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looke
         intent = _locked_as_seen(verdict)
         transitions.add_evidence(tx, intent, evidence.Kind.LOOKUP, facts)
         transitions.write_audit(tx, intent, why)
-        faults.point("lifecycle.lookup.before_commit")
+        crash_points.point("lifecycle.lookup.before_commit")
 
     unit(run, on_unknown=lambda: unit(run))  # at worst the answer is in the evidence twice
-    faults.point("lifecycle.lookup.committed")
+    crash_points.point("lifecycle.lookup.committed")
     return looked_up
 
 

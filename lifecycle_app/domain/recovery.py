@@ -16,11 +16,11 @@ from lifecycle_app.domain.transitions import Why
 from lifecycle_app.limits import OWNER_SILENCE_SECONDS_MAX
 from lifecycle_app.models import OperationIntent, RecoveryRun
 from lifecycle_app.states import IntentState
-from tasks_app import faults
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Node
-from tasks_app.transactions import Tx, unit
 
 _OPEN = (IntentState.RESERVED, IntentState.SUBMITTING)
 _PAGE = 200
@@ -66,11 +66,11 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
             transitions.release(tx, intent, why)
         else:
             transitions.mark_unknown(tx, intent, evidence.Kind.RECOVERED, facts, why)
-        faults.point("lifecycle.recovery.before_commit")
+        crash_points.point("lifecycle.recovery.before_commit")
         return "unknown" if intent.state == IntentState.UNKNOWN else "released"
 
     result = unit(run)
-    faults.point("lifecycle.recovery.committed")
+    crash_points.point("lifecycle.recovery.committed")
     return result
 
 

@@ -17,10 +17,11 @@ from lifecycle_app.node_protocol.messages import ReportedTask, TaskReport
 from lifecycle_app.states import AckResult, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.telemetry import logger
-from tasks_app import faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit, unit_with_insert
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import to_datetime
-from tasks_app.transactions import Tx, unit, unit_with_insert
 
 Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
@@ -38,7 +39,7 @@ def apply_report(node: Connected, report: TaskReport) -> AckResult | None:
     except DATABASE_ERRORS:
         logger.exception("a report could not be applied; it is not acknowledged", extra={"storage_node": node.name})
         return None
-    faults.point("lifecycle.report.committed")
+    crash_points.point("lifecycle.report.committed")
     return result
 
 
@@ -51,7 +52,7 @@ def _apply_once(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
         now = to_datetime(tx.now_us)
         ReportReceipt.objects.create(receipt_id=ids.new_id(tx.now_us), result=result, created_at=now, **receipt)
     StorageNode.objects.filter(pk=node.storage_node_id).update(last_seen_at=tx.now_us)
-    faults.point("lifecycle.report.before_commit")
+    crash_points.point("lifecycle.report.before_commit")
     return result
 
 

@@ -11,13 +11,14 @@ from lifecycle_app.limits import AWAY_SECONDS, GHOST_SECONDS, NAMESPACE_STORAGE_
 from lifecycle_app.models import LifecycleTask, StorageNode
 from lifecycle_app.states import StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app import faults, ids
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import PermissionDenied, limit_reached
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Credential, Namespace, Node
 from tasks_app.states import Action
-from tasks_app.transactions import Tx, reading, unit
 
 
 @dataclass(frozen=True)
@@ -69,11 +70,11 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
         }
         first = {**columns, "storage_node_id": ids.new_id(tx.now_us), "created_at": tx.now_us}
         node, _ = StorageNode.objects.update_or_create(columns, first, namespace_id=namespace_id, name=name)
-        faults.point("lifecycle.connect.before_commit")
+        crash_points.point("lifecycle.connect.before_commit")
         return Connected(node.storage_node_id, namespace_id, name, connection_id, principal.credential_id)
 
     connected = unit(run)
-    faults.point("lifecycle.connect.committed")
+    crash_points.point("lifecycle.connect.committed")
     return connected
 
 

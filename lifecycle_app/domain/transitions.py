@@ -21,9 +21,9 @@ from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationInt
 from lifecycle_app.states import MOVES, NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx
 from tasks_app.domain import audit
 from tasks_app.instants import from_datetime, to_datetime
-from tasks_app.transactions import CommitOutcomeUnknown, Tx
 
 OBJECT_TYPE = "operation"
 NO_OWNER = "-"  # of an adopted row: nobody makes a call for it

@@ -14,9 +14,9 @@ from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.invariants import broken_rules
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
-from tasks_app.domain.operations import checks, observation, retention
-from tasks_app.domain.operations.attention import COUNTED_MAX, Need, Tenants, only_of
-from tasks_app.domain.operations.checks import Finding
+from tasks_app.domain.reports.attention import COUNTED_MAX, Need, Tenants, only_of
+from tasks_app.domain.upkeep import checks, observation, retention
+from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.instants import from_datetime
 
 CHECK = "lifecycle"

@@ -22,9 +22,9 @@ from lifecycle_app.node_protocol.frames import FrameType
 from lifecycle_app.node_protocol.messages import Command, Identity, TaskReport
 from lifecycle_app.node_protocol.session import Closed, CloseReason, Event, NodeSession, SessionState
 from lifecycle_app.states import StorageProtocol
+from tasks_app.databases.transactions import AWAY
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition, PermissionDenied, Unauthenticated
-from tasks_app.transactions import AWAY
 
 if TYPE_CHECKING:
     from lifecycle_app.node_gateway.gateway import NodeGateway

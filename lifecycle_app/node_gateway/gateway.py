@@ -20,9 +20,9 @@ from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.node_gateway.connection import REPLACED, NodeConnection
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder
-from tasks_app import overload
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool
 
 CHECK_SECONDS = 1.0  # between two looks for replaced connections and ended credentials
 POOL_THREADS = 4

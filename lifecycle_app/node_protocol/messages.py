@@ -16,8 +16,8 @@ from lifecycle_app.node_protocol.frames import Frame, FrameRefused, FrameType, e
 from lifecycle_app.states import AckResult, CommandAction, StorageProtocol
 from lifecycle_app.statuses import NodeStatus
 from tasks_app.errors import InvalidArgument
-from tasks_app.printable import printable_fault
-from tasks_app.strict_json import Node, parse_document
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import Node, parse_document
 
 PROTOCOL_VERSION = 2
 RELIABLE_TASK_FEATURE = "reliable-task-v2"

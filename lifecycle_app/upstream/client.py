@@ -18,9 +18,9 @@ from django.conf import settings
 
 from lifecycle_app import limits
 from tasks_app.errors import InvalidArgument, UpstreamFailed
-from tasks_app.http_call import Answer, call_once
 from tasks_app.ids import is_id
-from tasks_app.strict_json import Node, parse_document
+from tasks_app.outbound.http_call import Answer, call_once
+from tasks_app.wire.strict_json import Node, parse_document
 
 Evidence = dict[str, Any]
 QUANTITY_DEFAULT = 1

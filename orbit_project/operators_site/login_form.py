@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold.forms import AuthenticationForm
 from unfold.widgets import UnfoldAdminTextInputWidget
 
-from tasks_app.domain.operations import second_factors
+from tasks_app.domain.operators import second_factors
 
 
 class LoginForm(AuthenticationForm):

@@ -16,7 +16,7 @@ from hashlib import sha256
 
 from orbit_project.serving import server_limits, telemetry
 from orbit_project.serving.http_exchange import Head
-from tasks_app.threads import BoundedPool, PoolSaturated
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 
 class Callers:

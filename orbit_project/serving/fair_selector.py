@@ -8,7 +8,7 @@ import selectors
 from collections import deque
 
 from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
-from tasks_app import overload
+from tasks_app.runtime import overload
 
 Ready = tuple[selectors.SelectorKey, int]
 

@@ -21,8 +21,8 @@ from orbit_project.serving.long_polls import LongPolls, parse_wait
 from orbit_project.serving.pooled_wsgi import run_wsgi
 from orbit_project.serving.throttle import Kind, Throttle
 from tasks_app import limits
-from tasks_app.api import waits
-from tasks_app.threads import BoundedPool, PoolSaturated
+from tasks_app.api import long_polling
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 if TYPE_CHECKING:
     from orbit_project.serving.http_channel import OrbitRequest
@@ -134,7 +134,7 @@ class HttpFront:
             exchange.fail(error)
             return
         answer = future.result()
-        header = answer.pop_header(waits.HEADER)
+        header = answer.pop_header(long_polling.HEADER)
         if header is None or exchange.gone:
             self._respond(exchange, key, answer)
         else:
@@ -154,7 +154,7 @@ class HttpFront:
                 if is_final is None:
                     break
                 answer = await self._rerun(exchange, key, {**wait.document, "final": is_final})
-                header, seconds_min = answer.pop_header(waits.HEADER), RERUN_SECONDS_MIN
+                header, seconds_min = answer.pop_header(long_polling.HEADER), RERUN_SECONDS_MIN
         except Exception as error:
             exchange.fail(error)
         else:

@@ -28,8 +28,8 @@ from orbit_project.serving.long_polls import Key, LongPolls, Wait
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.throttle import Throttle
 from orbit_project.stop_signals import on_stop_signal
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
 from workers_app.telemetry import measure_pools, register_pool
 

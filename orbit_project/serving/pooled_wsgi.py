@@ -18,7 +18,7 @@ from django.core.handlers.wsgi import WSGIHandler
 
 from orbit_project.serving import server_limits
 from orbit_project.serving.http_exchange import Answer, Head
-from tasks_app.api import waits
+from tasks_app.api import long_polling
 from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str
     """The application's whole answer. `wait` is given when a long poll runs again (`long_polls.py`)."""
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
-    environ[waits.ENVIRON_WAIT] = wait
+    environ[long_polling.ENVIRON_WAIT] = wait
     started: list[Any] = []
 
     def start_response(status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Any:
@@ -93,7 +93,7 @@ def _environ(head: Head, body: bytes) -> dict[str, Any]:
         "wsgi.run_once": False,
         "wsgi.input_terminated": True,
         REPEATED_HEADERS: frozenset(name for name, count in counts.items() if count > 1),
-        waits.ENVIRON_ENABLED: True,
+        long_polling.ENVIRON_ENABLED: True,
     }
     for name, value in head.headers:
         if name in ("content-length", "transfer-encoding"):

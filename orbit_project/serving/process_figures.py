@@ -8,7 +8,7 @@ from typing import Final
 
 from prometheus_client import Counter, Gauge, Metric, ProcessCollector
 
-from tasks_app.periodic import Loop
+from tasks_app.runtime.periodic import Loop
 
 STORE_SECONDS = 2.0
 

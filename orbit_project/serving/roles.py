@@ -19,7 +19,7 @@ from orbit_project.serving.node import Node, Part
 from orbit_project.serving.throttle import Throttle
 from tasks_app import limits
 from tasks_app.domain.tenants.credentials import application_of
-from tasks_app.periodic import Loop, stop_all
+from tasks_app.runtime.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub

@@ -12,7 +12,7 @@ from orbit_project.configuration import Configuration
 from orbit_project.logs import DirectLogger
 from orbit_project.serving.http_exchange import Head
 from orbit_project.serving.refusals import Refusal
-from tasks_app.transactions import is_away
+from tasks_app.databases.transactions import is_away
 
 _log = structlog.get_logger("orbit.serving")
 _access = DirectLogger("orbit.access")

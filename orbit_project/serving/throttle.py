@@ -7,7 +7,7 @@ else. So its work waits here, before it costs anything. Each caller may use the 
 - when the loop is late repeatedly the share drops to half a processor, and grows back slowly;
 - when it is very late, or a flood waits, the share drops further, to an equal part of that half for each tenant;
 - a caller within the share never waits; one beyond it is spaced out by what its work has cost lately;
-- one that sends more than can wait is flooding: it pays for its refusals, and `tasks_app.overload` names it.
+- one that sends more than can wait is flooding: it pays for its refusals, and `tasks_app.runtime.overload` names it.
 
 Only new work waits. What workers report never does, because leases and time-outs keep running; its cost delays the
 tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
@@ -25,9 +25,9 @@ from enum import Enum
 from typing import Final
 
 from orbit_project.serving import server_limits, telemetry
-from tasks_app import overload
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool, PoolSaturated
+from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 LOOK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01

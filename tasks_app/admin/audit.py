@@ -20,8 +20,8 @@ from tasks_app.admin.control_characters import escape_controls
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.verbs import operator_of_request
-from tasks_app.domain.operations import attention
-from tasks_app.domain.operations.operators import Right
+from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.reports import attention
 from tasks_app.models import ActorKind, AuditEntry
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)

@@ -30,7 +30,7 @@ from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, mark_index
 from tasks_app.admin.start_page import forget_needs
 from tasks_app.admin.tenants import only_own
 from tasks_app.admin.verbs import FormData, Verb, VerbForm, Words, operator_of_request
-from tasks_app.domain.operations.operators import Operator, Right
+from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
 

@@ -10,14 +10,14 @@ from tasks_app.admin import fields
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.pages import NAMESPACE_VERBS
 from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs, Words
-from tasks_app.domain.operations import operators
-from tasks_app.domain.operations.operators import Operator, Right
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators import rights
+from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, scope_of
 from tasks_app.ids import new_id
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import Credential, Namespace, Queue
 from tasks_app.states import Action
-from tasks_app.transactions import database_now_us
 
 DAY_SECONDS = 24 * 3600
 USERS_SHOWN_MAX = 20
@@ -85,7 +85,7 @@ VERBS = Verbs(right=Right.MANAGE_CREDENTIALS, seen=_seen)
 )
 def _issue(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
     days = data["expires_in_days"]
-    issued = operators.issue(
+    issued = rights.issue(
         operator,
         namespace,
         key=data["key"],
@@ -106,7 +106,7 @@ def _issue(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
 )
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
-    issued = operators.rotate(operator, credential, overlap_seconds=data["overlap_seconds"], expires_in_seconds=expiry)
+    issued = rights.rotate(operator, credential, overlap_seconds=data["overlap_seconds"], expires_in_seconds=expiry)
     return _shown_once(_("Credential %(id)s takes its place."), issued)
 
 
@@ -118,7 +118,7 @@ def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outco
     is_dangerous=True,
 )
 def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outcome:
-    operators.revoke(operator, credential, reason=data["reason"])
+    rights.revoke(operator, credential, reason=data["reason"])
     return Outcome(_("Revoked. Nobody gets in with it any more."))
 
 

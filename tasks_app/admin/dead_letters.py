@@ -25,15 +25,17 @@ from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.start_page import forget_needs
 from tasks_app.admin.tenants import NOBODYS, application_ids, namespace_ids
 from tasks_app.admin.verbs import operator_of_request
-from tasks_app.domain.operations import attention, bulk, retention
-from tasks_app.domain.operations.operators import Operator, Right
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators import bulk
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.reports import attention
+from tasks_app.domain.upkeep import retention
 from tasks_app.errors import NotFound, OrbitError
 from tasks_app.errors import PermissionDenied as RightMissing
 from tasks_app.instants import duration_text
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import BulkOperation, BulkVerb, Task
 from tasks_app.states import REPLAYABLE
-from tasks_app.transactions import database_now_us
 
 STEP_SECONDS: Final = 1.0  # one request works this long; the page then sends the next, unless it was stopped
 DRAWN_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again

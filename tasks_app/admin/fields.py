@@ -11,7 +11,7 @@ from tasks_app.admin import refusals
 from tasks_app.errors import OrbitError
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import Queue
-from tasks_app.strict_json import parse_document
+from tasks_app.wire.strict_json import parse_document
 
 
 class Text(forms.CharField):

@@ -17,12 +17,12 @@ from unfold.contrib.filters.admin import DropdownFilter, TextFilter
 from tasks_app import limits
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.admin.tenants import application_ids, namespace_ids
-from tasks_app.domain.operations.attention import LATE_SECONDS, SILENT_NODE_SECONDS, seconds_ago
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.reports.attention import LATE_SECONDS, SILENT_NODE_SECONDS, seconds_ago
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_SECOND, duration_text, from_datetime
 from tasks_app.models import Application, Handler, Queue, Task
 from tasks_app.states import LEASED, TaskState
-from tasks_app.transactions import database_now_us
 
 LONG_SECONDS: Final = 600
 

@@ -11,8 +11,8 @@ from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin.tenants import application_ids, only_own
-from tasks_app.domain.operations import throughput
-from tasks_app.domain.operations.throughput import Figures, Line, Overview
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.throughput import Figures, Line, Overview
 from tasks_app.instants import US_PER_MS, duration_text, to_datetime
 from tasks_app.models import Application, Queue
 from tasks_app.states import EventType

@@ -12,7 +12,7 @@ from tasks_app.admin import filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.admin.verbs import Verbs
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators.rights import Operator
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100

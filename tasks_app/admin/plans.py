@@ -11,7 +11,7 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.cron_words import in_words
 from tasks_app.admin.json_viewer import highlighted
 from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
-from tasks_app.domain.operations.operators import Operator, Right, allowed
+from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import stored_definition
 from tasks_app.domain.plans.firing import trigger

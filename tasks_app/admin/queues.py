@@ -8,19 +8,22 @@ from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app import limits, telemetry
+from tasks_app import limits
 from tasks_app.admin import fields, filters, reasons
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.overview import charts, wait_text
 from tasks_app.admin.tenants import application_ids
 from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
-from tasks_app.domain.operations import attention, checks, fairness, operators, retention, statistics, throughput
-from tasks_app.domain.operations.operators import Operator, Right, allowed
-from tasks_app.domain.tasks import waiting
+from tasks_app.domain.operators import rights
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.reports import attention, fairness, statistics, throughput
+from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.upkeep import checks, retention
 from tasks_app.instants import US_PER_MS, duration_text
 from tasks_app.models import Application, Queue
+from tasks_app.observability import telemetry
 from tasks_app.states import LEASED, UNFINISHED, Policy
 
 QUEUE_VERBS = Verbs(seen=lambda queue: str(queue.revision))
@@ -114,7 +117,7 @@ def _set_limits(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     seen=lambda application: f"{application.max_unfinished} · {application.max_running}",
 )
 def _set_quotas(operator: Operator, application: Application, data: FormData) -> Outcome:
-    operators.change_quotas(operator, application, {name: data[name] for name in QuotasForm.prefilled})
+    rights.change_quotas(operator, application, {name: data[name] for name in QuotasForm.prefilled})
     return Outcome(_("The quotas are in force."))
 
 
@@ -164,7 +167,7 @@ class QueueAdmin(OrbitModelAdmin):
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
-        why = None if found.head_task_id is None else waiting.why(found.head_task_id)
+        why = None if found.head_task_id is None else wait_reasons.why(found.head_task_id)
         hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
         leased = sum(found.counts[state] for state in LEASED)
         return {

@@ -5,7 +5,7 @@ from typing import Any
 
 from django.utils.translation import gettext as _
 
-from tasks_app.domain.tasks.waiting import Reason, Waiting
+from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
 from tasks_app.instants import to_datetime
 
 

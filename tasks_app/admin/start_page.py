@@ -14,10 +14,10 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin.overview import overview, trend
 from tasks_app.admin.tenants import application_ids
 from tasks_app.admin.verbs import Words
-from tasks_app.domain.operations import attention
-from tasks_app.domain.operations.attention import Need, Tenants
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.reports import attention
+from tasks_app.domain.reports.attention import Need, Tenants
 from tasks_app.instants import to_datetime
-from tasks_app.transactions import database_now_us
 
 CACHE_SECONDS: Final = 2
 NAMES_SHOWN: Final = 3

@@ -9,7 +9,7 @@ from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminSelectWidget
 
 from tasks_app.admin import fields
 from tasks_app.admin.verbs import FormData, Outcome, ReasonForm, VerbForm, Verbs
-from tasks_app.domain.operations.operators import Operator, Right, allowed
+from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks import children, replays
 from tasks_app.domain.tasks.cancellation import cancel
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict, correct_step, reconcile
@@ -17,9 +17,9 @@ from tasks_app.domain.tasks.signals import signal
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import SIGNAL_NAME_LENGTH_MAX
 from tasks_app.models import Step, Task, Wait
-from tasks_app.printable import printable_fault
+from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import NOT_STARTED, REPLAYABLE, Policy, RetryMode, Steps, StepState, TaskState
-from tasks_app.submission_request import priority_range
+from tasks_app.wire.printable import printable_fault
 
 UNDO_SECONDS: Final = 10
 EXAMPLE_STEPS_MAX: Final = 1_000  # how many of the latest steps are searched for an example

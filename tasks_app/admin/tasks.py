@@ -22,8 +22,9 @@ from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, highlighted
 from tasks_app.admin.task_verbs import VERBS, answered_steps, example_result, is_dead_letter, open_step
 from tasks_app.admin.tenants import OwnRelatedFilter, namespace_ids
 from tasks_app.admin.verbs import operator_of_request
-from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.tasks import logs, waiting
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.tasks import logs, wait_reasons
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.fields import as_ascii
 from tasks_app.ids import id_floor, is_id
@@ -31,7 +32,6 @@ from tasks_app.instants import duration_text, from_datetime, to_datetime
 from tasks_app.models import Attempt, Child, Event, IdempotencyRecord, Queue, ResourceKey, Step, Task
 from tasks_app.models.records import Operation
 from tasks_app.states import ENDS, StepState, TaskState
-from tasks_app.transactions import database_now_us
 
 _OUTCOMES = {state.value: _(state.label) for state in TaskState}
 EVENTS_SHOWN_MAX = 200
@@ -141,7 +141,7 @@ class TaskAdmin(DeadLetterPages):
     def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
         attempts = list(Attempt.objects.filter(task_id=target.task_id).order_by("number")[:ATTEMPTS_SHOWN_MAX])
         events = list(Event.objects.filter(task_id=target.task_id).order_by("event_id")[:EVENTS_SHOWN_MAX])
-        why, may_read = waiting.why(target.task_id), operator.may(Right.READ_PAYLOAD)
+        why, may_read = wait_reasons.why(target.task_id), operator.may(Right.READ_PAYLOAD)
         is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in ENDS
         begin, end = target.created_at, target.finished_at or to_datetime(database_now_us())
         asked = open_step(target) if is_unknown else None

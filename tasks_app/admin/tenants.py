@@ -7,8 +7,8 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from unfold.contrib.filters.admin import RelatedDropdownFilter
 
-from tasks_app.domain.operations import operators
-from tasks_app.domain.operations.attention import only_of
+from tasks_app.domain.operators import rights
+from tasks_app.domain.reports.attention import only_of
 from tasks_app.models import Namespace
 
 NOBODYS: Final = ""  # the `tenant_path` of rows that belong to no tenant, such as nodes
@@ -19,7 +19,7 @@ def application_ids(request: HttpRequest) -> frozenset[str] | None:
     """The applications that the user of a request is tied to; None: all. Looked up once a request."""
     if not hasattr(request, _REMEMBERED):
         user_id = getattr(request.user, "pk", None)
-        setattr(request, _REMEMBERED, None if user_id is None else operators.application_ids_of(user_id))
+        setattr(request, _REMEMBERED, None if user_id is None else rights.application_ids_of(user_id))
     found: frozenset[str] | None = getattr(request, _REMEMBERED)
     return found
 

@@ -18,7 +18,7 @@ from django.utils.functional import Promise
 
 from tasks_app.admin import fields
 from tasks_app.admin.tenants import application_ids
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators.rights import Operator
 
 Words = str | Promise
 FormData = dict[str, Any]

@@ -15,16 +15,16 @@ from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.filters import OnlyFilter
 from tasks_app.admin.pages import NAMESPACE_VERBS
 from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
-from tasks_app.domain.operations import webhooks
-from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.operations.webhook_deliveries import SENT_STATES, Delivery
-from tasks_app.domain.operations.webhooks import Subscription
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.webhooks import webhooks
+from tasks_app.domain.webhooks.deliveries import SENT_STATES, Delivery
+from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
 from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX
 from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
-from tasks_app.transactions import database_now_us
 
 VERBS = Verbs(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
 _FAULTS = {

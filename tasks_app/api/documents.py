@@ -8,19 +8,19 @@ from typing import Any
 from django.conf import settings
 
 from tasks_app.api.envelope import RawJson
-from tasks_app.domain.operations.statistics import QueueStatistics
 from tasks_app.domain.plans.plans import PlanView
+from tasks_app.domain.reports.statistics import QueueStatistics
 from tasks_app.domain.tasks import batches
 from tasks_app.domain.tasks.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.logs import AttemptLog
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import Receipt
-from tasks_app.domain.tasks.waiting import Waiting
+from tasks_app.domain.tasks.wait_reasons import Waiting
 from tasks_app.instants import format_rfc3339
 from tasks_app.models import Attempt, Event, PlanFiring, PlanVersion, Queue, Step
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Policy, RetryMode, StepState, TaskState
-from tasks_app.strict_json import Node, parse_document
+from tasks_app.wire.strict_json import Node, parse_document
 
 Document = dict[str, Any]
 

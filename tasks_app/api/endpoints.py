@@ -26,11 +26,11 @@ from tasks_app.api.query import Query, parse_query, require_id
 from tasks_app.api.schema_components import COMPONENTS
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.json_fields import Fields, read_object
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import ActorKind
-from tasks_app.strict_json import Node, parse_document
-from tasks_app.submission_request import check_idempotency_key
+from tasks_app.rules.submission_request import check_idempotency_key
+from tasks_app.wire.json_fields import Fields, read_object
+from tasks_app.wire.strict_json import Node, parse_document
 
 T = TypeVar("T")
 _METHODS: Final = ("GET", "HEAD", "POST", "PATCH", "DELETE", "PUT")

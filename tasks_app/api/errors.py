@@ -11,10 +11,11 @@ from django.http.request import UnreadablePostError
 from django.views import defaults
 from django.views.decorators.csrf import csrf_exempt
 
-from tasks_app import errors, telemetry
+from tasks_app import errors
 from tasks_app.api.context import context_of
 from tasks_app.api.envelope import failure
-from tasks_app.transactions import CommitOutcomeUnknown, is_away
+from tasks_app.databases.transactions import CommitOutcomeUnknown, is_away
+from tasks_app.observability import telemetry
 
 logger = logging.getLogger("orbit.api")
 

@@ -5,16 +5,16 @@ from typing import Final
 from django.http import HttpResponse
 from rest_framework.request import Request
 
-from tasks_app.api import waits
+from tasks_app.api import long_polling
 from tasks_app.api.cursors import seal, unseal
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.domain.tasks import event_feed, logs
-from tasks_app.json_schema import STRING, page, ref
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
 from tasks_app.states import Action
+from tasks_app.wire.json_schema import STRING, page, ref
 
 TAG: Final = "events"
 
@@ -88,5 +88,5 @@ class Feed(_Events):
         response = self.answer({"items": items, "next_cursor": seal(self.feed, position)})
         if not items:
             namespace_id = self.principal.namespace_id
-            waits.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)
+            long_polling.hold(self.http, response, wait_ms, kind="events", namespace_id=namespace_id, position=position)
         return response

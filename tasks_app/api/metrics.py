@@ -14,17 +14,17 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import REGISTRY, Collector, CollectorRegistry
 
-from tasks_app import telemetry
 from tasks_app.api.errors import STATUS
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
-from tasks_app.domain.operations import observation
-from tasks_app.domain.operations.observation import Observation
+from tasks_app.databases.transactions import DATABASE
 from tasks_app.domain.tasks.claims import EmptyReason
+from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep.observation import Observation
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import FiringStatus
+from tasks_app.observability import telemetry
 from tasks_app.release import VERSION
 from tasks_app.states import ENDS, TaskState
-from tasks_app.transactions import DATABASE
 
 _QUEUE = ("application", "namespace", "queue")
 

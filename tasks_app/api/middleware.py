@@ -6,10 +6,10 @@ import structlog
 from django.core.exceptions import DisallowedHost
 from django.http import HttpRequest, HttpResponse
 
-from tasks_app import tracing
 from tasks_app.api.context import context_of, header_once
 from tasks_app.api.errors import is_api, refusal_response
 from tasks_app.errors import InvalidArgument
+from tasks_app.observability import tracing
 
 _CLIENT_ID_LENGTH_MAX = 128
 

@@ -14,8 +14,8 @@ from drf_spectacular.utils import extend_schema
 
 from tasks_app import limits
 from tasks_app.api.schema_components import COMPONENTS, KEY
-from tasks_app.json_schema import STRING, Schema, integer, listed, ref, shown
 from tasks_app.states import Action
+from tasks_app.wire.json_schema import STRING, Schema, integer, listed, ref, shown
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 

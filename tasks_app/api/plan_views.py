@@ -12,8 +12,8 @@ from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, opera
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.plans.definitions import read_definition
-from tasks_app.json_schema import page, ref, shown
 from tasks_app.states import Action
+from tasks_app.wire.json_schema import page, ref, shown
 
 _PLAN: Final = shown(plan=ref("Plan"))
 

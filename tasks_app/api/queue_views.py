@@ -9,13 +9,13 @@ from tasks_app.api import visibility
 from tasks_app.api.documents import queue_document, statistics_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, LIMIT, Returns, operation
-from tasks_app.domain.operations import statistics
-from tasks_app.domain.tasks import waiting
+from tasks_app.domain.reports import statistics
+from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.queues import QueueSettings
-from tasks_app.json_fields import Fields
-from tasks_app.json_schema import page, ref, shown
 from tasks_app.states import Action
+from tasks_app.wire.json_fields import Fields
+from tasks_app.wire.json_schema import page, ref, shown
 
 _QUEUE: Final = shown(queue=ref("Queue"))
 
@@ -119,7 +119,7 @@ class QueueStats(Endpoint):
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         found = statistics.of_queue(self.principal, queue_id)
-        head = None if found.head_task_id is None else waiting.why(found.head_task_id)
+        head = None if found.head_task_id is None else wait_reasons.why(found.head_task_id)
         return self.answer({"stats": statistics_document(found, visibility.waiting(self.principal, head))})
 
 

@@ -12,9 +12,9 @@ from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.replays import SelectionOrder
 from tasks_app.errors import InvalidArgument
-from tasks_app.json_fields import Fields, read_string
-from tasks_app.json_schema import ref, shown
 from tasks_app.states import REPLAYABLE, Action, TaskState
+from tasks_app.wire.json_fields import Fields, read_string
+from tasks_app.wire.json_schema import ref, shown
 
 TAG: Final = "dead letters"
 _STATES: Final = sorted(state.value for state in REPLAYABLE)

@@ -12,8 +12,10 @@ from tasks_app.api.errors import STATUS
 from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
-from tasks_app.domain.tasks.waiting import Reason
-from tasks_app.json_schema import (
+from tasks_app.domain.tasks.wait_reasons import Reason
+from tasks_app.models import FiringStatus
+from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
+from tasks_app.wire.json_schema import (
     BOOLEAN,
     INTEGER,
     STRING,
@@ -28,8 +30,6 @@ from tasks_app.json_schema import (
     shown,
     text,
 )
-from tasks_app.models import FiringStatus
-from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
 
 _ANY: Final[Schema] = {"description": "Any JSON value, kept digit for digit."}
 # Spelled out: generators turn a bare "object" into a type without members.

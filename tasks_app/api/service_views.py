@@ -7,10 +7,10 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from tasks_app import readiness
 from tasks_app.api.errors import safe_only, unknown_path
 from tasks_app.api.local_requests import is_local
 from tasks_app.api.metrics import SHOWN
+from tasks_app.runtime import readiness
 
 
 @safe_only

@@ -10,13 +10,14 @@ from django.http import HttpResponse
 from rest_framework.request import Request
 
 from tasks_app import limits
-from tasks_app.api import visibility, waits
+from tasks_app.api import long_polling, visibility
 from tasks_app.api.context import CLIENT_GONE, header_values
 from tasks_app.api.documents import attempt_document, batch_document, receipt_document, step_document, task_summary
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
 from tasks_app.api.schema_components import PRIORITY, STATE
+from tasks_app.databases.transactions import give_up_at
 from tasks_app.domain.tasks import (
     attempt_history,
     batches,
@@ -26,20 +27,19 @@ from tasks_app.domain.tasks import (
     reconciliation,
     signals,
     steps,
-    waiting,
+    wait_reasons,
 )
 from tasks_app.domain.tasks.gathered_submits import accept_with_others
 from tasks_app.domain.tasks.reads import TaskFilter, TaskView
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.submission import Receipt, Submission
 from tasks_app.errors import InvalidArgument, NotFound, PayloadTooLarge, require_length
-from tasks_app.json_fields import Fields
-from tasks_app.json_schema import BOOLEAN, STRING, listed, page, ref, shown
-from tasks_app.printable import printable_fault
+from tasks_app.rules.submission_request import SubmitRequest, digest, read_batch, read_task
 from tasks_app.states import WAITING, Action, TaskState
-from tasks_app.strict_json import Node
-from tasks_app.submission_request import SubmitRequest, digest, read_batch, read_task
-from tasks_app.transactions import give_up_at
+from tasks_app.wire.json_fields import Fields
+from tasks_app.wire.json_schema import BOOLEAN, STRING, listed, page, ref, shown
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import Node
 
 _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = shown(task=ref("Task"))
@@ -183,13 +183,13 @@ class Task(Endpoint):
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
-        reason = waiting.why(task_id) if task.state in WAITING else None
+        reason = wait_reasons.why(task_id) if task.state in WAITING else None
         response = self.answer_with_etag({"task": visibility.task(self.principal, task, why=reason)})
         if seen is None:
-            seen = waits.earlier_wait(self.http).get("baseline", task.revision)
+            seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:
             watched = {"task_id": task_id, "revision": task.revision, "baseline": seen}
-            waits.hold(self.http, response, wait_ms, kind="task", **watched)
+            long_polling.hold(self.http, response, wait_ms, kind="task", **watched)
         return response
 
 

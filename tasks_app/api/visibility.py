@@ -17,11 +17,11 @@ from tasks_app.api.envelope import RawJson
 from tasks_app.domain.plans.definitions import stored_definition
 from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.waiting import Waiting
+from tasks_app.domain.tasks.wait_reasons import Waiting
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
 from tasks_app.states import Action
-from tasks_app.strict_json import parse_document
+from tasks_app.wire.strict_json import parse_document
 
 _LISTS_OF_TASKS = ("holders", "unknown_children")  # members of `Waiting.detail`
 

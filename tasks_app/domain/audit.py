@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from tasks_app import ids
-from tasks_app.columns import AUDIT_COLUMNS
+from tasks_app.databases.columns import AUDIT_COLUMNS
+from tasks_app.databases.transactions import Tx
 from tasks_app.models import ActorKind
-from tasks_app.transactions import Tx
 
 
 @dataclass(frozen=True, slots=True)

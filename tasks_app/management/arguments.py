@@ -10,10 +10,10 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 from django.db import OperationalError, ProgrammingError
 
+from tasks_app.databases.transactions import CommitOutcomeUnknown
 from tasks_app.errors import OrbitError
 from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from tasks_app.states import Action
-from tasks_app.transactions import CommitOutcomeUnknown
 
 NONE: Final = "none"
 DEFAULT_ACTIONS: Final = tuple(a for a in Action.values if a.startswith(("tasks:", "queues:", "plans:", "operations:")))

@@ -8,10 +8,10 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import revoke_credential
 from tasks_app.management.tables import as_json
-from tasks_app.transactions import unit
 
 FILE_MODE = 0o600
 

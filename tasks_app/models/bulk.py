@@ -13,7 +13,7 @@ class BulkVerb(models.TextChoices):
 
 
 class BulkOperation(models.Model):
-    """`domain/operations/bulk.py` writes it: once when the selection is confirmed, then after each batch."""
+    """`domain/operators/bulk.py` writes it: once when the selection is confirmed, then after each batch."""
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     form_key = AsciiField(max_length=64, db_comment="of the confirmation: sent twice, it is one operation")

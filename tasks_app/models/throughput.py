@@ -5,7 +5,7 @@ from typing import Final
 from django.db import models
 
 from tasks_app.fields import IdField, InstantField
-from tasks_app.tallies import COUNTED, WAITS_UP_TO_MS
+from tasks_app.observability.tallies import COUNTED, WAITS_UP_TO_MS
 
 NUMBER_COLUMNS: Final = (
     *(event.value.lower() for event in COUNTED),

@@ -5,14 +5,14 @@ import json
 import pytest
 from django.contrib.auth.models import Group, User
 
+from tasks_app.databases.transactions import unit
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import operators
-from tasks_app.domain.operations.operators import Operator
-from tasks_app.endings import Report
+from tasks_app.domain.operators import rights
+from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import PermissionDenied
 from tasks_app.models import Attempt, AuditEntry, Event
-from tasks_app.transactions import unit
+from tasks_app.rules.endings import Report
 from tests.admin.test_tenants import tied
 from tests.admin.world import BOSS, World, address, detail, form_of, pages, send, task, text, url
 from tests.tasks_app.factories import finish, renew, set_quotas, step
@@ -87,7 +87,7 @@ def test_an_admin_of_one_application_cannot_lift_its_quotas(world: World, admini
     assert administrator.post(path, {**form, "max_running": ""}).status_code == 403
     tenant_admin = Operator("tenant", BOSS.rights, application_ids=frozenset({application.pk}))
     with pytest.raises(PermissionDenied):
-        operators.change_quotas(tenant_admin, application, {"max_running": None})
+        rights.change_quotas(tenant_admin, application, {"max_running": None})
     assert world.application().max_running == 5
 
 

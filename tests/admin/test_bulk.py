@@ -8,7 +8,7 @@ from django.db import OperationalError
 from django.test import Client
 
 from tasks_app.admin import dead_letters
-from tasks_app.domain.operations import bulk
+from tasks_app.domain.operators import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
 from tasks_app.models import BulkOperation, BulkVerb, Task

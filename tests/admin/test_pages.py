@@ -15,19 +15,20 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
 from orbit_project.configuration import FOREIGN_NAMES, VARIABLES
-from tasks_app import models, tallies
+from tasks_app import models
 from tasks_app.admin import json_viewer, start_page, time_line
 from tasks_app.admin.overview import trend
-from tasks_app.attempt_items import StepEvent
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import throughput
-from tasks_app.domain.operations.checks import record_run
-from tasks_app.domain.operations.throughput import Figures
 from tasks_app.domain.plans.firing import fire_due
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.throughput import Figures
 from tasks_app.domain.tasks.reconciliation import Decision
+from tasks_app.domain.upkeep.checks import record_run
 from tasks_app.instants import to_datetime
 from tasks_app.models import Credential, OperatorTenant, ResourceKey, Step, Webhook
-from tasks_app.transactions import unit
+from tasks_app.observability import tallies
+from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, pages, send, task, text, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
@@ -253,7 +254,7 @@ class TestStartPage:
         assert self.tiles(client_of(rights=("view_queue",))).keys() == {"starving", "full", "paused", "stranded"}
 
     def test_counts_stop(self, world: World, monkeypatch):
-        monkeypatch.setattr("tasks_app.domain.operations.attention.COUNTED_MAX", 1)
+        monkeypatch.setattr("tasks_app.domain.reports.attention.COUNTED_MAX", 1)
         world.failed(), world.failed(), world.failed()
         need = start_page.attention.tasks_needing("DEAD")
         assert need.count == 2 and need.count_text == "1+"

@@ -7,8 +7,8 @@ from django.core.cache import cache
 
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import operators
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators import rights
+from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
 from tasks_app.ids import new_id
 from tasks_app.models import OperatorTenant
@@ -25,7 +25,7 @@ def other(world: World) -> World:
 
 
 def tied(client: Any, world: World) -> Any:
-    operators.tie(client.user.pk, client.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM)
+    rights.tie(client.user.pk, client.user.username, frozenset({world.tenant.application_id}), actor=SYSTEM)
     cache.clear()
     return client
 
@@ -89,7 +89,7 @@ def test_untied_they_see_all_again_and_each_change_is_in_the_trail(world: World,
     client = tied(viewer, world)
     theirs = other.ready()
     assert client.get(detail(theirs)).status_code == 302
-    operators.tie(client.user.pk, client.user.username, frozenset(), actor=SYSTEM)
+    rights.tie(client.user.pk, client.user.username, frozenset(), actor=SYSTEM)
     assert client.get(detail(theirs)).status_code == 200
     assert not OperatorTenant.objects.exists()
     assert len(rows_of("orbit_audit_entry", "action = 'operator.tie'")) == 2

@@ -10,8 +10,8 @@ from django.contrib.auth.models import Group, User
 
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.verbs import ReasonForm
-from tasks_app.domain.operations import bulk, operators
-from tasks_app.domain.operations.operators import Operator
+from tasks_app.domain.operators import bulk, rights
+from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.ids import new_id
@@ -156,9 +156,9 @@ class TestTokens:
 
     def test_two_rotations_at_once_are_one(self, world: World):
         target = world.credential()
-        operators.rotate(BOSS, target, overlap_seconds=60)
+        rights.rotate(BOSS, target, overlap_seconds=60)
         with pytest.raises(FailedPrecondition, match="taken its place"):
-            operators.rotate(BOSS, target, overlap_seconds=60)
+            rights.rotate(BOSS, target, overlap_seconds=60)
 
 
 class TestDrain:

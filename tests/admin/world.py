@@ -13,21 +13,21 @@ from django.urls import reverse
 
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.verbs import Verb
-from tasks_app.attempt_items import StepEvent
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import webhooks
-from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.operations.webhooks import Subscription
+from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.endings import Report
+from tasks_app.domain.webhooks import webhooks
+from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.ids import new_id
 from tasks_app.models import Application, Credential, Namespace, Plan, Queue, Task, Webhook
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.attempt_items import StepEvent
+from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import RetryMode
-from tasks_app.strict_json import parse_document
+from tasks_app.wire.strict_json import parse_document
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import plan_definition
 from tests.tasks_app.factories import Tenant, claim_one, finish, lose, now, pause, reconcile, step, submit, wait

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.endings import Report
 from tasks_app.models import Credential
+from tasks_app.rules.endings import Report
 from tests.admin.world import TASKS, World, address, detail, task
 from tests.tasks_app.factories import finish, rows_of
 

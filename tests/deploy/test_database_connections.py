@@ -14,8 +14,8 @@ OTHER_THREADS = 4
 COUNT_THREADS = """
 import gc
 from orbit_project.serving.roles import ROLES, compose
-from tasks_app.periodic import Loop
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime.periodic import Loop
+from tasks_app.runtime.threads import BoundedPool
 
 node = compose(ROLES, is_one_of_several=False)
 pools = [item for item in gc.get_objects() if type(item) is BoundedPool]

@@ -37,7 +37,7 @@ def units(options: argparse.Namespace) -> list[str]:
     from django.db import OperationalError
 
     django.setup()
-    from tasks_app.transactions import Tx, unit
+    from tasks_app.databases.transactions import Tx, unit
 
     here = Database(options.database)
     here.rows("DROP TABLE IF EXISTS trial_rows")

@@ -31,7 +31,7 @@ from lifecycle_app.node_protocol.frames import FrameDecoder, FrameRefused, Frame
 from lifecycle_app.node_protocol.session import NodeSession
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
-from tasks_app.strict_json import canonical, parse_document
+from tasks_app.wire.strict_json import canonical, parse_document
 from tests.faults.load import resident_mib
 from tests.support.api import Api
 from tests.support.mariadb import start_private_mariadb

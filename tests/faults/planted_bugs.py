@@ -47,7 +47,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "work that must not be repeated fails with its worker",
                 "failed without anybody's decision",
-                "tasks_app/endings.py",
+                "tasks_app/rules/endings.py",
                 "return _end(TaskState.UNKNOWN, AttemptState.LOST, losses)\n",
                 "return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=WORKER_LOST)\n",
             ),
@@ -148,14 +148,14 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a task is repeated although a step is open",
                 "its work was done 2 times|failed with (?!REPORT)",
-                "tasks_app/endings.py",
+                "tasks_app/rules/endings.py",
                 "    if running.has_open_step:\n        return _with_open_step(running, report, asked)\n",
                 "",
             ),
             Bug(
                 "who asked to cancel is forgotten when the worker is lost",
                 "although it was to be canceled|failed with REPORT_REFUSED",
-                "tasks_app/endings.py",
+                "tasks_app/rules/endings.py",
                 "    if running.cancel_requested:\n        return Asked.CANCEL\n",
                 "",
             ),
@@ -237,7 +237,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "one attempt more than allowed",
                 "are still READY|attempts of",
-                "tasks_app/endings.py",
+                "tasks_app/rules/endings.py",
                 "running.attempts >= running.max_attempts",
                 "running.attempts > running.max_attempts",
             ),
@@ -261,7 +261,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "an unknown COMMIT is told as done",
                 "does not exist|recorded None",
-                "tasks_app/transactions.py",
+                "tasks_app/databases/transactions.py",
                 "return _resolve(on_unknown, error)",
                 "return result",
             ),

@@ -25,7 +25,7 @@ from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.admin.verbs import Verb
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import operators
+from tasks_app.domain.operators import rights
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant
@@ -334,7 +334,7 @@ class TestTenants:
     @pytest.fixture(autouse=True)
     def tied_elsewhere(self, site: Site, operator: User) -> None:
         elsewhere = frozenset({make_tenant().application_id})
-        operators.tie(operator.pk, operator.username, elsewhere, actor=SYSTEM)
+        rights.tie(operator.pk, operator.username, elsewhere, actor=SYSTEM)
 
     def test_its_intents_and_decisions_are_not_there(self, site: Site, client, intent):
         assert f">{GID}<" not in text(client.get(reverse(LIST), {"waiting": "all"}))

@@ -30,7 +30,7 @@ from lifecycle_app.node_part import LifecyclePart
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder, StartOrderViolation
 from lifecycle_app.states import Decision
-from tasks_app import readiness
+from tasks_app.runtime import readiness
 from tests.lifecycle_app.peers import Peer, greeting, padded_report
 from tests.lifecycle_app.site import GID, Site, database_fails, new_id
 from tests.support.waiting import eventually

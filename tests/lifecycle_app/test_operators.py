@@ -6,8 +6,8 @@ import pytest
 
 from lifecycle_app.domain.reconciliation import Right, Verdict, reconcile_as_operator
 from lifecycle_app.states import Decision, IntentState
-from tasks_app.domain.operations.operators import Operator
-from tasks_app.domain.operations.operators import Right as TaskRight
+from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.operators.rights import Right as TaskRight
 from tasks_app.errors import NotFound, PermissionDenied
 from tests.lifecycle_app.site import GID, Site
 from tests.support.in_turn import in_turn

@@ -7,7 +7,7 @@ import pytest
 from django.db import OperationalError
 
 from lifecycle_app import telemetry
-from tasks_app import telemetry as news
+from tasks_app.observability import telemetry as news
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import COMMANDS, AckResult, CommandAction, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
+from tasks_app.databases.transactions import unit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, UpstreamFailed
-from tasks_app.transactions import unit
 from tests.lifecycle_app.site import ACTOR, GID, Site, alive, confirm, database_fails, failure, new_id, progress
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import rows_of

@@ -13,7 +13,7 @@ from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
-from tasks_app.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, unit
 from tests.lifecycle_app.site import ACTOR, GID, Site
 
 S = IntentState

@@ -14,7 +14,7 @@ import pytest
 from lifecycle_app.limits import UPSTREAM_ANSWER_BYTES_MAX
 from lifecycle_app.upstream.client import HttpUpstream, Prepared, SubmitResult, excerpt, refusal
 from tasks_app.errors import UpstreamFailed
-from tasks_app.http_call import CallFault, call_once
+from tasks_app.outbound.http_call import CallFault, call_once
 from tests.lifecycle_app.site import UpstreamPlay
 from tests.support.in_turn import in_turn
 

@@ -7,7 +7,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from lifecycle_app.models import OperationIntent
-from tasks_app.domain.operations import attention
+from tasks_app.domain.reports import attention
 from tasks_app.models import Attempt, AuditEntry, Plan, PlanFiring, ResourceKey, Task
 from tasks_app.states import TaskState
 from tests.tasks_app.factories import make_tenant, snapshot

@@ -16,11 +16,11 @@ PURE = (
     "tasks_app/states.py",
     "tasks_app/errors.py",
     "tasks_app/limits.py",
-    "tasks_app/printable.py",
-    "tasks_app/strict_json.py",
-    "tasks_app/submission_request.py",
-    "tasks_app/retries.py",
-    "tasks_app/endings.py",
+    "tasks_app/wire/printable.py",
+    "tasks_app/wire/strict_json.py",
+    "tasks_app/rules/submission_request.py",
+    "tasks_app/rules/retries.py",
+    "tasks_app/rules/endings.py",
     "workers_app/claiming/scheduler.py",
     "workers_app/claiming/tier_shares.py",
     "workers_app/protocol",
@@ -76,7 +76,7 @@ def test_no_code_uses_the_one_thread_that_asgiref_shares_among_all_connections()
 
     found = [path for path in python_files(*APPS) if adapters.search(path.read_text())]
 
-    assert found == [], "database work of sockets runs in tasks_app.threads"
+    assert found == [], "database work of sockets runs in tasks_app.runtime.threads"
 
 
 def test_settings_are_read_from_the_environment_in_one_place():
@@ -91,7 +91,7 @@ def test_settings_are_read_from_the_environment_in_one_place():
         "orbit_project/command.py",
         "orbit_project/serving/supervisor.py",
         "orbit_project/wsgi.py",
-        "tasks_app/faults.py",
+        "tasks_app/databases/crash_points.py",
     }
 
 

@@ -124,7 +124,7 @@ def test_constraints_are_enforced_and_recognized_under_unusual_defaults(url: str
     bootstrap(url, application="second", namespace="main")
     script = (
         "from django.db import IntegrityError\n"
-        "from tasks_app.transactions import unit, violated\n"
+        "from tasks_app.databases.transactions import unit, violated\n"
         "for change in ('name = \"same\"', 'running = -1'):\n"
         "    try:\n"
         "        unit(lambda tx: tx.execute('UPDATE orbit_application SET ' + change))\n"

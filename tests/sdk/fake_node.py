@@ -19,7 +19,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.protocol import State
 from websockets.typing import Subprotocol
 
-from tasks_app.attempt_items import Answer, Result
+from tasks_app.rules.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
 from tests.support.waiting import eventually

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app import faults, hints
+from tasks_app.databases import crash_points
 from tasks_app.domain.plans import firing
 from tasks_app.domain.tasks.claims import Offer
-from tasks_app.hints import Hint
+from tasks_app.runtime import hints
+from tasks_app.runtime.hints import Hint
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app import factories as f
@@ -82,7 +83,7 @@ class Points:
 def points(monkeypatch: pytest.MonkeyPatch) -> Iterator[Points]:
     """Forces an interleaving: what another actor does exactly at a commit boundary of the one under test."""
     armed = Points()
-    monkeypatch.setattr(faults, "point", armed)
+    monkeypatch.setattr(crash_points, "point", armed)
     yield armed
     assert not armed.never_passed, "nothing was tried there"
 

@@ -15,20 +15,7 @@ import pytest
 from django.db import connection
 
 from tasks_app import ids
-from tasks_app.attempt_items import (
-    Answer,
-    Claimant,
-    ErrorReport,
-    FinishItem,
-    Held,
-    RenewItem,
-    Result,
-    Starter,
-    StartItem,
-    StepEvent,
-    StepItem,
-    Wait,
-)
+from tasks_app.databases.transactions import Tx, insert_statement, reading, unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import (
     attempts,
@@ -47,11 +34,24 @@ from tasks_app.domain.tasks.submission import Accepted, Submission
 from tasks_app.domain.tenants import applications, credentials, queues
 from tasks_app.domain.tenants.applications import NamespaceSettings
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.endings import Report
-from tasks_app.retries import NEVER, RetryPolicy
+from tasks_app.rules.attempt_items import (
+    Answer,
+    Claimant,
+    ErrorReport,
+    FinishItem,
+    Held,
+    RenewItem,
+    Result,
+    Starter,
+    StartItem,
+    StepEvent,
+    StepItem,
+    Wait,
+)
+from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.submission_request import SubmitRequest, digest
 from tasks_app.states import WAITING, Action, Policy, TaskState
-from tasks_app.submission_request import SubmitRequest, digest
-from tasks_app.transactions import Tx, insert_statement, reading, unit
 
 _numbers = itertools.count(1)
 

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tasks_app import telemetry
+from tasks_app.databases.transactions import give_up_at
 from tasks_app.domain.tasks import batches, submission
 from tasks_app.domain.tasks.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission import Submission
 from tasks_app.errors import OrbitError
-from tasks_app.hints import Hint
-from tasks_app.telemetry import DATABASE_RETRIES
-from tasks_app.transactions import give_up_at
+from tasks_app.observability import telemetry
+from tasks_app.observability.telemetry import DATABASE_RETRIES
+from tasks_app.runtime.hints import Hint
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.support.plans import explain
 from tests.tasks_app import factories as f

@@ -9,11 +9,11 @@ import pytest
 from django.conf import settings
 from django.db import connection
 
-from tasks_app.attempt_items import Answer, FinishItem, RenewItem, StartItem
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.claims import Offer
-from tasks_app.endings import Report
 from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
+from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, StartItem
+from tasks_app.rules.endings import Report
 from tasks_app.states import Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When

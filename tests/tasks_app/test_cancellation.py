@@ -2,10 +2,10 @@
 
 import pytest
 
-from tasks_app.attempt_items import Answer
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import RevisionConflict
-from tasks_app.hints import Hint, HintKind
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import TaskState
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f

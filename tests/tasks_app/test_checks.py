@@ -10,12 +10,12 @@ import pytest
 from django.db import connection
 
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import checks, row_checks
-from tasks_app.domain.operations.checks import Finding
 from tasks_app.domain.tasks.event_feed import read_feed
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.sweeps import recheck_resource_keys
-from tasks_app.endings import Report
+from tasks_app.domain.upkeep import checks, row_checks
+from tasks_app.domain.upkeep.checks import Finding
+from tasks_app.rules.endings import Report
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import (

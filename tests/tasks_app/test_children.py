@@ -8,16 +8,16 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app import hints
-from tasks_app.attempt_items import Answer, Wait
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.tasks import attempts, children, reads, replays, waiting
+from tasks_app.domain.tasks import attempts, children, reads, replays, wait_reasons
 from tasks_app.domain.tasks.children import Parents
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reads import TaskFilter
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.endings import Report
 from tasks_app.errors import PermissionDenied
+from tasks_app.rules.attempt_items import Answer, Wait
+from tasks_app.rules.endings import Report
+from tasks_app.runtime import hints
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import beside, together
@@ -99,8 +99,8 @@ def test_an_unknown_child_keeps_its_parent_waiting_and_is_named(tenant: Tenant, 
     f.finish(first)
     f.finish(second, Report.UNKNOWN, error_code="X", error_message="x")
     parents.step()
-    why = waiting.why(parent_id)
-    assert why is not None and why.reason is waiting.Reason.WAITS
+    why = wait_reasons.why(parent_id)
+    assert why is not None and why.reason is wait_reasons.Reason.WAITS
     assert why.detail == {"children_left": 1, "unknown_children": [second.task.task_id]}
     f.reconcile(tenant, second, Decision.SUCCEEDED)
     parents.step()

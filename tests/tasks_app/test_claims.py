@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from django.conf import settings
 
-from tasks_app.attempt_items import Answer
-from tasks_app.domain.operations import checks
 from tasks_app.domain.tasks import attempts, claims
 from tasks_app.domain.tasks.claims import EmptyReason, Offer
-from tasks_app.endings import Report
+from tasks_app.domain.upkeep import checks
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import Loss, MysqlProxy, When

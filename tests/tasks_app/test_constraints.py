@@ -15,8 +15,8 @@ from django.db import IntegrityError, models, transaction
 
 from tasks_app import limits
 from tasks_app import models as orbit
+from tasks_app.databases.transactions import violated
 from tasks_app.states import ENDS
-from tasks_app.transactions import violated
 from tests.support.in_turn import in_turn
 
 AT = 1_800_000_000_000_000

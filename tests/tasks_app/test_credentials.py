@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants import applications, credentials
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
-from tasks_app.hints import Hint, HintKind
 from tasks_app.limits import QUOTA_MAX, START_RATE_PER_MS_MAX, START_RATE_STARTS_MAX
 from tasks_app.models import Application, Credential
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import Action, Policy
-from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import holding, together

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tasks_app.attempt_items import Answer
 from tasks_app.domain.tasks.claims import Offer
-from tasks_app.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Report
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Report
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Ending, Report, Running, asked_of, ending_of
-from tasks_app.retries import NEVER, RetryPolicy
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, WORKER_LOST, Asked, Ending, Report, Running, asked_of, ending_of
+from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import MOVES, AttemptState, RetryMode, TaskState
 
 NOW = 1_800_000_000_000_000

@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app import ids
-from tasks_app.columns import EVENT_COLUMNS
+from tasks_app.databases.columns import EVENT_COLUMNS
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event
-from tasks_app.transactions import Tx, unit
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import Actor, beside, together
 from tests.tasks_app.factories import Tenant, finish, make_credential, make_tenant, now, run_one, submit

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
-from tasks_app import faults
+from tasks_app.databases import crash_points
 
 PROGRAM = """
 import sys
-from tasks_app.faults import FaultInjected, point
+from tasks_app.databases.crash_points import FaultInjected, point
 for number in range(4):
     try:
         point("other")
@@ -29,7 +29,7 @@ def run(order: str | None) -> subprocess.CompletedProcess[str]:
 
 def test_without_an_order_a_point_is_an_empty_function():
     assert run(None).stdout.split() == ["0", "1", "2", "3"]
-    assert faults.point is faults._absent
+    assert crash_points.point is crash_points._absent
 
 
 @pytest.mark.parametrize("count", [1, 3])

@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from tasks_app.attempt_items import Answer
-from tasks_app.domain.operations import checks
 from tasks_app.domain.tasks import claims
 from tasks_app.domain.tasks.claims import EmptyReason
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
-from tasks_app.endings import Report
+from tasks_app.domain.upkeep import checks
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f

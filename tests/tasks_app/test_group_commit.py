@@ -6,9 +6,9 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from tasks_app import overload
-from tasks_app.group_commit import Gatherer, in_thread
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime import overload
+from tasks_app.runtime.threads import BoundedPool
+from workers_app.connections.group_commit import Gatherer, in_thread
 
 pytestmark = pytest.mark.usefixtures("no_database")
 

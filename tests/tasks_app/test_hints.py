@@ -2,10 +2,10 @@
 
 import pytest
 
-from tasks_app import hints
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
-from tasks_app.hints import Hint, HintKind, publish, subscribe
+from tasks_app.runtime import hints
+from tasks_app.runtime.hints import Hint, HintKind, publish, subscribe
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

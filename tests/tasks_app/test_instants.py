@@ -7,10 +7,11 @@ from django.core.exceptions import ValidationError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app import instants, transactions
+from tasks_app import instants
+from tasks_app.databases import transactions
+from tasks_app.databases.transactions import unit
 from tasks_app.fields import IdField, InstantField
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339, to_datetime
-from tasks_app.transactions import unit
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

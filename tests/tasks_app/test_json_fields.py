@@ -4,8 +4,8 @@ import pytest
 
 from tasks_app.errors import InvalidArgument
 from tasks_app.instants import parse_rfc3339
-from tasks_app.json_fields import Fields, read_array, read_integer, read_object
-from tasks_app.strict_json import parse_document
+from tasks_app.wire.json_fields import Fields, read_array, read_integer, read_object
+from tasks_app.wire.strict_json import parse_document
 
 ID = "0123456789abcdef0123456789abcdef"
 

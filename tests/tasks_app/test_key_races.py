@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.plans.firing import trigger
 from tasks_app.domain.tasks import batches, replays
 from tasks_app.errors import IdempotencyConflict
 from tasks_app.states import TaskState
-from tasks_app.transactions import Tx
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together
 from tests.tasks_app.factories import Tenant

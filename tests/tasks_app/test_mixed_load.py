@@ -9,10 +9,10 @@ from functools import partial
 
 import pytest
 
-from tasks_app.attempt_items import Answer, RenewItem
 from tasks_app.domain.tasks import attempts, claims, submission, sweeps
-from tasks_app.endings import Report
-from tasks_app.telemetry import DATABASE_RETRIES
+from tasks_app.observability.telemetry import DATABASE_RETRIES
+from tasks_app.rules.attempt_items import Answer, RenewItem
+from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import SAFE_AT_ONCE, make_tenant

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from lifecycle_app.upstream.client import HttpUpstream, Prepared, SubmitResult
-from tasks_app import name_lookup
 from tasks_app.errors import UpstreamFailed
-from tasks_app.http_call import Answer, CallFault, call_once
 from tasks_app.limits import NAME_LOOKUPS_MAX
+from tasks_app.outbound import name_lookup
+from tasks_app.outbound.http_call import Answer, CallFault, call_once
 from tests.lifecycle_app.test_upstream import Answering, answer_of
 from tests.support.waiting import eventually
 
@@ -24,7 +24,7 @@ NAME = "upstream.example"
 REPOSITORY = Path(__file__).parents[2]
 SILENT_NAME_SERVER = """
 import socket
-from tasks_app.http_call import call_once
+from tasks_app.outbound.http_call import call_once
 
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as silent:
     silent.bind(("127.0.0.1", 53))

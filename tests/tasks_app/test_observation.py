@@ -11,12 +11,13 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from prometheus_client.parser import text_string_to_metric_families
 
-from tasks_app import telemetry
 from tasks_app.api.metrics import ObservationCollector
-from tasks_app.domain.operations import observation, statistics
-from tasks_app.domain.operations.observation import Observation
-from tasks_app.endings import Report
-from tasks_app.transactions import unit
+from tasks_app.databases.transactions import unit
+from tasks_app.domain.reports import statistics
+from tasks_app.domain.upkeep import observation
+from tasks_app.domain.upkeep.observation import Observation
+from tasks_app.observability import telemetry
+from tasks_app.rules.endings import Report
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, due, now, run_one, submit
 from tests.tasks_app.test_plans import come_due, make

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app import errors, overload, telemetry
+from tasks_app import errors
+from tasks_app.databases.transactions import Tx
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing as plan_firing
 from tasks_app.domain.plans import plans
@@ -18,9 +19,10 @@ from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Plan, PlanFiring
+from tasks_app.observability import telemetry
+from tasks_app.runtime import overload
 from tasks_app.states import TaskState
-from tasks_app.strict_json import parse_document
-from tasks_app.transactions import Tx
+from tasks_app.wire.strict_json import parse_document
 from tests.support.waiting import eventually
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import plan_definition

@@ -8,14 +8,14 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app import limits
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget, counter_statements, spend_statement
-from tasks_app.domain.operations import checks
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.sweeps import recheck_resource_keys
+from tasks_app.domain.upkeep import checks
 from tasks_app.errors import ApplicationFull, QueueFull
 from tasks_app.states import TaskState
-from tasks_app.transactions import unit
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import Tenant
 

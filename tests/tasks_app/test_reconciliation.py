@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from tasks_app.attempt_items import StepEvent
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, RevisionConflict
+from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.states import Lane, TaskState
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
 from tests.tasks_app import factories as f

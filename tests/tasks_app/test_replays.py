@@ -12,7 +12,6 @@ from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replays import ReplayedItem, SelectionOrder
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.endings import Report
 from tasks_app.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -22,6 +21,7 @@ from tasks_app.errors import (
     Unauthenticated,
 )
 from tasks_app.models import ActorKind
+from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together

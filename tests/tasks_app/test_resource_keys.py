@@ -10,18 +10,18 @@ import pytest
 from django.db import OperationalError
 from django.db.models import Count
 
-from tasks_app import hints
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
 from tasks_app.domain.tasks import claims, sweeps
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.applications import set_namespace_limits
-from tasks_app.endings import Report
 from tasks_app.errors import InvalidArgument, NotFound
 from tasks_app.models import Task
+from tasks_app.rules.endings import Report
+from tasks_app.runtime import hints
 from tasks_app.states import HOLDS_RESOURCE_KEY, Lane, TaskState
-from tasks_app.transactions import Tx, unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import await_lock_wait, beside, holding, together

@@ -10,17 +10,17 @@ import pytest
 from django.db import transaction
 
 from tasks_app import ids
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import checks, retention, row_checks
-from tasks_app.domain.operations.retention import Retention, next_batch_size
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.event_feed import read_feed
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.replays import dismiss
-from tasks_app.endings import Report
+from tasks_app.domain.upkeep import checks, retention, row_checks
+from tasks_app.domain.upkeep.retention import Retention, next_batch_size
 from tasks_app.models import Operation
-from tasks_app.transactions import Tx, unit
+from tasks_app.rules.endings import Report
 from tests.tasks_app import books, factories
 from tests.tasks_app.concurrency import beside
 from tests.tasks_app.factories import Tenant, accept, cancel, finish, lose, now, row, rows_of, run_one, submit

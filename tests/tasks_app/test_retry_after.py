@@ -8,7 +8,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from tasks_app.http_call import call_once
+from tasks_app.outbound.http_call import call_once
 from tasks_app.release import VERSION
 from tests.support.receiver import Receiver
 from tests.tasks_app.factories import Tenant

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.domain.operations import statistics
+from tasks_app.domain.reports import statistics
 from tests.support.plans import explain
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant

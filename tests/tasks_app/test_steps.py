@@ -5,14 +5,14 @@ from typing import Any
 
 import pytest
 
-from tasks_app.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.domain.tasks import replays, steps
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.endings import Report
 from tasks_app.errors import FailedPrecondition
 from tasks_app.limits import KIB
-from tasks_app.retries import NEVER, RetryPolicy
+from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
+from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.states import TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import SAFE, SAFE_AT_ONCE, Tenant

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tasks_app.errors import InvalidArgument
-from tasks_app.strict_json import Node, canonical, parse_document
+from tasks_app.wire.strict_json import Node, canonical, parse_document
 
 
 def refusal_of(body: bytes | str) -> dict[str, object]:

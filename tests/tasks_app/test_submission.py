@@ -20,8 +20,8 @@ from tasks_app.errors import (
     QueueFull,
     Unauthenticated,
 )
-from tasks_app.hints import Hint, HintKind
 from tasks_app.models import Operation
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import ENDS, Action, TaskState
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app import faults
+from tasks_app.databases import crash_points
 from tasks_app.errors import ApplicationFull, IdempotencyConflict, QueueFull, Unavailable
 from tasks_app.states import TaskState
 from tests.support.mysql_proxy import Loss, MysqlProxy, When
@@ -41,7 +41,7 @@ def while_another_writes_the_key(tenant: Tenant, points: Points, *, rolls_back: 
         if connection.vendor == "mysql":
             beside(await_lock_wait).result()
         if rolls_back:
-            raise faults.FaultInjected
+            raise crash_points.FaultInjected
 
     f.submit(tenant)  # the handler's row exists
     points.once("accept.before_commit", meet)
@@ -57,7 +57,7 @@ def test_a_second_submit_waits_for_the_first_and_gets_its_receipt(tenant: Tenant
 def test_if_the_first_rolls_back_the_second_is_the_acceptance(tenant: Tenant, points: Points):
     """Oban 1093: never a receipt for a task that does not exist."""
     first, second = while_another_writes_the_key(tenant, points, rolls_back=True)
-    assert isinstance(first, faults.FaultInjected)
+    assert isinstance(first, crash_points.FaultInjected)
     assert second.receipt.deduplicated is False
     assert f.state(second.receipt.task_id) is TaskState.READY
     assert len(f.rows_of("orbit_task")) == 2  # and the one that made the handler's row

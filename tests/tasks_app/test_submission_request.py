@@ -9,10 +9,8 @@ from hypothesis import strategies as st
 
 from tasks_app.errors import InvalidArgument, PayloadTooLarge
 from tasks_app.instants import parse_rfc3339
-from tasks_app.retries import NEVER, RetryPolicy
-from tasks_app.states import Policy, RetryMode
-from tasks_app.strict_json import parse_document
-from tasks_app.submission_request import (
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.submission_request import (
     OPTIONAL,
     SubmitRequest,
     check_idempotency_key,
@@ -23,6 +21,8 @@ from tasks_app.submission_request import (
     semantic_fault,
     time_fault,
 )
+from tasks_app.states import Policy, RetryMode
+from tasks_app.wire.strict_json import parse_document
 from tests.tasks_app.test_json_fields import details_of
 
 QUEUE = "11111111111111111111111111111111"

@@ -4,13 +4,13 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app import overload, telemetry
-from tasks_app.attempt_items import Answer
-from tasks_app.domain import set_aside
 from tasks_app.domain.tasks import sweeps
 from tasks_app.domain.tasks.claims import Offer
-from tasks_app.endings import Report
-from tasks_app.hints import Hint, HintKind
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.rules.endings import Report
+from tasks_app.runtime import overload, set_aside
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import Lane, TaskState
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f

@@ -8,20 +8,21 @@ from typing import Any
 import pytest
 
 from tasks_app import limits
-from tasks_app.attempt_items import Answer, StepEvent, StepItem
+from tasks_app.databases.transactions import reading
 from tasks_app.domain.audit import SYSTEM
-from tasks_app.domain.operations import observation, webhooks
 from tasks_app.domain.plans import plans
 from tasks_app.domain.tasks import signals, steps
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.applications import set_namespace_limits
+from tasks_app.domain.upkeep import observation
+from tasks_app.domain.webhooks import webhooks
 from tasks_app.errors import AlreadyExists, FailedPrecondition
 from tasks_app.ids import new_id
 from tasks_app.limits import KIB
 from tasks_app.models import Plan, Queue, Webhook
+from tasks_app.rules.attempt_items import Answer, StepEvent, StepItem
 from tasks_app.states import TaskState
-from tasks_app.transactions import reading
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import Tenant

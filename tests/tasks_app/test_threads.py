@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tasks_app import overload
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool, PoolSaturated
+from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("no_database")

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tasks_app import tallies
-from tasks_app.domain.operations import throughput
-from tasks_app.domain.operations.retention import kinds, run
-from tasks_app.domain.operations.throughput import PERIODS, Figures
-from tasks_app.endings import Report
+from tasks_app.databases.transactions import unit
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.throughput import PERIODS, Figures
+from tasks_app.domain.upkeep.retention import kinds, run
+from tasks_app.observability import tallies
+from tasks_app.observability.tallies import MINUTE_US
+from tasks_app.rules.endings import Report
 from tasks_app.states import EventType
-from tasks_app.tallies import MINUTE_US
-from tasks_app.transactions import unit
 from tests.tasks_app.factories import SECOND, Tenant, finish, make_tenant, now, rows_of, run_one, submit
 
 HOUR, DAY, WEEK = PERIODS

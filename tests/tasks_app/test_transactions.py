@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from django.db import InterfaceError, OperationalError, close_old_connections, connection
 
-from tasks_app import transactions
+from tasks_app.databases import transactions
 from tasks_app.databases.time_limits import long_statements, notice_silence
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, give_up_at, reading, unit
 from tasks_app.models import Queue
-from tasks_app.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
-from tasks_app.transactions import CommitOutcomeUnknown, Tx, give_up_at, reading, unit
+from tasks_app.observability.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
 from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
 from tests.tasks_app.concurrency import await_lock_wait, beside, connect_outside, together
 from tests.tasks_app.factories import Tenant, rows_of

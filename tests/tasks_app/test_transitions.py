@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
 from tasks_app.domain.tasks.transitions import IllegalMove, Ledger, StaleGuard
-from tasks_app.endings import Report
+from tasks_app.rules.endings import Report
 from tasks_app.states import MOVES, Lane, TaskState
-from tasks_app.transactions import Tx, unit
 from tests.tasks_app import factories as f
 from tests.tasks_app.factories import NEVER, SAFE, Tenant
 

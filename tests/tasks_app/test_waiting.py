@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import waiting
-from tasks_app.domain.tasks.waiting import AHEAD_MAX, Reason, Waiting, Worker, why
+from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tasks.wait_reasons import AHEAD_MAX, Reason, Waiting, Worker, why
 from tasks_app.domain.tenants.applications import set_namespace_limits
 from tasks_app.states import Lane
 from tests.support.in_turn import in_turn
@@ -25,7 +25,7 @@ def workers(monkeypatch: pytest.MonkeyPatch) -> Workers:
     """Says which workers are connected, whatever namespace is asked for."""
 
     def connect(*connected: Worker) -> None:
-        monkeypatch.setattr(waiting, "_workers_of", lambda namespace_id: connected)
+        monkeypatch.setattr(wait_reasons, "_workers_of", lambda namespace_id: connected)
 
     connect()
     return connect
@@ -136,7 +136,7 @@ def test_a_task_behind_others_says_how_many(policy: str, tenant: Tenant, strict_
 
 def test_what_is_ahead_is_counted_up_to_a_bound(tenant: Tenant, workers: Workers, monkeypatch: pytest.MonkeyPatch):
     assert AHEAD_MAX == 1000
-    monkeypatch.setattr(waiting, "AHEAD_MAX", 2)
+    monkeypatch.setattr(wait_reasons, "AHEAD_MAX", 2)
     workers(worker(tenant))
     tasks = f.submit_many(tenant, 4)
     assert why(tasks[2]).detail == {"ahead": 2, "more": False}
@@ -176,5 +176,5 @@ def test_what_does_not_wait_has_no_reason(tenant: Tenant, workers: Workers):
 
 
 def test_without_anybody_who_knows_the_workers_nothing_is_said_of_them(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(waiting, "_workers_of", None)
+    monkeypatch.setattr(wait_reasons, "_workers_of", None)
     assert why(f.submit(tenant)).reason is Reason.BEHIND_OTHERS

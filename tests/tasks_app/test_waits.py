@@ -4,11 +4,11 @@ from functools import partial
 
 import pytest
 
-from tasks_app.attempt_items import Answer, RecordedStep, StepEvent, StepItem
-from tasks_app.domain.tasks import steps, waiting
+from tasks_app.domain.tasks import steps, wait_reasons
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
+from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
 from tasks_app.states import UNFINISHED, TaskState
 from tests.tasks_app import factories as f
 from tests.tasks_app.concurrency import together
@@ -28,8 +28,8 @@ def test_a_waiting_task_holds_nothing_and_comes_back_when_its_time_has_come(tena
     assert [attempt.state for attempt in f.attempts_of(task_id)] == ["WAITING"]
     other = f.running(tenant, retry=SAFE_AT_ONCE, resource_key="printer")
     f.finish(other)
-    why = waiting.why(task_id)
-    assert why is not None and why.reason is waiting.Reason.WAITS and set(why.detail) == {"until"}
+    why = wait_reasons.why(task_id)
+    assert why is not None and why.reason is wait_reasons.Reason.WAITS and set(why.detail) == {"until"}
     f.come_due(task_id)
     assert f.claim_ids(tenant) == [task_id]
 

@@ -8,17 +8,19 @@ from typing import Any
 import pytest
 
 from examples.webhook_receiver import is_genuine
-from tasks_app.domain.operations import attention, webhook_deliveries, webhooks
-from tasks_app.domain.operations.operators import Operator, Right
-from tasks_app.domain.operations.webhook_deliveries import Deliveries, deliver, due, may_reach, signature
-from tasks_app.domain.operations.webhooks import Subscription
+from tasks_app.databases.transactions import unit
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.reports import attention
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.endings import Report
+from tasks_app.domain.webhooks import deliveries as webhook_deliveries
+from tasks_app.domain.webhooks import webhooks
+from tasks_app.domain.webhooks.deliveries import Deliveries, deliver, due, may_reach, signature
+from tasks_app.domain.webhooks.webhooks import Subscription
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound
 from tasks_app.ids import new_id
 from tasks_app.instants import from_datetime
 from tasks_app.models import Webhook
-from tasks_app.transactions import unit
+from tasks_app.rules.endings import Report
 from tests.support.api import Api
 from tests.support.fixtures import RunningOrbit
 from tests.support.in_turn import in_turn
@@ -208,7 +210,7 @@ def test_a_killed_node_loses_nothing(start_orbit_server: Any, receiver: Receiver
     settings = {"ORBIT_WEBHOOK_NETWORKS": "127.0.0.0/8"}
     orbit: RunningOrbit = start_orbit_server(ORBIT_TEST_FAULT_POINT="webhook.sent:kill:2", **settings)
     code = (
-        "from tasks_app.domain.operations import webhooks; from tasks_app.domain.operations.operators import *;"
+        "from tasks_app.domain.webhooks import webhooks; from tasks_app.domain.operators.rights import *;"
         "from tasks_app.models import Namespace;"
         "webhooks.make(Operator('anna', frozenset({Right.MANAGE_WEBHOOKS.value})), Namespace.objects.get(name='aged')"
         f".namespace_id, webhooks.Subscription('shop', '{receiver.url}', ['CANCELED']), key='{'a' * 32}')"

@@ -3,7 +3,7 @@
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass, field
 
-from tasks_app.attempt_items import Claimant
+from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Policy
 from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn, SchedulerLimits

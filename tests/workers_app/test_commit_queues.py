@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from tasks_app import overload
-from tasks_app.attempt_items import Answer, Result
 from tasks_app.domain.tasks.claims import ClaimOrder, Offer
 from tasks_app.limits import RESULT_BYTES_MAX
+from tasks_app.rules.attempt_items import Answer, Result
+from tasks_app.runtime import overload
+from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import TaskState
-from tasks_app.threads import BoundedPool
 from tests.tasks_app import factories
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler

@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from tasks_app.domain.operations.attention import SILENT_NODE_SECONDS
-from tasks_app.domain.tasks import waiting
-from tasks_app.domain.tasks.waiting import Reason, Worker
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
+from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tasks.wait_reasons import Reason, Worker
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant, make_tenant
 from tests.workers_app.test_sessions import change, open_session
@@ -43,6 +43,6 @@ def test_who_takes_no_offers_is_no_worker(tenant: Tenant):
 
 def test_waiting_tasks_are_told_by_the_sessions_of_their_namespace(tenant: Tenant):
     task_id = factories.submit(tenant)
-    assert waiting.why(task_id).reason is Reason.NO_COMPATIBLE_WORKER
+    assert wait_reasons.why(task_id).reason is Reason.NO_COMPATIBLE_WORKER
     session(tenant)
-    assert waiting.why(task_id).reason is Reason.BEHIND_OTHERS
+    assert wait_reasons.why(task_id).reason is Reason.BEHIND_OTHERS

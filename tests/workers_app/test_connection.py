@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from django.db import IntegrityError, InterfaceError, OperationalError
 
-from tasks_app.attempt_items import Answer, Item, Result
+from tasks_app.databases.transactions import CommitOutcomeUnknown
 from tasks_app.domain.tasks.claims import Offer
+from tasks_app.rules.attempt_items import Answer, Item, Result
+from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Policy, TaskState
-from tasks_app.threads import PoolSaturated
-from tasks_app.transactions import CommitOutcomeUnknown
 from tests.support import wire
 from tests.workers_app.protocol.frames import hello
 from workers_app.connections.connection import WorkerConnection

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from tasks_app import overload
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
-from tasks_app.hints import Hint, HintKind
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime import overload
+from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits

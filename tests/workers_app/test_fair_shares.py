@@ -4,8 +4,8 @@ import time
 
 import pytest
 
-from tasks_app.group_commit import PATIENCE_SECONDS
 from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
+from workers_app.connections.group_commit import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 import pytest
 from django.db import OperationalError
 
-from tasks_app import overload, periodic
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
-from tasks_app.periodic import Loop
+from tasks_app.runtime import overload, periodic
+from tasks_app.runtime.periodic import Loop
 from tests.support.waiting import eventually
 from tests.tasks_app.factories import Tenant, now, rows_of
 from tests.tasks_app.test_plans import definition

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tasks_app import overload
-from tasks_app.attempt_items import Answer, RenewItem, Result
+from tasks_app.rules.attempt_items import Answer, RenewItem, Result
+from tasks_app.runtime import overload
 from tests.tasks_app import factories as f
 from workers_app.connections import attempt_messages
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX, AttemptMessages

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.attempt_items import Claimant
+from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Policy
 from tests.workers_app.scheduling import OTHER_HANDLER, PREPARE, RENDER, Node, claimant
 from workers_app.claiming.rounds import Pacing

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, initialize, invariant, precondition, rule
 
-from tasks_app.attempt_items import Claimant
+from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Policy
 from tests.workers_app.scheduling import OTHER_HANDLER, PREPARE, RENDER, ModelScheduler, claimant
 from workers_app.claiming.rounds import Pacing

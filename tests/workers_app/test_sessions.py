@@ -7,10 +7,10 @@ import pytest
 from django.db import IntegrityError, transaction
 
 from tasks_app import ids
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
-from tasks_app.transactions import unit
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.concurrency import connect_outside

@@ -14,15 +14,15 @@ from django.conf import settings as django_settings
 from hypothesis import HealthCheck, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tasks_app.attempt_items import Answer
+from tasks_app.databases.transactions import reading
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import claims, yields
 from tasks_app.domain.tasks.claims import Candidate, Offer
 from tasks_app.domain.tenants import queues
-from tasks_app.endings import Report
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.attempt_items import Answer
+from tasks_app.rules.endings import Report
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Lane, TaskState
-from tasks_app.transactions import reading
 from tests.support.fixtures import empty_tables
 from tests.tasks_app import books
 from tests.tasks_app import factories as f

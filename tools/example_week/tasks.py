@@ -10,12 +10,18 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.databases.columns import (
+    ATTEMPT_COLUMNS,
+    AUDIT_COLUMNS,
+    EVENT_COLUMNS,
+    RECORD_COLUMNS,
+    TASK_INSERT_COLUMNS,
+)
 from tasks_app.ids import id_floor
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.models import ActorKind, Operation
+from tasks_app.observability.tallies import Tallies, count_in
 from tasks_app.states import ENDS, LEASED, AttemptState, EventType, Lane, Policy, RetryMode, TaskState
-from tasks_app.tallies import Tallies, count_in
 from tools.example_week.tenants import ERRORS, FULL, OTHER_ERROR, PAUSED, STARVING, TENANTS, Line, Tenant
 
 S = TaskState

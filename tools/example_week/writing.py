@@ -15,18 +15,18 @@ from django.db.models import F
 
 from lifecycle_app.models import OperationIntent
 from tasks_app import ids, models
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain import audit
-from tasks_app.domain.operations import throughput
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
+from tasks_app.domain.reports import throughput
 from tasks_app.domain.tenants import applications, queues
 from tasks_app.domain.tenants.credentials import issue_credential, operator_of
 from tasks_app.errors import FailedPrecondition
 from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import ActorKind, FiringStatus, Handler, Node, NodeState, Operation, Queue, ResourceKey, Task
 from tasks_app.states import Action
-from tasks_app.strict_json import parse_document
-from tasks_app.transactions import Tx, unit
+from tasks_app.wire.strict_json import parse_document
 from tools.example_week.lifecycle import write_lifecycle
 from tools.example_week.tasks import HOT_KEY, NODES, OPERATORS, TABLES, Made, Place, TaskMaker
 from tools.example_week.tenants import FULL, PAUSED, TENANTS, Line, Tenant

@@ -14,14 +14,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from tasks_app import overload, tracing
-from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.tasks import claims
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
-from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import US_PER_SECOND, process_now_us
+from tasks_app.observability import tracing
+from tasks_app.rules.attempt_items import Claimant, Starter
+from tasks_app.runtime import overload
+from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
-from tasks_app.threads import BoundedPool
 from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn

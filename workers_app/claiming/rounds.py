@@ -21,7 +21,7 @@ from enum import Enum, StrEnum
 from itertools import count
 from typing import NamedTuple
 
-from tasks_app.attempt_items import Claimant
+from tasks_app.rules.attempt_items import Claimant
 
 QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 

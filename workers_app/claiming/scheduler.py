@@ -28,8 +28,8 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import count
 
-from tasks_app.attempt_items import Claimant
 from tasks_app.limits import EMPTY_ANSWERS_MAX
+from tasks_app.rules.attempt_items import Claimant
 from tasks_app.states import Policy
 from workers_app.claiming.rounds import Application, Connection, Line, LineKey, Pacing, Standing, Turns
 

@@ -11,10 +11,21 @@ from typing import TypeVar
 
 from django.conf import settings
 
-from tasks_app import attempt_items, overload
-from tasks_app.attempt_items import Answer, FinishItem, Held, Item, RenewItem, Result, Starter, StartItem, StepItem
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import US_PER_MS
+from tasks_app.rules import attempt_items
+from tasks_app.rules.attempt_items import (
+    Answer,
+    FinishItem,
+    Held,
+    Item,
+    RenewItem,
+    Result,
+    Starter,
+    StartItem,
+    StepItem,
+)
+from tasks_app.runtime import overload
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts

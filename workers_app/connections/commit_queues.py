@@ -16,14 +16,24 @@ from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
-from tasks_app.attempt_items import UNKNOWN_TASK, Answer, FinishItem, Held, Item, RenewItem, Result, StartItem, StepItem
+from tasks_app.databases.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks import attempts, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
-from tasks_app.group_commit import Gatherer, Unit, in_thread
-from tasks_app.overload import Use
-from tasks_app.threads import BoundedPool
-from tasks_app.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
+from tasks_app.rules.attempt_items import (
+    UNKNOWN_TASK,
+    Answer,
+    FinishItem,
+    Held,
+    Item,
+    RenewItem,
+    Result,
+    StartItem,
+    StepItem,
+)
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.threads import BoundedPool
+from workers_app.connections.group_commit import Gatherer, Unit, in_thread
 
 T = TypeVar("T", bound=Item)
 

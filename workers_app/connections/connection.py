@@ -19,12 +19,12 @@ from typing import Protocol, TypeVar
 
 from django.conf import settings
 
-from tasks_app.attempt_items import Claimant, Starter
 from tasks_app.domain.tasks import logs
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
+from tasks_app.rules.attempt_items import Claimant, Starter
 from tasks_app.states import Policy
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors

@@ -13,15 +13,25 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from tasks_app import attempt_items, limits
-from tasks_app.attempt_items import NO_TOKEN, UNKNOWN_TASK, ErrorReport, FinishItem, Held, Item, RenewItem, StepItem
-from tasks_app.endings import Report
+from tasks_app import limits
 from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge, require_range
 from tasks_app.ids import is_id
-from tasks_app.json_fields import Fields, read_array, read_identity, read_object, read_string
-from tasks_app.printable import printable_fault
+from tasks_app.rules import attempt_items
+from tasks_app.rules.attempt_items import (
+    NO_TOKEN,
+    UNKNOWN_TASK,
+    ErrorReport,
+    FinishItem,
+    Held,
+    Item,
+    RenewItem,
+    StepItem,
+)
+from tasks_app.rules.endings import Report
 from tasks_app.states import Policy
-from tasks_app.strict_json import Node, is_plain_string, parse_document, plain_integer
+from tasks_app.wire.json_fields import Fields, read_array, read_identity, read_object, read_string
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import Node, is_plain_string, parse_document, plain_integer
 from workers_app.protocol.closing import ProtocolError
 
 T = TypeVar("T")

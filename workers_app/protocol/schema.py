@@ -12,11 +12,12 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Any, Final
 
-from tasks_app import asyncapi, limits
-from tasks_app.attempt_items import START_REFUSALS, StepEvent
-from tasks_app.endings import Report
-from tasks_app.json_schema import BOOLEAN, STRING, Schema, described, exact_object, integer, open_object, ref
+from tasks_app import limits
+from tasks_app.rules.attempt_items import START_REFUSALS, StepEvent
+from tasks_app.rules.endings import Report
 from tasks_app.states import LEASED, Policy, TaskState
+from tasks_app.wire import asyncapi
+from tasks_app.wire.json_schema import BOOLEAN, STRING, Schema, described, exact_object, integer, open_object, ref
 from workers_app.protocol.client_messages import LOG_LINES_DROPPED_MAX, PROTOCOL_VERSION, SEQ_MAX, SUBPROTOCOL
 from workers_app.protocol.closing import CLOSE_CODES, ERROR_CODES, CloseCode
 from workers_app.protocol.server_messages import CancelReason, RevokeReason

@@ -13,8 +13,8 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-from tasks_app.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.instants import format_rfc3339
+from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.states import Policy, TaskState
 from workers_app.protocol.client_messages import Capability
 

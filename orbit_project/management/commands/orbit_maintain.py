@@ -10,7 +10,7 @@ from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
 from orbit_project import outboxes
 from orbit_project.stop_signals import on_stop_signal
-from tasks_app.periodic import stop_all
+from tasks_app.runtime.periodic import stop_all
 from workers_app.maintenance import counting, loops
 
 STOP_SECONDS = 10.0

@@ -17,8 +17,8 @@ from orbit_project.serving.roles import ROLES, compose, parse_roles
 from orbit_project.serving.supervisor import Supervisor
 from orbit_project.setting_values import Address, parse_address
 from orbit_project.traces import start_if_wanted
-from tasks_app import readiness
 from tasks_app.databases.assertions import require_sound
+from tasks_app.runtime import readiness
 
 LEAVE_SECONDS = 10.0  # what a process may take beyond its drain time-out
 

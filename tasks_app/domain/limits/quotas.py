@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Self
 
+from tasks_app.databases.transactions import Query
 from tasks_app.errors import ApplicationFull, QueueFull
-from tasks_app.transactions import Query
 
 
 class RunningLimit(Exception):

@@ -14,11 +14,11 @@ from collections.abc import Iterable, Sequence
 
 from django.db.models import Exists, OuterRef
 
-from tasks_app import dialect
-from tasks_app.hints import Hint, HintKind, publish
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
 from tasks_app.models import ResourceKey, Task
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Lane, TaskState
-from tasks_app.transactions import Tx
 
 Group = tuple[str, int]  # (queue_id, handler_ref)
 _ORDER = "tier, dispatch_at, available_at, task_id"

@@ -10,11 +10,11 @@ from typing import Final
 
 from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
 from tasks_app.errors import InvalidArgument
-from tasks_app.json_fields import Faults, read_object
 from tasks_app.limits import CATCH_UP_LIMIT_DEFAULT, CATCH_UP_LIMIT_MAX
+from tasks_app.rules.submission_request import SubmitRequest, read_task, semantic_fault, time_fault
 from tasks_app.states import Policy
-from tasks_app.strict_json import Node, parse_document
-from tasks_app.submission_request import SubmitRequest, read_task, semantic_fault, time_fault
+from tasks_app.wire.json_fields import Faults, read_object
+from tasks_app.wire.strict_json import Node, parse_document
 
 # A plan says when; a parent is a running attempt, which no plan can name.
 TASK_MEMBERS_UNKNOWN: Final = ("available_at", "parent_task_id", "parent_fencing_token")

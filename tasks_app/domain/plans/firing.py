@@ -18,21 +18,23 @@ from typing import Any, Final
 
 from django.db import IntegrityError
 
-from tasks_app import dialect, faults, overload, telemetry
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, insert_statement, reading, unit, violated
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
 from tasks_app.domain.plans.schedule import Due, Misfire, Overlap, due
-from tasks_app.domain.set_aside import SetAside, is_lock_error, short_lock_timeout
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, OrbitError, Unavailable
 from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
+from tasks_app.observability import telemetry
+from tasks_app.rules.submission_request import digest
+from tasks_app.runtime import overload
+from tasks_app.runtime.set_aside import SetAside, is_lock_error, short_lock_timeout
 from tasks_app.states import Action
-from tasks_app.submission_request import digest
-from tasks_app.transactions import Tx, insert_statement, reading, unit, violated
 
 PLANS_PER_PASS: Final = 50
 TURN_SECONDS: Final = 0.1  # then plans that came due meanwhile get their turn
@@ -161,7 +163,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
                 return
     except _Superseded:
         return
-    faults.point("plan.fired")
+    crash_points.point("plan.fired")
     unit(lambda tx: _advance(tx, plan, found, not_fired))
 
 

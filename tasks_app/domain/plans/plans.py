@@ -12,7 +12,9 @@ from typing import Any, Final, TypeVar
 
 from django.db.models import F, QuerySet
 
-from tasks_app import dialect, errors, ids, limits
+from tasks_app import errors, ids, limits
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading, unit, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition, stored_definition
@@ -23,7 +25,6 @@ from tasks_app.errors import FailedPrecondition, PermissionDenied, first_or_not_
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
-from tasks_app.transactions import Tx, reading, unit, unit_with_insert
 
 _ROWS_PER_QUERY: Final = 20
 _OVERLAP_FIRINGS: Final = 1000  # the overlap rule checks the tasks of so many firings

@@ -15,20 +15,22 @@ from typing import Any
 
 from django.conf import settings
 
-from tasks_app import dialect, faults, ids, tallies, telemetry
-from tasks_app.attempt_items import Answer, FinishItem, Held, RenewItem, Result, Starter, StartItem, error_json
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Query, Tx, idempotent_unit
 from tasks_app.domain.limits.quotas import StartBudget, spend_statement
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_of, principal_query
-from tasks_app.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.errors import Unauthenticated
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
 from tasks_app.limits import HORIZON_MS_MAX, PROGRESS_EVENTS_PER_LEASE, STRICT_PRIORITY_MIN
 from tasks_app.models import Attempt
+from tasks_app.observability import tallies, telemetry
+from tasks_app.rules.attempt_items import Answer, FinishItem, Held, RenewItem, Result, Starter, StartItem, error_json
+from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, Ending, Report, ending_of
 from tasks_app.states import Action, AttemptState, EventType, Lane, RetryPriority, TaskState
-from tasks_app.transactions import Query, Tx, idempotent_unit
 
 _BUDGET_RACES_MAX = 8
 _UNSTARTED_CLAIMS_FREE = 20  # drains and lowered limits also put reservations back
@@ -60,7 +62,7 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
             break
     else:  # Others were faster every time, so whatever needs a budget is LIMITED.
         results = idempotent_unit(lambda tx: _Starts(tx, items, wait=wait, use_budgets=False).run())
-    faults.point("start.committed")
+    crash_points.point("start.committed")
     return results
 
 
@@ -117,7 +119,7 @@ class _Starts:
         self._ledger.flush()
         self._spend("orbit_queue", "queue_id", self._queues)
         self._spend("orbit_application", "application_id", self._applications)
-        faults.point("start.before_commit")
+        crash_points.point("start.before_commit")
         return results
 
     def _start(self, item: StartItem, *, steps_fit: bool) -> Result:
@@ -259,7 +261,7 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
         canceled = row.cancel_requested_at is not None
         results.append(Result(attempt_id, Answer.RENEWED, lease_until=lease_until, cancel_requested=canceled))
     ledger.flush()
-    faults.point("renew.before_commit")
+    crash_points.point("renew.before_commit")
     return results
 
 
@@ -288,11 +290,11 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
         ledger = Ledger(tx)
         results = finish_in(ledger, items, wait=wait)
         ledger.flush()
-        faults.point("finish.before_commit")
+        crash_points.point("finish.before_commit")
         return results
 
     results = idempotent_unit(run)
-    faults.point("finish.committed")
+    crash_points.point("finish.committed")
     return results
 
 
@@ -437,7 +439,7 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
             ledger.move(row, TaskState.READY, changes=_release_backoff(tx, row))
         results.append(Result(item.attempt_id, Answer.RELEASED))
     ledger.flush()
-    faults.point("release.before_commit")
+    crash_points.point("release.before_commit")
     return results
 
 

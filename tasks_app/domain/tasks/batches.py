@@ -9,11 +9,11 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final, Self
 
-from tasks_app import telemetry
+from tasks_app.databases.transactions import give_up_at, seconds_left
 from tasks_app.domain.tasks.submission import Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
-from tasks_app.transactions import give_up_at, seconds_left
+from tasks_app.observability import telemetry
 
 STOPPED_CODE: Final = "BATCH_STOPPED"
 STOPPED_MESSAGE: Final = "not tried in this request; send the item again with the same key and content"

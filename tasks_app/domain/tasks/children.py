@@ -11,17 +11,17 @@ from collections import deque
 from collections.abc import Sequence
 from functools import partial
 
-from tasks_app import dialect, faults
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import waits
 from tasks_app.domain.tasks.cancellation import cancel, cancel_locked
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.hints import Hint, HintKind, subscribe
 from tasks_app.models import Task
+from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.states import UNFINISHED, TaskState
-from tasks_app.transactions import Tx, reading, unit
 
 SWEEP_ROWS = 20_000  # parents that one sweep checks; the next one continues behind them
 TOGETHER_SECONDS = 0.05  # hints that arrive within this time are checked together
@@ -48,7 +48,7 @@ class Parents:
         for parent_id in [*self._from_hints(), *self._overdue()]:
             try:
                 unit(partial(_wake, parent_id=parent_id))
-                faults.point("children.committed")
+                crash_points.point("children.committed")
             except Exception as error:  # the other parents must not wait for this one; the sweep finds it again
                 failure = error
         if failure is not None:
@@ -100,7 +100,7 @@ def _wake(tx: Tx, *, parent_id: str) -> None:
             waits.wake(ledger, row)
     ledger.also("UPDATE orbit_wait SET child_id = %s WHERE task_id = %s", [left, parent_id])
     ledger.flush()
-    faults.point("children.before_commit")
+    crash_points.point("children.before_commit")
 
 
 def is_flow(namespace_id: str, task_id: str) -> bool:

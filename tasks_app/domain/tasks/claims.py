@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from tasks_app import dialect, faults, ids, telemetry
-from tasks_app.attempt_items import Claimant, Starter
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Query, Tx, reading, unit
 from tasks_app.domain.limits import resource_keys as resources
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.domain.tasks.attempts import consumer_of, move_to_running
@@ -27,8 +28,9 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_query
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Task
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Claimant, Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
-from tasks_app.transactions import Query, Tx, reading, unit
 
 _DIRECT_SEEKS_MAX = 4  # up to so many seeks run without asking first which of them have rows
 _ROUNDS_MAX = 64  # index reads in one claim: each starts behind tasks that expired or that others are taking
@@ -122,7 +124,7 @@ def claim(order: ClaimOrder) -> ClaimOutcome:
     with telemetry.CLAIM_SECONDS.time():
         outcome = _claim(order)
     count(outcome)
-    faults.point("claim.committed")
+    crash_points.point("claim.committed")
     return outcome
 
 
@@ -141,7 +143,7 @@ def _claim(order: ClaimOrder) -> ClaimOutcome:
         ledger = Ledger(tx)
         outcome = claim_in(ledger, order, reserved)
         ledger.flush()
-        faults.point("claim.before_commit")
+        crash_points.point("claim.before_commit")
         return outcome
 
     for _ in range(_RETRIES_MAX):

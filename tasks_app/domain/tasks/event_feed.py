@@ -9,11 +9,11 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tasks_app import dialect, faults
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, EventHead
-from tasks_app.transactions import Tx, reading, unit
 
 SEQUENCE_BATCH: Final = 1000  # events that get their position in one unit
 _ROUNDS_MAX: Final = 20  # batches that one read works through for a credential that may see few of the events
@@ -112,7 +112,7 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
         updates.append((f"UPDATE orbit_event SET position = {case} WHERE {where}", [*params, *dict(some)]))
     tx.script(updates)  # an event that retention deleted meanwhile leaves a gap, which is harmless
     EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
-    faults.point("event_feed.before_commit")
+    crash_points.point("event_feed.before_commit")
     return len(positions)
 
 

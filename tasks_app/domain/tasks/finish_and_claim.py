@@ -6,13 +6,14 @@ separate finish and claim. If the shared transaction fails they run separately, 
 
 from collections.abc import Sequence
 
-from tasks_app import faults, telemetry
-from tasks_app.attempt_items import Answer, FinishItem, Result
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, unit
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import attempts, claims
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.transactions import CommitOutcomeUnknown, Tx, is_lost, unit
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Answer, FinishItem, Result
 
 
 def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome | None]:
@@ -45,11 +46,11 @@ def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Resu
                 ledger.flush(is_last=False)  # puts the next waiters of those keys into the line
             outcome = claims.claim_in(ledger, order, reserved, wait=False)
         ledger.flush()
-        faults.point("finish.before_commit")
+        crash_points.point("finish.before_commit")
         return results, outcome
 
     both = unit(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(reserved)))
-    faults.point("finish.committed")
+    crash_points.point("finish.committed")
     return both
 
 

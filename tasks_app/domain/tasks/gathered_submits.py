@@ -12,11 +12,11 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from tasks_app import telemetry
+from tasks_app.databases.transactions import give_up_at
 from tasks_app.domain.tasks.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
-from tasks_app.transactions import give_up_at
+from tasks_app.observability import telemetry
 
 PATIENCE_SECONDS: Final = 0.025
 SHARED_SECONDS_MAX: Final = 1.0  # a lock that one submit meets holds the others up no longer

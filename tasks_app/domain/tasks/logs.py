@@ -11,11 +11,11 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from tasks_app import dialect
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
-from tasks_app.transactions import Tx, reading, unit
 
 ATTEMPTS_MAX: Final = 20
 

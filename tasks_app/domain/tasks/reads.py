@@ -8,16 +8,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from tasks_app import dialect, ids
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx, reading
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.limits import CHILD_RESULTS_BYTES_MAX, LIST_SECONDS_MAX, LIST_STRETCH_ROWS
 from tasks_app.models import Handler, ResourceKey
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import TaskState
-from tasks_app.transactions import Query, Tx, reading
 
 
 @dataclass(slots=True)

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from tasks_app import faults
-from tasks_app.attempt_items import error_json
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, idempotent_unit, unit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
@@ -14,8 +14,8 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import FailedPrecondition
 from tasks_app.models import AuditEntry
+from tasks_app.rules.attempt_items import error_json
 from tasks_app.states import EventType, StepState, TaskState
-from tasks_app.transactions import Tx, idempotent_unit, unit
 
 RECONCILED_AS_FAILED = "RECONCILED_AS_FAILED"
 
@@ -61,7 +61,7 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
         return row
 
     row = unit(run, on_unknown=lambda: unit(lambda tx: run(tx, may_be_done=True)))
-    faults.point("reconcile.committed")
+    crash_points.point("reconcile.committed")
     return row
 
 

@@ -12,7 +12,9 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from tasks_app import errors, faults, ids, telemetry
+from tasks_app import errors, ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, idempotent_unit, unit, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
@@ -27,10 +29,10 @@ from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import OrbitError
 from tasks_app.limits import REPLAY_LIMIT_MAX, REPLAY_LIMIT_MIN, RETRY_ATTEMPTS_MAX
 from tasks_app.models import Child, Handler, IdempotencyRecord, Operation, Task, Wait
-from tasks_app.retries import NEVER, RetryPolicy
+from tasks_app.observability import telemetry
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.submission_request import SubmitRequest, priority_range
 from tasks_app.states import ENDS, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
-from tasks_app.submission_request import SubmitRequest, priority_range
-from tasks_app.transactions import CommitOutcomeUnknown, Tx, idempotent_unit, unit, unit_with_insert
 
 _ONE_FORM: Final = b"orbit replay 1\n"  # a change of the normal form would need another name
 _MANY_FORM: Final = b"orbit replay many 1\n"
@@ -278,7 +280,7 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
         selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
     except CommitOutcomeUnknown as error:
         raise errors.Unavailable() from error
-    faults.point("replay_many.frozen")
+    crash_points.point("replay_many.frozen")
     return selection
 
 

@@ -3,16 +3,16 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, fields
 
-from tasks_app import dialect
-from tasks_app.attempt_items import Answer, Held, Result
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.endings import Running
 from tasks_app.errors import FailedPrecondition, NotFound, RevisionConflict, first_or_not_found
 from tasks_app.instants import US_PER_MS
 from tasks_app.models import Task
-from tasks_app.retries import RetryPolicy
+from tasks_app.rules.attempt_items import Answer, Held, Result
+from tasks_app.rules.endings import Running
+from tasks_app.rules.retries import RetryPolicy
 from tasks_app.states import Steps, TaskState
-from tasks_app.transactions import Query, Tx
 
 
 @dataclass(slots=True)

@@ -3,7 +3,9 @@
 import hashlib
 import json
 
-from tasks_app import faults, ids, telemetry
+from tasks_app import ids
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit, unit_with_insert
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
@@ -12,9 +14,9 @@ from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict, limit_reached
 from tasks_app.limits import SIGNAL_PREFIX, SIGNALS_BYTES_MAX, SIGNALS_MAX
 from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.observability import telemetry
 from tasks_app.states import ENDS, Action, EventType, StepState
-from tasks_app.strict_json import canonical, parse_document
-from tasks_app.transactions import Tx, unit, unit_with_insert
+from tasks_app.wire.strict_json import canonical, parse_document
 
 
 def signal(
@@ -43,10 +45,10 @@ def signal(
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
         ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
         ledger.flush()
-        faults.point("signal.before_commit")
+        crash_points.point("signal.before_commit")
 
     unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
-    faults.point("signal.committed")
+    crash_points.point("signal.committed")
     telemetry.SIGNALS.inc()
 
 

@@ -14,16 +14,18 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any
 
-from tasks_app import dialect, faults, ids, telemetry
-from tasks_app.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, idempotent_unit, insert_statement
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
 from tasks_app.models import Step, Task
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
-from tasks_app.transactions import Tx, idempotent_unit, insert_statement
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
 STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # in one answer to `start`; the steps of a single task always fit
@@ -47,7 +49,7 @@ def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
     if not items:
         return []
     results = idempotent_unit(lambda tx: _record_in(tx, items, wait=wait))
-    faults.point("step.committed")
+    crash_points.point("step.committed")
     for item, result in zip(items, results, strict=True):
         if result.answer is Answer.RECORDED:
             telemetry.STEPS.labels(event=item.event.value).inc()
@@ -76,7 +78,7 @@ def _record_in(tx: Tx, items: Sequence[StepItem], *, wait: bool) -> list[Result]
     for task_id, changes in write(ledger, books.values()).items():
         ledger.note(tasks.rows[task_id], changes=changes)
     ledger.flush()
-    faults.point("step.before_commit")
+    crash_points.point("step.before_commit")
     return results
 
 

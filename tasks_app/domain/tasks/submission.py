@@ -15,8 +15,10 @@ from typing import Any, NamedTuple
 
 from django.db import IntegrityError
 
-from tasks_app import dialect, errors, faults, ids, tallies, telemetry
-from tasks_app.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app import errors, ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Query, Refused, Tx, insert_statement, unit, violated
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
@@ -25,12 +27,12 @@ from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
 from tasks_app.errors import OrbitError
-from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.models import IdempotencyRecord, Operation
+from tasks_app.observability import tallies, telemetry
+from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, EventType, Lane, Policy, TaskState
-from tasks_app.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
-from tasks_app.transactions import CommitOutcomeUnknown, Query, Refused, Tx, insert_statement, unit, violated
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +162,7 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
                 return [refusal]
             checked = checked[:1]
         else:
-            faults.point("accept.committed")
+            crash_points.point("accept.committed")
             return outcomes
 
 
@@ -192,7 +194,7 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
         for submission, task in new.values():
             if submission.after_rows is not None:
                 submission.after_rows(tx, task)
-        faults.point("accept.before_commit")
+        crash_points.point("accept.before_commit")
     return outcomes
 
 

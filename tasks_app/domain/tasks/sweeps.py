@@ -16,17 +16,18 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from tasks_app import dialect, faults, overload
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, database_now_us, reading, unit
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.set_aside import SetAside, is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, ResourceKey
+from tasks_app.runtime import overload
+from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.runtime.set_aside import SetAside, is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
-from tasks_app.transactions import Tx, database_now_us, reading, unit
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
@@ -86,7 +87,7 @@ def sweep_due() -> Swept:
     """One batch of tasks whose `wake_at` has come: due, deadline, reservation or lease ended, yield delay over."""
     due, more = _next_due()
     if due:
-        faults.point("sweep.read")
+        crash_points.point("sweep.read")
     changed = sum(_sweep(part) for part in _state.parts(due))
     if not more:
         _state.locked.clear()
@@ -150,7 +151,7 @@ def _sweep(due: Sequence[_Due]) -> int:
         else:
             _state.failing_tasks.failed(due[0], error, application=name, task_id=task_id)
         return 0
-    faults.point("sweep.committed")
+    crash_points.point("sweep.committed")
     for one in due:
         _state.failing_tasks.worked(one)
         _state.failing_applications.worked(one.application_id)
@@ -175,7 +176,7 @@ def _sweep_in(tx: Tx, due: Sequence[_Due]) -> int:
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
-    faults.point("sweep.before_commit")
+    crash_points.point("sweep.before_commit")
     return changed
 
 

@@ -17,17 +17,19 @@ from typing import Any
 
 from django.conf import settings
 
-from tasks_app import dialect, ids, states, tallies, telemetry
-from tasks_app.attempt_items import Starter
-from tasks_app.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS
+from tasks_app import ids, states
+from tasks_app.databases import dialect
+from tasks_app.databases.columns import ATTEMPT_COLUMNS, AUDIT_COLUMNS, EVENT_COLUMNS
+from tasks_app.databases.transactions import Query, Tx, insert_statement
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.quotas import counter_statements
 from tasks_app.domain.tasks.rows import TaskRow
-from tasks_app.hints import Hint, HintKind, publish
+from tasks_app.observability import tallies, telemetry
+from tasks_app.rules.attempt_items import Starter
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import ENDS, HOLDS_RESOURCE_KEY, LEASED, AttemptState, EventType, Lane, TaskState
-from tasks_app.transactions import Query, Tx, insert_statement
 
 _NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_until": None, "started_at": None}
 

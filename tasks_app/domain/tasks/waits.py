@@ -7,15 +7,17 @@ wakes it. What may end the wait earlier is stored in `orbit_wait`.
 import json
 from typing import Any, Final
 
-from tasks_app import dialect, models, telemetry
-from tasks_app.attempt_items import Wait
+from tasks_app import models
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, insert_statement
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.hints import Hint, HintKind
 from tasks_app.instants import US_PER_MS, format_rfc3339
 from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Wait
+from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, Lane, Steps, TaskState
-from tasks_app.transactions import Tx, insert_statement
 
 # `available_at` of a wait that nothing but the task's deadline ends: 9999-12-31.
 NEVER_AT: Final = 253_402_214_400_000_000

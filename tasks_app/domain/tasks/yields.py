@@ -9,16 +9,17 @@ from collections.abc import Sequence
 
 from django.conf import settings
 
-from tasks_app import faults, telemetry
-from tasks_app.attempt_items import Held
+from tasks_app.databases import crash_points
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.claims import Candidate, ClaimOrder, claimable
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
 from tasks_app.limits import YIELD_JITTER_RATIO
+from tasks_app.observability import telemetry
+from tasks_app.rules.attempt_items import Held
 from tasks_app.states import EventType, Lane, TaskState
-from tasks_app.transactions import Tx, unit
 
 
 def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slots: int | None) -> list[Held]:
@@ -29,7 +30,7 @@ def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slo
     if not reservations:
         return []
     yielded = unit(lambda tx: _give_way_in(tx, order, reservations, free_urgent_slots))
-    faults.point("yield.committed")
+    crash_points.point("yield.committed")
     return yielded
 
 
@@ -59,7 +60,7 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
         ledger.move(row, TaskState.READY, event=EventType.YIELDED, data={"yields": changes["yields"]}, changes=changes)
     ledger.flush()
     tx.after_commit(lambda: telemetry.YIELDS.inc(len(chosen)))
-    faults.point("yield.before_commit")
+    crash_points.point("yield.before_commit")
     return [unstarted[row.task_id] for row in chosen]
 
 

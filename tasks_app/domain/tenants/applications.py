@@ -6,17 +6,17 @@ from functools import partial
 from typing import Any, Final
 
 from tasks_app import ids, limits
+from tasks_app.databases.transactions import Tx, unit
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
-from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey
-from tasks_app.printable import printable_fault
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Policy
-from tasks_app.transactions import Tx, unit
+from tasks_app.wire.printable import printable_fault
 
 APPLICATION_QUOTAS: Final = ("max_unfinished", "max_running", "start_rate")
 NAMESPACE_LIMITS: Final = ("resource_limit", "weekly_limit", "max_plans")

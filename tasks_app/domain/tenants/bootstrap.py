@@ -13,6 +13,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import IntegrityError
 
+from tasks_app.databases.transactions import Tx, unit, violated
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import applications, queues
@@ -22,9 +23,8 @@ from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import FailedPrecondition, InvalidArgument, require_range
 from tasks_app.limits import RESOURCE_LIMIT_MAX
 from tasks_app.models import Application, Namespace
+from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy
-from tasks_app.submission_request import priority_range
-from tasks_app.transactions import Tx, unit, violated
 
 _TRIES_MAX: Final = 5
 _NAMES: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")

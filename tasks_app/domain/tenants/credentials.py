@@ -8,17 +8,18 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
-from tasks_app import ids, telemetry
+from tasks_app import ids
+from tasks_app.databases.transactions import AWAY, Query, Tx, give_up_at, reading, unit
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.applications import queues_by_name
 from tasks_app.errors import InvalidArgument, NotFound, PermissionDenied, Unauthenticated, first_or_not_found
-from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
 from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
 from tasks_app.models import ActorKind, Credential, CredentialQueue, Namespace, Queue
+from tasks_app.observability import telemetry
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy
-from tasks_app.transactions import AWAY, Query, Tx, give_up_at, reading, unit
 
 TOKEN_MARK = "orbit_"  # noqa: S105 - how every token begins
 TOKEN_BYTES = 32

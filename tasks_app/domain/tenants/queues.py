@@ -7,6 +7,7 @@ from typing import Any, Final
 from django.db.models import F
 
 from tasks_app import ids, limits
+from tasks_app.databases.transactions import Tx, unit, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits.quotas import columns_of
@@ -20,13 +21,12 @@ from tasks_app.errors import (
     limit_reached,
     require_length,
 )
-from tasks_app.hints import Hint, HintKind, publish
 from tasks_app.instants import to_datetime
-from tasks_app.json_fields import Faults
 from tasks_app.models import Namespace, Queue
-from tasks_app.printable import printable_fault
+from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Action, Policy, RetryPriority
-from tasks_app.transactions import Tx, unit, unit_with_insert
+from tasks_app.wire.json_fields import Faults
+from tasks_app.wire.printable import printable_fault
 
 QUEUE_SETTINGS: Final = ("max_unfinished", "max_running", "start_rate", "weight", "default_priority", "retry_priority")
 

@@ -4,11 +4,11 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
+from tasks_app.databases.transactions import unit
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, limit_text
 from tasks_app.management import arguments, tables
-from tasks_app.transactions import unit
 
 ACTOR = audit.command("orbit_application")
 

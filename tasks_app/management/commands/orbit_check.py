@@ -9,8 +9,8 @@ from django.db import connection
 
 from tasks_app.databases.time_limits import long_statements
 from tasks_app.domain import audit
-from tasks_app.domain.operations import checks, row_checks
-from tasks_app.domain.operations.checks import Finding
+from tasks_app.domain.upkeep import checks, row_checks
+from tasks_app.domain.upkeep.checks import Finding
 from tasks_app.management import arguments
 
 ACTOR = audit.command("orbit_check")

@@ -7,6 +7,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
+from tasks_app.databases.transactions import Tx, reading, unit
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import find_namespace
@@ -15,7 +16,6 @@ from tasks_app.instants import to_datetime
 from tasks_app.management import arguments, tables
 from tasks_app.management.credential_files import write_credential_file
 from tasks_app.models import Credential
-from tasks_app.transactions import Tx, reading, unit
 
 ACTOR = audit.command("orbit_credential")
 HEADINGS = ("CREDENTIAL", "TOKEN", "APPLICATION", "NAMESPACE", "STATUS", "EXPIRES", "LAST USED", "QUEUES", "ACTIONS")

@@ -8,7 +8,7 @@ from django.contrib.auth import get_user_model
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from tasks_app.domain import audit
-from tasks_app.domain.operations import operators, second_factors
+from tasks_app.domain.operators import rights, second_factors
 from tasks_app.domain.tenants import applications
 from tasks_app.management import arguments, tables
 from tasks_app.management.credential_files import write_secret_file
@@ -60,7 +60,7 @@ def _change(options: dict[str, Any]) -> str:
     names = options.get("application") or []
     with arguments.as_command_errors():
         wanted = frozenset(applications.find(name).application_id for name in names)
-        operators.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
+        rights.tie(user.pk, user.get_username(), wanted, actor=ACTOR)
     return f"{user.get_username()}: {', '.join(sorted(names)) or 'every application'}"
 
 
@@ -78,7 +78,7 @@ def _table() -> str:
     names = dict(Application.objects.values_list("application_id", "name"))
     rows = []
     for user in get_user_model().objects.filter(is_staff=True).order_by("username"):
-        tied = operators.application_ids_of(user.pk)
+        tied = rights.application_ids_of(user.pk)
         shown = "every application" if tied is None else ", ".join(sorted(names.get(one, one) for one in tied))
         rows.append((user.get_username(), shown))
     return tables.table(("user", "applications"), rows)

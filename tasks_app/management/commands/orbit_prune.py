@@ -5,7 +5,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from tasks_app.domain.operations import retention
+from tasks_app.domain.upkeep import retention
 from tasks_app.management import arguments
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from orbit_project.serving.callers import Callers
 from tasks_app.domain.tenants.credentials import application_of
-from tasks_app.threads import BoundedPool, PoolSaturated
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, answered, head
 from tests.support.api import Api, task_request
 from tests.support.databases import connect

@@ -54,7 +54,7 @@ def test_callers_take_turns_however_many_of_their_sockets_are_ready(
 def test_turns_are_shorter_in_overload_and_still_go_around_all_callers(
     selector: FairSelector, ready_socket: Callable[..., int], monkeypatch
 ) -> None:
-    monkeypatch.setattr("tasks_app.overload.is_heavy", True)
+    monkeypatch.setattr("tasks_app.runtime.overload.is_heavy", True)
     *_, quiet = (ready_socket(caller) for caller in [*"abcde" * 10, "quiet"])
     read = [one for _ in range(20) for one in turn(selector)]
     assert (len(read), read.count(quiet)) == (60, 10)

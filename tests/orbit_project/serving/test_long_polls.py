@@ -7,7 +7,7 @@ import pytest
 from django.db import OperationalError
 
 from orbit_project.serving.long_polls import LongPolls, parse_wait
-from tasks_app.threads import BoundedPool
+from tasks_app.runtime.threads import BoundedPool
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, answered, head
 from tests.support.waiting import eventually
 

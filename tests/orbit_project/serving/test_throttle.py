@@ -12,9 +12,9 @@ from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
 from orbit_project.serving.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
-from tasks_app import overload
-from tasks_app.overload import Use, processor_times
-from tasks_app.threads import PoolSaturated
+from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Use, processor_times
+from tasks_app.runtime.threads import PoolSaturated
 from tests.orbit_project.serving.conftest import StartNode, head
 
 LATE = LOOK_SECONDS + 0.02

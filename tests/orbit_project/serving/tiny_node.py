@@ -24,8 +24,9 @@ from orbit_project.configuration import load
 from orbit_project.logs import logging_settings
 from orbit_project.serving import server_limits, throttle
 from orbit_project.serving.event_loop import SOCKETS
-from tasks_app import hints, limits
-from tasks_app.api import waits
+from tasks_app import limits
+from tasks_app.api import long_polling
+from tasks_app.runtime import hints
 from workers_app.hint_relay import HintRelay
 
 PAGE = b"0123456789abcdef" * 4096  # 64 KiB
@@ -91,9 +92,11 @@ def waiting(request: HttpRequest) -> HttpResponse:
     """A long poll on the revision, as a view of the API does it."""
     State.calls += 1
     known = int(request.GET["revision"])
-    response = JsonResponse({"revision": State.revision, "final": waits.earlier_wait(request).get("final", False)})
+    response = JsonResponse(
+        {"revision": State.revision, "final": long_polling.earlier_wait(request).get("final", False)}
+    )
     if State.revision <= known:
-        waits.hold(request, response, int(request.GET["wait_ms"]), kind="task", task_id="t", revision=known)
+        long_polling.hold(request, response, int(request.GET["wait_ms"]), kind="task", task_id="t", revision=known)
     return response
 
 

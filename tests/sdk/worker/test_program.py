@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import orbit_sdk
-from tasks_app.attempt_items import Answer, Result
+from tasks_app.rules.attempt_items import Answer, Result
 from tests.sdk.fake_node import NOW_US, QUEUE, SWALLOW, FakeNode
 from tests.support import wire
 from tests.support.waiting import eventually

@@ -11,7 +11,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from tests.support.preload import libraries  # noqa: F401
 
-MODULES = ("orbit_project.urls", "tasks_app.readiness", "workers_app.hub", "lifecycle_app.node_part")
+MODULES = ("orbit_project.urls", "tasks_app.runtime.readiness", "workers_app.hub", "lifecycle_app.node_part")
 # Read while Django is set up, and read again by a fork.
 READ_AGAIN = {"DATABASES", "LOGGING"}
 
@@ -27,7 +27,7 @@ def adopt_settings() -> bool:
         setattr(settings, name, value)
     del connections["default"]
     connections.settings = connections.configure_settings(settings.DATABASES)
-    importlib.reload(importlib.import_module("tasks_app.faults"))  # armed by the environment
+    importlib.reload(importlib.import_module("tasks_app.databases.crash_points"))  # armed by the environment
     return True
 
 

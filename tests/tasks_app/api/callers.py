@@ -10,10 +10,10 @@ from typing import Any
 
 from django.test import Client
 
+from tasks_app.databases.transactions import unit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import issue_credential
 from tasks_app.states import Action
-from tasks_app.transactions import unit
 from tests.support.api import Answer, Verbs
 from tests.tasks_app.api.openapi_conformance import assert_documented
 from tests.tasks_app.factories import Tenant

@@ -2,10 +2,10 @@
 
 import pytest
 
-from tasks_app.attempt_items import StepEvent
 from tasks_app.domain.tasks import attempt_history
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.endings import Report
+from tasks_app.rules.attempt_items import StepEvent
+from tasks_app.rules.endings import Report
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import Caller
 from tests.tasks_app.factories import Tenant

@@ -12,7 +12,7 @@ from tasks_app.domain.tasks import batches, submission
 from tasks_app.domain.tenants import credentials
 from tasks_app.errors import Unavailable
 from tasks_app.models import CredentialQueue
-from tasks_app.telemetry import DATABASE_RETRIES
+from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import ABSENT, Answer, Caller

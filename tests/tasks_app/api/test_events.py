@@ -3,7 +3,7 @@
 import json
 
 from orbit_project.serving import long_polls
-from tasks_app.api import waits
+from tasks_app.api import long_polling
 from tasks_app.models import Event
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
@@ -129,16 +129,16 @@ def test_a_cursor_of_another_namespace_is_400(caller: Caller, foreign_caller: Ca
 
 
 def test_an_empty_page_is_kept_back_and_a_full_one_is_not(caller: Caller, tenant: Tenant):
-    node = {waits.ENVIRON_ENABLED: True}
+    node = {long_polling.ENVIRON_ENABLED: True}
     factories.submit(tenant)
     full = caller.get("/v1/events?wait_ms=5000", **node).expect(200)
-    assert waits.HEADER not in full.headers
+    assert long_polling.HEADER not in full.headers
     path = f"/v1/events?wait_ms=5000&after={full.data['next_cursor']}"
     held = caller.get(path, **node)
-    wait = json.loads(held.headers[waits.HEADER])
+    wait = json.loads(held.headers[long_polling.HEADER])
     assert wait == {"kind": "events", "namespace_id": tenant.namespace_id, "position": 1, "wait_ms": 5000}
-    assert long_polls.parse_wait(held.headers[waits.HEADER]).key == ("events", tenant.namespace_id)
+    assert long_polls.parse_wait(held.headers[long_polling.HEADER]).key == ("events", tenant.namespace_id)
     factories.submit(tenant)
-    woken = caller.get(path, **node, **{waits.ENVIRON_WAIT: {**wait, "final": False}})
+    woken = caller.get(path, **node, **{long_polling.ENVIRON_WAIT: {**wait, "final": False}})
     assert types(woken) == ["ACCEPTED"]
-    assert waits.HEADER not in woken.headers
+    assert long_polling.HEADER not in woken.headers

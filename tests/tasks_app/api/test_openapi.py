@@ -6,8 +6,8 @@ from typing import Any
 from drf_spectacular.validation import validate_schema
 from jsonschema import Draft202012Validator
 
-from tasks_app import submission_request
 from tasks_app.domain.tenants.queues import QUEUE_SETTINGS
+from tasks_app.rules import submission_request
 from tests.support.in_turn import in_turn
 from tests.tasks_app.api.openapi_conformance import document
 from tests.tasks_app.api.routes import operations

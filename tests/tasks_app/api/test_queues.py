@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from tasks_app.hints import Hint
+from tasks_app.databases.transactions import unit
 from tasks_app.instants import parse_rfc3339
-from tasks_app.transactions import unit
+from tasks_app.runtime.hints import Hint
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller

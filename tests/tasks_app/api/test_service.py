@@ -11,9 +11,9 @@ from django.contrib.staticfiles import finders
 from django.db import OperationalError
 from django.test import Client
 
-from tasks_app import readiness
 from tasks_app.api.docs_views import _GUIDE
 from tasks_app.api.errors import STATUS
+from tasks_app.runtime import readiness
 from tests.support.in_turn import in_turn
 from tests.support.mysql_proxy import MysqlProxy
 from tests.tasks_app.api.callers import Caller

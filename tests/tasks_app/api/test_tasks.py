@@ -9,10 +9,10 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
 from orbit_project.serving import long_polls
-from tasks_app.api import waits
+from tasks_app.api import long_polling
 from tasks_app.domain.tasks import reads
-from tasks_app.endings import Report
 from tasks_app.instants import format_rfc3339
+from tasks_app.rules.endings import Report
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
 from tests.tasks_app.api.callers import Answer, Caller
@@ -83,18 +83,18 @@ def test_a_task_that_waits_says_why_and_a_list_does_not(caller: Caller, tenant: 
 
 
 def held(answer: Answer) -> dict[str, Any] | None:
-    text = answer.headers.get(waits.HEADER)
+    text = answer.headers.get(long_polling.HEADER)
     return None if text is None else json.loads(text)
 
 
-NODE = {waits.ENVIRON_ENABLED: True}
+NODE = {long_polling.ENVIRON_ENABLED: True}
 
 
 def test_a_wait_asks_the_node_to_keep_the_answer_back(caller: Caller, task_id: str):
     answer = caller.get(f"/v1/tasks/{task_id}?wait_ms=12000", **NODE).expect(200)
     wait = held(answer)
     assert wait == {"kind": "task", "task_id": task_id, "revision": 1, "baseline": 1, "wait_ms": 12_000}
-    assert long_polls.parse_wait(answer.headers[waits.HEADER]).seen == 1
+    assert long_polls.parse_wait(answer.headers[long_polling.HEADER]).seen == 1
 
 
 def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(
@@ -102,10 +102,10 @@ def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(
 ):
     path = f"/v1/tasks/{task_id}?wait_ms=12000"
     first = held(caller.get(path, **NODE))
-    again = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": False}})
+    again = caller.get(path, **NODE, **{long_polling.ENVIRON_WAIT: {**first, "final": False}})
     assert held(again) == first
     factories.run_one(tenant)
-    changed = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": False}})
+    changed = caller.get(path, **NODE, **{long_polling.ENVIRON_WAIT: {**first, "final": False}})
     assert held(changed) is None
     assert changed.data["task"]["revision"] == "2"
 
@@ -113,7 +113,7 @@ def test_the_second_run_answers_when_the_revision_is_newer_than_at_arrival(
 def test_the_last_run_answers_with_the_current_state_whatever_it_is(caller: Caller, tenant: Tenant):
     path = f"/v1/tasks/{factories.submit(tenant)}?wait_ms=12000"
     first = held(caller.get(path, **NODE))
-    final = caller.get(path, **NODE, **{waits.ENVIRON_WAIT: {**first, "final": True}}).expect(200)
+    final = caller.get(path, **NODE, **{long_polling.ENVIRON_WAIT: {**first, "final": True}}).expect(200)
     assert held(final) is None
 
 
@@ -124,7 +124,7 @@ def test_a_revision_newer_than_the_one_asked_for_answers_at_once(caller: Caller,
     assert (wait["revision"], wait["baseline"]) == (2, 2)
     ahead = held(caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=7", **NODE))
     assert (ahead["revision"], ahead["baseline"]) == (2, 7)
-    rerun = caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=7", **NODE, **{waits.ENVIRON_WAIT: ahead})
+    rerun = caller.get(f"/v1/tasks/{task_id}?wait_ms=9&revision=7", **NODE, **{long_polling.ENVIRON_WAIT: ahead})
     assert held(rerun) == ahead
 
 

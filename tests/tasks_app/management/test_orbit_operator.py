@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from django.contrib.auth.models import User
 
-from tasks_app.domain.operations import operators
+from tasks_app.domain.operators import rights
 from tests.tasks_app.factories import Tenant, make_tenant, rows_of
 from tests.tasks_app.management.commands import failure, output
 
@@ -22,10 +22,10 @@ def test_a_user_is_tied_to_exactly_the_named_applications_and_untied_again(ada: 
     make_tenant(application="other")
     run("tie", "ada", "--application", "other")
     run("tie", "ada", "--application", "shop")
-    assert operators.application_ids_of(ada.pk) == {tenant.application_id}
+    assert rights.application_ids_of(ada.pk) == {tenant.application_id}
     assert "shop" in run("list")
     run("untie", "ada")
-    assert operators.application_ids_of(ada.pk) is None
+    assert rights.application_ids_of(ada.pk) is None
     assert "every application" in run("list")
     entries = rows_of("orbit_audit_entry", "action = 'operator.tie'")
     assert [entry.actor for entry in entries] == ["orbit_operator"] * 3
@@ -34,4 +34,4 @@ def test_a_user_is_tied_to_exactly_the_named_applications_and_untied_again(ada: 
 def test_what_is_not_there_is_named_and_nothing_changes(ada: User, tenant: Tenant):
     assert "no such user: grace" in refusal("tie", "grace", "--application", "shop")
     assert "no-such" in refusal("tie", "ada", "--application", "no-such")
-    assert operators.application_ids_of(ada.pk) is None
+    assert rights.application_ids_of(ada.pk) is None

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tasks_app.domain.operations import retention
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.upkeep import retention
 from tasks_app.models import Task
-from tasks_app.transactions import Tx
 from tests.tasks_app.factories import Tenant, cancel, now, submit
 from tests.tasks_app.management.commands import output
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tasks_app.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.limits import FRAME_BYTES_MAX
+from tasks_app.rules.attempt_items import START_REFUSALS, Answer, RecordedStep, Result
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
 from tests.workers_app.protocol.frames import (

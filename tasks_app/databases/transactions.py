@@ -1,0 +1,349 @@
+"""Runs database transactions: `unit(fn)` commits what `fn` did, retries where that is safe, and resolves lost commits.
+
+    error inside                         what happens
+    1213 deadlock, 1205 lock wait,       the whole unit is rolled back and run again, a bounded number of times, with
+    1020 record changed, locked (SQLite) jitter; 1213 at COMMIT is a definite rollback too
+    connection lost before COMMIT, or    rolled back by the server: run again once, on a new connection
+    a server that refuses writes
+    any other answer to COMMIT, or none  `CommitOutcomeUnknown`; with `on_unknown` the identity is looked up first
+    any other error                      rolled back, raised
+
+`fn` must have no effect outside the database except through `tx.after_commit`. A failed statement dooms the unit even
+if `fn` goes on: a lock wait that timed out, for one, rolls back only that statement, and half a unit must never commit.
+"""
+
+import logging
+import math
+import random
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Final, TypeVar
+
+from django.apps import apps
+from django.db import DatabaseError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
+from django.db.models import UniqueConstraint
+
+from tasks_app.databases import dialect, time_limits
+from tasks_app.databases.error_codes import LOST_CODES, ROLLED_BACK_CODES
+from tasks_app.instants import process_now_us
+from tasks_app.observability import telemetry
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+Query = tuple[str, Sequence[Any]]  # a statement and its parameters
+
+DATABASE = "default"
+TRIES_MAX = 8
+BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
+UNIT_SECONDS_MAX = 30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
+assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < UNIT_SECONDS_MAX, (
+    "must exceed the time until the server frees a dead client's locks"
+)
+
+
+class CommitOutcomeUnknown(Exception):
+    """COMMIT was not answered, or not clearly: the unit may have taken effect or not. Never retried blindly."""
+
+
+class Refused(Exception):
+    """Raise it in `fn` to roll back and hand `args[0]` to the caller."""
+
+
+class Tx:
+    """A cursor inside a unit: plain SQL for the hot paths, the database's clock, and what to do after commit."""
+
+    def __init__(self) -> None:
+        self.connection: Any = connections[DATABASE]
+        self._cursor = self.connection.cursor()
+        self._now_us: int | None = None
+        self._after_commit: list[Callable[[], None]] = []
+        self._failure: Error | None = None
+        self.is_mysql = dialect.is_mysql(self.connection)
+
+    @property
+    def now_us(self) -> int:
+        """The database's clock, read once per unit (SQLite: the process's clock)."""
+        if self._now_us is None:
+            self._now_us = int(self.rows(f"SELECT {dialect.MYSQL_NOW_US}")[0][0]) if self.is_mysql else process_now_us()
+        return self._now_us
+
+    @property
+    def now_sql(self) -> str:
+        """An expression for `now_us`, to be selected along with something else; hand the value to `saw_now`."""
+        return dialect.MYSQL_NOW_US if self.is_mysql else str(self.now_us)
+
+    def now_query(self) -> Query:
+        """A SELECT of the clock, to be sent along with others; hand its value to `saw_now`."""
+        return f"SELECT {self.now_sql}", ()
+
+    def saw_now(self, now_us: Any, *, again: bool = False) -> None:
+        """Sets the unit's clock if it is not set. `again` advances it: rows locked since may carry later times."""
+        if again or self._now_us is None:
+            self._now_us = max(int(now_us), self._now_us or 0)
+
+    def execute(self, sql: str, params: Sequence[Any] = ()) -> int:
+        """The number of rows matched."""
+        return self._one(sql, params, lambda: self._cursor.rowcount)
+
+    def rows(self, sql: str, params: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
+        return self._one(sql, params, lambda: list(self._cursor.fetchall()))
+
+    def row(self, sql: str, params: Sequence[Any] = ()) -> tuple[Any, ...] | None:
+        return self._one(sql, params, lambda: self._cursor.fetchone())
+
+    def _one(self, sql: str, params: Sequence[Any], read: Callable[[], T]) -> T:
+        try:
+            self._cursor.execute(sql, params)
+            return read()
+        except Error as error:
+            self._failure = error
+            raise
+
+    def queries(self, *queries: Query) -> list[list[tuple[Any, ...]]]:
+        """The rows of several SELECTs, in one round trip where the driver allows it."""
+        if not self.is_mysql:
+            return [self.rows(sql, params) for sql, params in queries]
+        return self._send(queries, lambda: list(self._cursor.fetchall()))
+
+    def script(self, statements: Sequence[Query]) -> list[int]:
+        """Several statements, one round trip where the driver allows it. Returns the rows matched by each.
+
+        The first statement that fails ends the script with its error.
+        """
+        if not self.is_mysql or len(statements) <= 1:
+            return [self.execute(sql, params) for sql, params in statements]
+        return self._send(statements, lambda: self._cursor.rowcount)
+
+    def _send(self, statements: Sequence[Query], read: Callable[[], T]) -> list[T]:
+        """Sends the statements as one packet and calls `read` for the result of each."""
+        packet = "; ".join(sql for sql, _ in statements)
+        try:
+            self._cursor.execute(packet, [value for _, params in statements for value in params])
+            answers = [read()]
+            while self._cursor.nextset():
+                answers.append(read())
+        except Error as error:
+            self._failure = error
+            raise
+        return answers
+
+    def insert(self, table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+        """All rows in one statement."""
+        if rows:
+            self.execute(*insert_statement(table, columns, rows))
+
+    def after_commit(self, action: Callable[[], None]) -> None:
+        self._after_commit.append(action)
+
+    def require_sound(self) -> None:
+        """Raises the error of a failed statement that `fn` swallowed."""
+        if self._failure is not None:
+            raise self._failure
+        if self.connection.needs_rollback:
+            raise transaction.TransactionManagementError("a statement of the unit failed: nothing of it is committed")
+
+
+def insert_statement(
+    table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], *, verb: str = "INSERT INTO"
+) -> tuple[str, list[Any]]:
+    one = f"({dialect.placeholders(columns)})"
+    sql = f"{verb} {table} ({', '.join(columns)}) VALUES {', '.join([one] * len(rows))}"
+    return sql, [value for row in rows for value in row]
+
+
+# SQLite lets one writer in and makes the others poll for it; a lock of our own keeps this process's threads in line.
+# Reentrant, so that a unit inside a unit is refused by `durable` and does not wait for itself.
+_sqlite_writer = threading.RLock()
+
+_deadline = threading.local()
+
+
+@contextmanager
+def give_up_at(moment: float) -> Iterator[None]:
+    """Units of this thread wait for no lock and are not tried again past `moment` (of `time.monotonic()`)."""
+    before = getattr(_deadline, "ends_at", math.inf)
+    _deadline.ends_at = min(moment, before)
+    try:
+        yield
+    finally:
+        _deadline.ends_at = before
+
+
+def seconds_left() -> float:
+    """How long a unit that this thread begins now may take."""
+    return min(UNIT_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
+
+
+def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
+    """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
+
+    `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
+    effect (with a unit of its own, whose locking read waits for the lost transaction to end) and returns the answer.
+
+    Raises CommitOutcomeUnknown when even that fails, OperationalError when the database cannot be reached or the tries
+    or the time for them are used up, and whatever `fn` raises.
+    """
+    connection = connections[DATABASE]
+    ends_at = time.monotonic() + seconds_left()
+    for attempt in range(1, TRIES_MAX + 1):
+        committing = False
+        tx: Tx | None = None
+        try:
+            with _writer(connection, ends_at), transaction.atomic(using=DATABASE, durable=True):
+                tx = Tx()
+                result = fn(tx)
+                tx.require_sound()
+                committing = True
+        except (OperationalError, InterfaceError) as error:
+            code = error_code(error)
+            if code in ROLLED_BACK_CODES or (connection.vendor == "sqlite" and "locked" in str(error)):
+                telemetry.database_retried(code)
+                if attempt == TRIES_MAX or time.monotonic() >= ends_at:
+                    raise
+            elif committing or is_lost(error):
+                _drop(connection)
+                if committing:
+                    # Also after 1180 and 3100, from a server that lost its cluster: the others may have committed.
+                    telemetry.commit_outcome_unknown()
+                    return _resolve(on_unknown, error)
+                telemetry.database_retried(code)
+                # A database that is down is not worth waiting for here: the caller has a bound of its own.
+                if attempt >= 2:
+                    raise
+            else:
+                raise
+            time.sleep(_backoff_seconds(attempt))
+        else:
+            # Outside the `try`: whatever goes wrong now, the commit has happened and must not be run again.
+            for action in tx._after_commit:
+                action()
+            return result
+    raise AssertionError("unreachable: the last try returns or raises")
+
+
+def idempotent_unit(fn: Callable[[Tx], T]) -> T:
+    """`unit` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not answered."""
+    return unit(fn, on_unknown=lambda: unit(fn))
+
+
+def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
+    if on_unknown is None:
+        raise CommitOutcomeUnknown(str(cause)) from cause
+    try:
+        return on_unknown()
+    except (OperationalError, InterfaceError) as error:
+        raise CommitOutcomeUnknown(str(error)) from error
+
+
+def error_code(error: Exception) -> int:
+    """The server's or client library's number, 0 when there is none."""
+    return error.args[0] if error.args and isinstance(error.args[0], int) else 0
+
+
+# Anchored, so that a row's value cannot pass for the name: MariaDB and MySQL quote the duplicate value before it.
+# The messages are English on every server, because each session sets lc_messages.
+_BROKEN = re.compile(
+    r"for key '(?:\w+\.)?(\w+)'$"  # 1062, with the table's name on MySQL
+    r"|^CONSTRAINT `(\w+)` failed"  # 4025, MariaDB
+    r"|^Check constraint '(\w+)' is violated"  # 3819, MySQL
+    r"|^CHECK constraint failed: (\w+)$"  # SQLite
+)
+
+
+def unit_with_insert(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
+    """`unit` for an `fn` that looks for a row and inserts it if there is none. If another transaction inserts it in
+    between, which breaks the constraint `unique`, `fn` runs again and finds it."""
+    while True:
+        try:
+            return unit(fn, on_unknown=on_unknown)
+        except IntegrityError as error:
+            if not violated(error, unique):
+                raise
+
+
+def violated(error: Exception, *constraints: str) -> bool:
+    """Whether a statement failed because it broke one of these constraints, unique or CHECK; any, if none is named.
+
+    The names are those of the models' constraints, the same on every engine; `PRIMARY` is any primary key, and a column
+    that was declared unique has its own name (`username`).
+    """
+    if not isinstance(error, IntegrityError):
+        return False
+    text = str(error.args[-1]) if error.args else ""
+    found = _BROKEN.search(text)
+    name = found[found.lastindex or 0] if found else _unique_by_columns().get(text)
+    return name is not None and (not constraints or name in constraints)
+
+
+@cache
+def _unique_by_columns() -> dict[str, str]:
+    """Maps SQLite's messages to unique constraints: it names the columns, not the constraint."""
+    found: dict[str, str] = {}
+    for model in apps.get_models():
+        table, fields = model._meta.db_table, model._meta.local_fields
+        columns = {field.name: field.column for field in fields}
+        named: list[tuple[str, Sequence[str]]] = [
+            ("PRIMARY" if field.primary_key else str(field.column), [field.name]) for field in fields if field.unique
+        ]
+        for constraint in model._meta.constraints:
+            if isinstance(constraint, UniqueConstraint):
+                named.append((str(constraint.name), constraint.fields))
+        for name, parts in named:
+            found["UNIQUE constraint failed: " + ", ".join(f"{table}.{columns[part]}" for part in parts)] = name
+    return found
+
+
+def is_lost(error: Exception) -> bool:
+    return isinstance(error, InterfaceError) or error_code(error) in LOST_CODES
+
+
+# What units and reads raise while the database cannot answer. (InterfaceError is no DatabaseError.)
+AWAY: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
+
+
+def is_away(error: BaseException) -> bool:
+    """Whether the database is unreachable: the response is UNAVAILABLE, not INTERNAL, and may be retried."""
+    return isinstance(error, AWAY)
+
+
+@contextmanager
+def _writer(connection: Any, ends_at: float) -> Iterator[None]:
+    """Holds this process's write lock on SQLite, and tells the connection how long to wait for locks of others."""
+    if connection.vendor != "sqlite":
+        connection.wait_for_locks(ends_at - time.monotonic())
+        yield
+        return
+    if not _sqlite_writer.acquire(timeout=max(1.0, ends_at - time.monotonic())):
+        raise OperationalError("database is locked by another thread of this process")
+    try:
+        connection.wait_for_locks(ends_at - time.monotonic())
+        yield
+    finally:
+        _sqlite_writer.release()
+
+
+def _drop(connection: Any) -> None:
+    try:
+        connection.close()
+    except DatabaseError:
+        logger.debug("closing a lost connection failed", exc_info=True)
+
+
+def _backoff_seconds(attempt: int) -> float:
+    ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_MIN * 2**attempt)
+    return random.uniform(BACKOFF_SECONDS_MIN, ceiling)  # noqa: S311 - jitter
+
+
+@contextmanager
+def reading() -> Iterator[Tx]:
+    """A cursor for reads that need no transaction; each statement sees what is committed."""
+    yield Tx()
+
+
+def database_now_us() -> int:
+    """The database's clock, which stamps the rows, for code outside a unit."""
+    return Tx().now_us

@@ -1,0 +1,1 @@
+"""Users of the admin site: their permissions, second factors and bulk actions."""

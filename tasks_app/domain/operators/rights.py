@@ -1,0 +1,167 @@
+"""Defines operators (users of the admin site), their rights, and the operations that only they have.
+
+An operator has no credential; their groups give them rights. `allowed` checks a right and returns the principal that
+domain functions ask for, so a page cannot forget the check. Each verb runs the same function as the API and leaves the
+same audit entry, with the user's name.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from django.db import IntegrityError
+
+from tasks_app import errors
+from tasks_app.databases.transactions import Tx, unit
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tenants import credentials
+from tasks_app.domain.tenants.applications import set_application_quotas
+from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
+from tasks_app.ids import is_id
+from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.models import ActorKind, Application, Credential, Namespace, OperatorTenant
+
+
+class Right(Enum):
+    """What an operator may be allowed; the values are Django permissions, declared by the models they are about."""
+
+    READ_PAYLOAD = "tasks_app.read_payload"
+    CANCEL = "tasks_app.cancel_task"
+    RECONCILE = "tasks_app.reconcile_task"
+    REPLAY = "tasks_app.replay_task"
+    REPLAY_MANY = "tasks_app.replay_tasks"
+    DISMISS = "tasks_app.dismiss_task"
+    DISMISS_MANY = "tasks_app.dismiss_tasks"
+    PAUSE_QUEUE = "tasks_app.pause_queue"
+    SET_QUEUE_LIMITS = "tasks_app.set_queue_limits"
+    SET_APPLICATION_QUOTAS = "tasks_app.set_application_quotas"
+    OPERATE_PLAN = "tasks_app.operate_plan"
+    MANAGE_CREDENTIALS = "tasks_app.manage_credentials"
+    MANAGE_WEBHOOKS = "tasks_app.manage_webhooks"
+    EXPORT_AUDIT = "tasks_app.export_audit"
+
+
+@dataclass(frozen=True, slots=True)
+class Operator:
+    """A user of the admin site at one moment. For one who is tied to applications, the others do not exist."""
+
+    name: str
+    rights: frozenset[str]  # Django permissions, `app.codename`
+    request_id: str | None = None
+    application_ids: frozenset[str] | None = None  # the tenants that they are tied to; None: every tenant
+
+    @property
+    def actor(self) -> Actor:
+        return Actor(ActorKind.USER, self.name, self.request_id)
+
+    def may(self, right: Enum) -> bool:
+        """`right` is one of `Right`, or of the same enum of another app."""
+        return right.value in self.rights
+
+    def require(self, right: Enum) -> None:
+        """Raises PermissionDenied."""
+        if not self.may(right):
+            details = [{"field": "", "reason": "missing right", "right": right.value}]
+            raise errors.PermissionDenied("your groups do not allow this", details=details)
+
+
+def allowed(operator: Operator, right: Right, target: Any) -> Principal:
+    """The principal for the namespace of a row. Raises PermissionDenied, and NotFound for another tenant's row."""
+    operator.require(right)
+    require_own_namespace(operator, target.namespace_id, f"no such {target._meta.model_name}")
+    return credentials.operator_of(target.namespace_id)
+
+
+def require_own_namespace(operator: Operator, namespace_id: str, absent: str) -> None:
+    """Raises NotFound with the message `absent`, as if another tenant's namespace did not exist."""
+    tenants = operator.application_ids
+    if tenants is not None and not Namespace.objects.filter(pk=namespace_id, application_id__in=tenants).exists():
+        raise errors.NotFound(absent)
+
+
+def given_reason(reason: str) -> str:
+    """Raises InvalidArgument."""
+    reason = reason.strip()
+    errors.require_length("reason", reason, 1, REASON_LENGTH_MAX)
+    return reason
+
+
+def application_ids_of(user_id: int) -> frozenset[str] | None:
+    """The applications that a user is restricted to; None: no restriction."""
+    found = frozenset(OperatorTenant.objects.filter(user_id=user_id).values_list("application_id", flat=True))
+    return found or None
+
+
+def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor: Actor) -> None:
+    """Restricts the user to exactly these applications. With an empty set they see every tenant."""
+
+    def run(tx: Tx) -> None:
+        before, after = sorted(application_ids_of(user_id) or ()), sorted(application_ids)
+        if before == after:
+            return
+        OperatorTenant.objects.filter(user_id=user_id).delete()
+        OperatorTenant.objects.bulk_create(OperatorTenant(user_id=user_id, application_id=one) for one in after)
+        data = {"user": user_name, "before": before, "after": after}
+        audit.write(tx, actor, "operator.tie", "operator", str(user_id), data=data)
+
+    unit(run)
+
+
+def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
+    """Raises RevisionConflict if the quotas are no longer those of `seen`: an application has no revision.
+
+    Quotas protect tenants from each other, so an operator who is tied to applications gets PermissionDenied.
+    """
+    operator.require(Right.SET_APPLICATION_QUOTAS)
+    if operator.application_ids is not None:
+        if seen.pk not in operator.application_ids:
+            raise errors.NotFound("no such application")
+        raise errors.PermissionDenied("an operator who is tied to applications cannot change their quotas")
+
+    def run(tx: Tx) -> None:
+        now = Application.objects.select_for_update().get(pk=seen.pk)
+        if (now.max_unfinished, now.max_running) != (seen.max_unfinished, seen.max_running):
+            raise errors.RevisionConflict
+        set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
+
+    unit(run)
+
+
+def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) -> IssuedCredential:
+    """Issues a credential; `wanted` are arguments of `issue_credential`.
+
+    `key` becomes the credential's id, so that a form sent twice issues one. The second time raises AlreadyExists.
+    """
+    allowed(operator, Right.MANAGE_CREDENTIALS, namespace)
+    if not is_id(key):
+        raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
+    wanted |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
+    try:
+        return unit(lambda tx: credentials.issue_credential(tx, **wanted))
+    except IntegrityError as error:
+        if not Credential.objects.filter(credential_id=key).exists():
+            raise
+        raise errors.AlreadyExists(
+            f"this page has issued credential {key} already; if nobody saw its token, revoke it and issue another"
+        ) from error
+
+
+def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedCredential:
+    """Rotates a credential once; `wanted` are arguments of `rotate_credential`."""
+    allowed(operator, Right.MANAGE_CREDENTIALS, credential)
+
+    def run(tx: Tx) -> IssuedCredential:
+        old = Credential.objects.select_for_update().filter(pk=credential.pk).first()
+        if old is not None and old.rotated_to is not None:
+            raise errors.FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
+        return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
+
+    return unit(run)
+
+
+def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
+    allowed(operator, Right.MANAGE_CREDENTIALS, credential)
+    reason = given_reason(reason)
+    unit(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))

@@ -1,0 +1,1 @@
+"""Read-only reports for the admin site and the API."""

@@ -1,0 +1,250 @@
+"""Finds what needs a person now, and where work piles up.
+
+Counts stop at `COUNTED_MAX`: an operator needs to know that it is many, and a page must not count millions.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from django.conf import settings
+from django.db.models import F, Min, Model, Q, QuerySet
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.domain.reports import statistics
+from tasks_app.domain.tasks.rows import due_by_application
+from tasks_app.fields import as_ascii
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, duration_text, from_datetime
+from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
+
+COUNTED_MAX: Final = 1000
+FOUND_MAX: Final = 1000
+AGED_MAX: Final = 100  # rows of a namespace that are read to find the oldest
+GROUPED_MAX: Final = 5000  # dead letters that are looked at to group them
+SILENT_NODE_SECONDS: Final = 30
+LATE_SECONDS: Final = 15
+FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
+FULL_NAME: Final = ("namespace__application__name", "namespace__name", "name")  # of a queue or a webhook
+QUEUE_IS_FULL: Final = Q(unfinished__gte=F("max_unfinished")) | Q(running__gte=F("max_running"))
+
+M = TypeVar("M", bound=Model)
+Tenants = frozenset[str] | None  # application ids; None: all
+
+
+@dataclass(frozen=True, slots=True)
+class Need:
+    """One kind of thing that waits for a person. `count` is at most one more than `COUNTED_MAX`.
+
+    `oldest_at` is None where unknown. `names` lists what is affected, the worst first.
+    """
+
+    count: int
+    oldest_at: int | None
+    names: tuple[str, ...] = ()
+    latest: Sequence[int] = ()  # when the newest `AGED_MAX` came, in order; empty where unknown
+
+    @property
+    def count_text(self) -> str:
+        return f"{COUNTED_MAX}+" if self.count > COUNTED_MAX else str(self.count)
+
+
+def only_of(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
+    """The rows whose field `application` names one of the tenants."""
+    return rows if tenants is None else rows.filter(**{f"{application}__in": sorted(tenants)})
+
+
+def seconds_ago(seconds: int) -> int:
+    return database_now_us() - seconds * US_PER_SECOND
+
+
+def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
+    """Counts `UNKNOWN` or `DEAD` tasks from the index that holds only those, and finds the oldest.
+
+    The task that was accepted first need not have waited longest: a task may run for days before it is lost. So the
+    rows of the first and the last `AGED_MAX` are read; reading all of them could mean thousands.
+    """
+    found: Counter[str] = Counter()
+    oldest: list[int] = []
+    latest: list[int] = []
+    namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
+    for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
+        needing = Task.objects.filter(namespace_id=namespace_id, attention=kind)
+        count = needing.order_by("task_id")[: COUNTED_MAX + 1].count()
+        if not count:
+            continue
+        found[application] += count
+        for order, times in (("task_id", oldest), ("-task_id", latest)):
+            rows = needing.order_by(order).values_list("updated_at", flat=True)
+            times += [from_datetime(at) for at in rows[:AGED_MAX]]
+    names = tuple(name for name, _count in found.most_common())
+    return Need(min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:])
+
+
+unknown_tasks = partial(tasks_needing, "UNKNOWN")
+dead_letters = partial(tasks_needing, "DEAD")
+
+
+def full_queues(tenants: Tenants = None) -> Need:
+    """Queues that refuse new tasks or run as many as they may. Since when is not recorded."""
+    full = only_of(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
+    return replace(_need(full, "updated_at"), oldest_at=None)
+
+
+def paused_queues(tenants: Tenants = None) -> Need:
+    return _need(only_of(Queue.objects.filter(paused=True), "application_id", tenants), "updated_at")
+
+
+def late(tenants: Tenants = None) -> Need:
+    """Applications with a due task, deadline, lease or plan that maintenance, which runs every second, has missed."""
+    with reading() as tx:
+        before = tx.now_us - LATE_SECONDS * US_PER_SECOND
+        since = dict(due_by_application(tx, before))
+    plans = Plan.objects.filter(next_fire_at__lte=before).values_list("namespace__application_id")
+    for application_id, at in plans.annotate(Min("next_fire_at")):
+        since[application_id] = min(from_datetime(at), since.get(application_id, from_datetime(at)))
+    names = dict(Application.objects.values_list("application_id", "name")) if since else {}
+    found = sorted((at, names[one]) for one, at in since.items() if tenants is None or one in tenants)
+    return Need(len(found), found[0][0] if found else None, tuple(name for _since, name in found))
+
+
+def failing_webhooks(tenants: Tenants = None) -> Need:
+    """Webhooks that have failed for `FAILING_WEBHOOK_SECONDS`, including those that were paused for it."""
+    failing = Webhook.objects.filter(failing_since__lt=seconds_ago(FAILING_WEBHOOK_SECONDS))
+    return _need(only_of(failing, "namespace__application_id", tenants), "failing_since")
+
+
+def silent_nodes(tenants: Tenants = None) -> Need:
+    """Nodes that have not stopped and sent no heartbeat for `SILENT_NODE_SECONDS`. They serve every tenant."""
+    silent = Node.objects.filter(heartbeat_at__lt=seconds_ago(SILENT_NODE_SECONDS)).exclude(state="STOPPED")
+    return _need(silent, "heartbeat_at", names=("node_id",))
+
+
+def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
+    """`since` is the column that says since when; the oldest are named first."""
+    found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
+    oldest_at = from_datetime(found[0][0]) if found else None
+    return Need(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
+
+
+# -- backlog
+
+
+@dataclass(frozen=True, slots=True)
+class NamedQueue:
+    queue_id: str
+    application: str
+    namespace: str
+    queue: str
+
+    @property
+    def name(self) -> str:
+        return f"{self.application} / {self.namespace} / {self.queue}"
+
+
+@dataclass(frozen=True, slots=True)
+class QueueLoad(NamedQueue):
+    unfinished: int
+    running: int
+    paused: bool
+    delayed: int = 0
+    backing_off: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Tier(NamedQueue):
+    """The due tasks of one priority of a queue that no worker holds."""
+
+    priority: int
+    waiting: int
+    oldest_seconds: float
+    is_starving: bool
+
+    @property
+    def waited(self) -> str:
+        return duration_text(int(self.oldest_seconds) * US_PER_SECOND)
+
+
+def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
+    return [QueueLoad(*row) for row in queues.values_list("queue_id", *FULL_NAME, "unfinished", "running", "paused")]
+
+
+def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
+    """Highest priority first."""
+    alert_us = settings.ORBIT.starvation_alert_ms * US_PER_MS
+    names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
+    found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
+    return [
+        Tier(*names, priority, waiting, max(0, tx.now_us - at) / US_PER_SECOND, is_starving=tx.now_us - at >= alert_us)
+        for priority, (waiting, at) in found.items()
+    ]
+
+
+def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
+    """Every queue in which due tasks wait, by full name."""
+    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants).order_by(*FULL_NAME)
+    with reading() as tx:
+        return [(queue, tiers) for queue in loads_of(queues) if (tiers := tiers_of(tx, queue))]
+
+
+def starving(tenants: Tenants = None) -> Need:
+    """Tiers whose oldest task has waited for longer than the starvation alert."""
+    found = [tier for _queue, tiers in backlog(tenants) for tier in tiers if tier.is_starving]
+    waits = sorted(((int(tier.oldest_seconds), tier.name) for tier in found), reverse=True)
+    names = tuple(dict.fromkeys(name for _seconds, name in waits))
+    return Need(len(waits), seconds_ago(waits[0][0]) if waits else None, names)
+
+
+# -- for lists: plain SQL, because with ORDER BY and LIMIT the optimiser may choose the wrong index
+
+
+def done_by_people(term: str) -> list[str]:
+    """The newest `FOUND_MAX` audit entries of users and commands whose actor, action or object is `term`."""
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "audit_of_kind")
+        rows = tx.rows(
+            f"SELECT audit_id FROM orbit_audit_entry{index} WHERE actor_kind IN ('USER', 'COMMAND')"
+            f" AND (actor = %s OR action = %s OR object_id = %s) ORDER BY audit_id DESC LIMIT {FOUND_MAX}",
+            [term, as_ascii(term), term],
+        )
+    return [audit_id for (audit_id,) in rows]
+
+
+@dataclass(frozen=True, slots=True)
+class DeadGroup:
+    """Dead letters of one queue, handler and error code; `first_at` and `last_at` say when they became such."""
+
+    queue_id: str
+    queue: str
+    handler: str
+    error_code: str
+    count: int
+    sample_id: str
+    first_at: int
+    last_at: int
+
+
+def dead_groups(tenants: Tenants = None) -> tuple[list[DeadGroup], bool]:
+    """The oldest `GROUPED_MAX` dead letters of each namespace, grouped, most first; and whether there are more."""
+    groups: list[DeadGroup] = []
+    is_cut = False
+    namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
+    with reading() as tx:
+        for namespace_id, application, namespace in namespaces.values_list("namespace_id", "application__name", "name"):
+            rows = tx.rows(
+                "SELECT t.queue_id, q.name, h.handler, t.error_code, COUNT(*), MIN(t.task_id),"
+                " MIN(t.updated_at), MAX(t.updated_at) FROM"
+                " (SELECT task_id, queue_id, handler_ref, error_code, updated_at FROM orbit_task"
+                f" WHERE namespace_id = %s AND attention = 'DEAD' ORDER BY task_id LIMIT {GROUPED_MAX}) t"
+                " JOIN orbit_queue q ON q.queue_id = t.queue_id JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
+                " GROUP BY t.queue_id, q.name, h.handler, t.error_code",
+                [namespace_id],
+            )
+            is_cut = is_cut or sum(int(row[4]) for row in rows) == GROUPED_MAX
+            groups += [
+                DeadGroup(queue_id, f"{application} / {namespace} / {queue}", handler, code or "", *figures)
+                for queue_id, queue, handler, code, *figures in rows
+            ]
+    return sorted(groups, key=lambda group: (-group.count, group.queue, group.handler)), is_cut

@@ -1,0 +1,41 @@
+"""Reports how starts and running tasks are shared among applications."""
+
+from dataclasses import dataclass
+
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.attention import Tenants
+from tasks_app.domain.reports.throughput import PERIODS, Figures
+from tasks_app.models import Application
+from tasks_app.states import EventType
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """Shares are percent of all applications together. `hour` holds the figures of the last hour."""
+
+    application: Application
+    running_share: int
+    starts: int
+    start_share: int
+    hour: Figures
+
+
+def shares(tenants: Tenants = None) -> list[Share]:
+    """The shares of the tenants, the one that runs most first."""
+    applications = list(Application.objects.all())
+    hour = throughput.overview(PERIODS[0], by="application")
+    figures = {line.identity: line.now for line in hour.lines}
+    all_starts = hour.total.now.count_of(EventType.STARTED)
+    all_running = sum(one.running for one in applications)
+
+    def share(one: Application) -> Share:
+        own = figures.get(one.pk, Figures(60))
+        starts = own.count_of(EventType.STARTED)
+        return Share(one, _percent(one.running, all_running), starts, _percent(starts, all_starts), own)
+
+    found = [share(one) for one in applications if tenants is None or one.pk in tenants]
+    return sorted(found, key=lambda one: (-one.application.running, -one.starts, one.application.name))
+
+
+def _percent(part: int, whole: int) -> int:
+    return round(100 * part / whole) if whole else 0

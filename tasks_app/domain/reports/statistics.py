@@ -1,0 +1,152 @@
+"""Counts the tasks of a queue: by state, by priority with the oldest wait, and the remaining start rate.
+
+Counting 100,000 tasks takes the database half a second, and a dashboard asks every few seconds. The count of a long
+queue is therefore cached, so that counting takes at most a twentieth of the time.
+"""
+
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.applications import budget_of
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.limits import AGED_STEP_SECONDS
+from tasks_app.states import Lane, TaskState
+
+LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
+REST: Final = 20  # a count is cached for so many times as long as it took
+
+Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
+
+
+@dataclass(frozen=True, slots=True)
+class QueueStatistics:
+    """`backlog` and `oldest_waiting_ms` count due tasks that nobody holds, by priority, highest first."""
+
+    counts: Mapping[str, int]
+    backlog: Mapping[int, int]
+    oldest_waiting_ms: Mapping[int, int]
+    starts_left: int | None  # None: the queue has no start rate
+    next_start_at: int | None  # now, if a start is left
+    head_task_id: str | None
+    backing_off: int  # of counts[SCHEDULED]: tried before, and waiting for the next try
+
+
+def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:
+    """Tasks of other states are not counted: those that ended may be millions. Raises NotFound, PermissionDenied."""
+    budget = budget_of(queues.get(principal, queue_id))
+    with reading() as tx:
+        now_us = tx.now_us
+        count = _count(tx, queue_id, frozenset(states), now_us)
+        head = _head(tx, queue_id)
+    return QueueStatistics(
+        counts=count.by_state,
+        backlog={priority: waiting for priority, (waiting, _) in count.backlog.items()},
+        oldest_waiting_ms={priority: max(0, now_us - at) // US_PER_MS for priority, (_, at) in count.backlog.items()},
+        starts_left=None if budget is None else budget.left(now_us),
+        next_start_at=None if budget is None else budget.next_at(now_us),
+        head_task_id=head,
+        backing_off=count.backing_off,
+    )
+
+
+@dataclass(slots=True)
+class _Count:
+    by_state: Mapping[str, int]
+    backing_off: int
+    backlog: Backlog
+    seconds: float = 0.0  # that it took
+    valid_until: float = 0.0
+
+
+_long_queues: dict[tuple[str, frozenset[str]], _Count] = {}
+
+
+def _count(tx: Tx, queue_id: str, states: frozenset[str], now_us: int) -> _Count:
+    known, began_at = _long_queues.get((queue_id, states)), time.monotonic()
+    if known is not None:
+        if began_at < known.valid_until:
+            return known
+        known.valid_until = began_at + REST * known.seconds  # others use the old count while this call counts
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    rows = tx.rows(
+        f"SELECT state, lane, COUNT(*) FROM orbit_task{index}"
+        f" WHERE queue_id = %s AND state IN ({dialect.placeholders(states)}) GROUP BY state, lane",
+        [queue_id, *states],
+    )
+    by_state = {state.value: 0 for state in TaskState}
+    for state, _, tasks in rows:
+        by_state[state] += tasks
+    backing_off = sum(tasks for _, lane, tasks in rows if lane == Lane.BACK_OFF)
+    found = _Count(by_state, backing_off, backlog(tx, queue_id, now_us))
+    if sum(by_state.values()) > LONG_QUEUE:
+        ended_at = time.monotonic()
+        found.seconds = ended_at - began_at
+        found.valid_until = ended_at + REST * found.seconds
+        _long_queues[queue_id, states] = found
+    else:
+        _long_queues.pop((queue_id, states), None)
+    return found
+
+
+def scheduled(tx: Tx, queue_id: str, *, rows_max: int) -> tuple[int, int]:
+    """(delayed on purpose, in back-off): tasks of a queue that are not due, among at most `rows_max` index entries."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    rows = tx.rows(
+        f"SELECT lane, COUNT(*) FROM (SELECT lane FROM orbit_task{index} WHERE queue_id = %s AND state = 'SCHEDULED'"
+        f" LIMIT {rows_max}) waiting GROUP BY lane",
+        [queue_id],
+    )
+    by_lane = {lane: int(count) for lane, count in rows}
+    return by_lane.get(Lane.OPEN.value, 0), by_lane.get(Lane.BACK_OFF.value, 0)
+
+
+def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) -> Backlog:
+    """The due tasks that no worker holds; of the READY ones at most `rows_max` are counted.
+
+    The priority is computed back from the columns of the claim index (`dispatch_at` is `available_at` less the
+    advantage of the priority, `tier` is minus the priority in a STRICT namespace), so that no row of a long backlog is
+    read.
+    """
+    in_line, to_wake = (dialect.force_index(tx.connection, name) for name in ("task_to_claim", "task_to_wake"))
+    # Due tasks that are still SCHEDULED are found by `wake_at`: millions of others may not be due.
+    line = f"orbit_task{in_line} WHERE queue_id = %s AND state = 'READY'"
+    if rows_max is not None:
+        line = f"(SELECT tier, available_at, dispatch_at FROM {line} LIMIT {rows_max}) line"
+    rows = tx.rows(
+        "SELECT tier, advantage, SUM(waiting), MIN(oldest) FROM ("
+        "SELECT tier, available_at - dispatch_at AS advantage, COUNT(*) AS waiting, MIN(available_at) AS oldest"
+        f" FROM {line} GROUP BY tier, available_at - dispatch_at"
+        " UNION ALL "
+        "SELECT tier, available_at - dispatch_at, COUNT(*), MIN(available_at)"
+        f" FROM orbit_task{to_wake}"
+        " WHERE application_id = (SELECT application_id FROM orbit_queue WHERE queue_id = %s) AND wake_at <= %s"
+        " AND queue_id = %s AND state = 'SCHEDULED' AND available_at <= %s"
+        " GROUP BY tier, available_at - dispatch_at) due GROUP BY tier, advantage",
+        [queue_id, queue_id, now_us, queue_id, now_us],
+    )
+    step_us = AGED_STEP_SECONDS * US_PER_SECOND
+    by_priority = {int(advantage) // step_us - tier: (int(count), oldest) for tier, advantage, count, oldest in rows}
+    return dict(sorted(by_priority.items(), reverse=True))
+
+
+def _head(tx: Tx, queue_id: str) -> str | None:
+    """The READY task that the order puts first, whatever holds it back: one seek per lane and handler."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    heads = []
+    for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):
+        handler_ref = 0
+        while row := tx.row(
+            f"SELECT handler_ref, tier, dispatch_at, available_at, task_id FROM orbit_task{index}"
+            " WHERE queue_id = %s AND state = %s AND lane = %s AND handler_ref > %s"
+            " ORDER BY handler_ref, tier, dispatch_at, available_at, task_id LIMIT 1",
+            [queue_id, TaskState.READY.value, lane.value, handler_ref],
+        ):
+            handler_ref = row[0]
+            heads.append(row[1:])
+    return min(heads)[-1] if heads else None

@@ -1,0 +1,183 @@
+"""Stores and reads how many tasks were accepted, started and ended, and how long they waited, over time.
+
+Every process counts in memory (`tallies.py`) and adds its numbers to the rows of the present minute, ten minutes and
+hour a few times a minute. Short spans are kept for hours, long ones for two weeks, so that a week can be compared with
+the one before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, unit
+from tasks_app.domain.reports.attention import Tenants
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.models.throughput import NUMBER_COLUMNS
+from tasks_app.observability import tallies
+from tasks_app.observability.tallies import COUNTED, WAITS_UP_TO_MS, Tallies
+from tasks_app.states import EventType
+
+STORE_SECONDS: Final = 20.0
+ROWS_PER_UNIT: Final = 300
+WEEK_SECONDS: Final = 7 * 24 * 3600
+KEPT_DAYS: Final = 14
+_KEY: Final = ("span_seconds", "began_at", "queue_id", "handler_ref")
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """The last `seconds`, shown in spans of `span_seconds`."""
+
+    name: str
+    seconds: int
+    span_seconds: int
+
+
+PERIODS: Final = (Period("hour", 3600, 60), Period("day", 24 * 3600, 600), Period("week", WEEK_SECONDS, 3600))
+KEPT_SECONDS: Final = {60: 2 * 3600, 600: 26 * 3600, 3600: (KEPT_DAYS * 24 + 2) * 3600}
+_GROUPS: Final = {  # identity, name, and the join that gives them
+    "application": ("q.application_id", "a.name", "JOIN orbit_application a ON a.application_id = q.application_id"),
+    "queue": ("t.queue_id", "q.name", ""),
+    "handler": ("h.handler", "h.handler", "JOIN orbit_handler h ON h.handler_ref = t.handler_ref"),
+}
+
+
+def store() -> None:
+    """Adds what this process has counted to the table; for a periodic loop."""
+    counted = iter(tallies.taken().items())
+    while some := dict(islice(counted, ROWS_PER_UNIT)):
+        try:
+            unit(partial(add, counted=some))
+        except CommitOutcomeUnknown:
+            continue  # better to lose these counts than to add them twice
+        except BaseException:
+            tallies.give_back(some | dict(counted))
+            raise
+
+
+def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
+    """Adds tallies to the row of each span that is still kept."""
+    now = tx.now_us if now_us is None else now_us
+    rows: dict[tuple[int, int, str, int], list[int]] = {}
+    for (minute, queue_id, handler_ref), numbers in counted.items():
+        for span, kept in KEPT_SECONDS.items():
+            began_at = minute - minute % (span * US_PER_SECOND)
+            if began_at < now - kept * US_PER_SECOND:
+                continue
+            sums = rows.setdefault((span, began_at, queue_id, handler_ref), [0] * len(numbers))
+            for place, number in enumerate(numbers):
+                sums[place] += number
+    # In the order of the key: nodes that add to the same rows cannot deadlock.
+    values = [(*key, *rows[key]) for key in sorted(rows)]
+    for start in range(0, len(values), ROWS_PER_UNIT):
+        some = values[start : start + ROWS_PER_UNIT]
+        tx.execute(*dialect.insert_or_add(tx.connection, "orbit_throughput", _KEY, NUMBER_COLUMNS, some))
+
+
+@dataclass(frozen=True, slots=True)
+class Figures:
+    """What happened in `minutes`: a number for each of `NUMBER_COLUMNS`."""
+
+    minutes: float
+    numbers: tuple[int, ...] = (0,) * len(NUMBER_COLUMNS)
+
+    def with_more(self, *rows: Iterable[int]) -> Figures:
+        return Figures(self.minutes, tuple(int(sum(column)) for column in zip(self.numbers, *rows, strict=True)))
+
+    def count_of(self, event: EventType) -> int:
+        return self.numbers[COUNTED.index(event)]
+
+    @property
+    def per_minute(self) -> dict[str, float]:
+        """By event: accepted, started, succeeded, failed, retry_scheduled."""
+        return {event.lower(): self.count_of(event) / self.minutes for event in COUNTED}
+
+    def waited_ms(self, percent: int) -> int | None:
+        """A percentile of the waits, interpolated in their histogram; None: nothing started."""
+        classes = self.numbers[len(COUNTED) :]
+        rank = sum(classes) * percent / 100
+        if not rank:
+            return None
+        lower = 0
+        for upper, count in zip(WAITS_UP_TO_MS, classes, strict=False):
+            if count and rank <= count:
+                return round(lower + (upper - lower) * rank / count)
+            rank -= count
+            lower = upper
+        return lower
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One application, queue or handler: now, and in the same time a week earlier (None: nothing is known of it)."""
+
+    identity: str
+    name: str
+    now: Figures
+    before: Figures | None
+
+
+@dataclass(frozen=True, slots=True)
+class Overview:
+    """`points` are the spans of the period, the oldest first, each with its beginning."""
+
+    period: Period
+    points: list[tuple[int, Figures]]
+    total: Line
+    lines: list[Line]
+
+    @property
+    def latest(self) -> tuple[Figures, Figures]:
+        """The last hour and the one before it; of a period of one hour, its halves."""
+        spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
+        start = Figures(spans * self.period.span_seconds / 60)
+        rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
+        return start.with_more(*rows[spans:]), start.with_more(*rows[:spans])
+
+
+def overview(
+    period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
+) -> Overview:
+    """The last full spans of a period, all together and by `application`, `queue` or `handler`, busiest first."""
+    chosen = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
+    params = sorted(tenants or ())
+    for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):
+        if value is not None:
+            chosen, params = f"{chosen} AND {column} = %s", [*params, value]
+    identity, name, join = _GROUPS[by]
+    sums = ", ".join(f"SUM(t.{column})" for column in NUMBER_COLUMNS)
+    source = (
+        f"FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id {join}"
+        f" WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
+    )
+    span_us, hour_us = period.span_seconds * US_PER_SECOND, 3600 * US_PER_SECOND
+    with reading() as tx:
+        end = tx.now_us - tx.now_us % span_us
+        begin = end - period.seconds * US_PER_SECOND
+        # Only whole hours are kept of a week ago: take those that overlap the period.
+        week_ago = [at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end)]
+        week_ago = [week_ago[0] - week_ago[0] % hour_us, week_ago[1] + -week_ago[1] % hour_us]
+        spans = [period.span_seconds, begin, end, *params]
+        points = tx.rows(f"SELECT t.began_at, {sums} {source} GROUP BY t.began_at", spans)
+        grouped = f"SELECT {identity}, {name}, {sums} {source} GROUP BY {identity}, {name}"
+        groups = tx.rows(grouped, spans)
+        old_groups = tx.rows(grouped, [3600, *week_ago, *params])
+    empty, old = Figures(period.seconds / 60), Figures((week_ago[1] - week_ago[0]) / hour_us * 60)
+    names = {str(one): name for one, name, *_ in (*old_groups, *groups)}
+    now, before = ({str(one): numbers for one, _, *numbers in rows} for rows in (groups, old_groups))
+
+    def line(identity: str, name: str, members: Collection[str]) -> Line:
+        earlier = old.with_more(*(before[one] for one in members if one in before)) if before else None
+        return Line(identity, name, empty.with_more(*(now[one] for one in members if one in now)), earlier)
+
+    lines = [line(one, name, [one]) for one, name in names.items()]
+    lines.sort(key=lambda one: (-one.now.count_of(EventType.ACCEPTED) - one.now.count_of(EventType.STARTED), one.name))
+    idle = Figures(period.span_seconds / 60)
+    by_time = {int(at): idle.with_more(numbers) for at, *numbers in points}
+    every_span = [(at, by_time.get(at, idle)) for at in range(begin, end, span_us)]
+    return Overview(period, every_span, line("", "", names), lines)

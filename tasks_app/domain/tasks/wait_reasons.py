@@ -1,0 +1,191 @@
+"""Explains why a task waits: the first condition of a claim that is not met, and when or by whom it will be.
+
+The rows are read one after the other without locks, so an answer may be outdated already and authorises nothing.
+"""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, Final
+
+from django.db.models import Count, Q
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.domain.tenants.applications import budget_of
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import Application, Child, Queue, Task, Wait
+from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, WAITING, Lane, Steps, TaskState
+
+AHEAD_MAX: Final = 1000  # tasks ahead are counted up to this number
+HOLDERS_MAX: Final = 10
+
+
+class Reason(Enum):
+    """In the order in which they are checked."""
+
+    WAITS = "WAITS"
+    NOT_DUE = "NOT_DUE"
+    YIELD_DELAY = "YIELD_DELAY"
+    QUEUE_PAUSED = "QUEUE_PAUSED"
+    NO_COMPATIBLE_WORKER = "NO_COMPATIBLE_WORKER"
+    APPLICATION_LIMIT = "APPLICATION_LIMIT"
+    QUEUE_LIMIT = "QUEUE_LIMIT"
+    RESOURCE_KEY = "RESOURCE_KEY"
+    START_RATE = "START_RATE"
+    NO_FREE_WORKER = "NO_FREE_WORKER"
+    BEHIND_OTHERS = "BEHIND_OTHERS"
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """`detail` says what goes with the reason; names that end in `_at` are instants (microseconds)."""
+
+    reason: Reason
+    detail: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Worker:
+    """A connected worker session that takes offers."""
+
+    session_id: str
+    queue_ids: frozenset[str]
+    handlers: frozenset[tuple[str, str]]
+    resource_keys: bool
+    capacity: int
+    normal_reserved_slots: int = 0
+    steps: bool = False
+
+
+# Returns the connected workers of a namespace; set by `workers_app`. Without it no reason mentions workers.
+_workers_of: Callable[[str], Sequence[Worker]] | None = None
+
+
+def know_workers_by(look_up: Callable[[str], Sequence[Worker]]) -> None:
+    """Registers the function that returns the workers of a namespace, on all nodes."""
+    global _workers_of
+    _workers_of = look_up
+
+
+def why(task_id: str) -> Waiting | None:
+    """Why that task waits; None if it does not wait (any more). The caller has checked permissions."""
+    related = ("handler", "queue", "namespace", "application", "resource", "wait")
+    waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
+    task = waiting.select_related(*related).defer("payload", "error").first()
+    if task is None:
+        return None
+    now_us = database_now_us()
+    now = to_datetime(now_us)
+    if task.available_at > now:
+        wait = getattr(task, "wait", None)
+        if wait is not None and wait.attempt == task.attempts and task.state == TaskState.SCHEDULED:
+            return Waiting(Reason.WAITS, _waits_for(wait))
+        return Waiting(Reason.NOT_DUE, {"available_at": from_datetime(task.available_at)})
+    if task.lane == Lane.YIELDED and task.visible_at is not None and task.visible_at > now:
+        return Waiting(Reason.YIELD_DELAY, {"visible_at": from_datetime(task.visible_at), "yields": task.yields})
+    if task.queue.paused:
+        return Waiting(Reason.QUEUE_PAUSED, {"pause_reason": task.queue.pause_reason})
+    workers = None if _workers_of is None else [one for one in _workers_of(task.namespace_id) if _can_run(one, task)]
+    if workers == []:
+        detail = {"handler": task.handler.handler, "handler_version": task.handler.handler_version}
+        if task.resource is not None:
+            detail["resource_key"] = task.resource.resource_key
+        if task.steps >= Steps.RECORDED:
+            detail["steps"] = "recorded"
+        return Waiting(Reason.NO_COMPATIBLE_WORKER, detail)
+    if (found := _by_permits(task, now_us)) is not None:
+        return found
+    if workers and not _has_free_slot(task, workers):
+        capacity = sum(worker.capacity for worker in workers)
+        return Waiting(Reason.NO_FREE_WORKER, {"workers": len(workers), "capacity": capacity})
+    with reading() as tx:
+        ahead = _ahead(tx, task)
+    return Waiting(Reason.BEHIND_OTHERS, {"ahead": min(ahead, AHEAD_MAX), "more": ahead > AHEAD_MAX})
+
+
+def _waits_for(wait: Wait) -> dict[str, Any]:
+    detail: dict[str, Any] = {}
+    if wait.until is not None:
+        detail["until"] = format_rfc3339(wait.until)
+    if signals := json.loads(wait.signals):
+        detail["signals"] = signals
+    if wait.child_id is not None:
+        children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
+        left = Task.objects.filter(task_id__in=children, finished_at=None)
+        detail["children_left"] = left.count()
+        # These wait for an operator, and the parent with them.
+        unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
+        if unknown_children := list(unknown[:HOLDERS_MAX]):
+            detail["unknown_children"] = unknown_children
+    return detail
+
+
+def _by_permits(task: Task, now_us: int) -> Waiting | None:
+    owners: Sequence[tuple[str, Application | Queue]] = [("application", task.application), ("queue", task.queue)]
+    for reason, (_, owner) in zip((Reason.APPLICATION_LIMIT, Reason.QUEUE_LIMIT), owners, strict=True):
+        if owner.max_running is not None and owner.running >= owner.max_running:
+            return Waiting(reason, {"running": owner.running, "max_running": owner.max_running})
+    key, limit = task.resource, task.namespace.resource_limit
+    if key is not None and key.held >= limit:
+        holders = Task.objects.filter(resource=key, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
+        named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
+        return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
+    for scope, owner in owners:
+        budget = budget_of(owner)
+        if budget is not None and budget.left(now_us) < 1:
+            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": budget.next_at(now_us)})
+    return None
+
+
+def _can_run(worker: Worker, task: Task) -> bool:
+    return (
+        task.queue_id in worker.queue_ids
+        and (task.handler.handler, task.handler.handler_version) in worker.handlers
+        and (worker.resource_keys or task.resource is None)
+        and (worker.steps or task.steps < Steps.RECORDED)
+    )
+
+
+def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
+    queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
+    leased = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)).values_list("session_id")
+    counts = leased.annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
+    held = {session_id: (total, urgent) for session_id, total, urgent in counts}
+    for worker in workers:
+        total, urgent = held.get(worker.session_id, (0, 0))
+        if total < worker.capacity and (task.priority <= 0 or urgent < worker.capacity - worker.normal_reserved_slots):
+            return True
+    return False
+
+
+def _ahead(tx: Tx, task: Task) -> int:
+    """The number of READY tasks ahead in the queue, counted up to `AHEAD_MAX + 1` with one index seek a handler."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    before = (
+        "(tier < %s OR (tier = %s AND (dispatch_at < %s OR (dispatch_at = %s"
+        " AND (available_at < %s OR (available_at = %s AND task_id < %s))))))"
+    )
+    dispatch_at, available_at = from_datetime(task.dispatch_at), from_datetime(task.available_at)
+    place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
+    total = 0
+    for lane in (Lane.OPEN, Lane.KEYED):
+        line = [task.queue_id, TaskState.READY.value, lane.value]
+        handler_ref = 0
+        while total <= AHEAD_MAX:
+            row = tx.row(
+                f"SELECT handler_ref FROM orbit_task{index} WHERE queue_id = %s AND state = %s AND lane = %s"
+                " AND handler_ref > %s ORDER BY handler_ref LIMIT 1",
+                [*line, handler_ref],
+            )
+            if row is None:
+                break
+            handler_ref = row[0]
+            ((count,),) = tx.rows(
+                f"SELECT COUNT(*) FROM (SELECT 1 FROM orbit_task{index} WHERE queue_id = %s AND state = %s"
+                f" AND lane = %s AND handler_ref = %s AND {before} LIMIT {AHEAD_MAX + 1 - total}) ahead",
+                [*line, handler_ref, *place],
+            )
+            total += int(count)
+    return total

@@ -1,0 +1,1 @@
+"""Background upkeep of the database: measurements, consistency checks and retention."""

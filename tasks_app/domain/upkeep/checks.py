@@ -1,0 +1,177 @@
+"""Checks the whole database for contradictions while everything runs (`orbit_check`).
+
+Each comparison is one statement, so it sees one consistent snapshot. Nothing is locked, tables are walked by primary
+key in chunks, and counts come from the claim index, so that a check of millions of rows disturbs nobody. Only counters
+can be repaired, from the rows that they count. Anything else is a fault of the code or the disk and needs a person.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.domain import audit
+from tasks_app.domain.audit import Actor
+from tasks_app.models import Application, AuditEntry, Queue
+from tasks_app.states import HOLDS_RESOURCE_KEY, LEASED, UNFINISHED
+
+CHUNK: Final = 1000
+KEYS_PER_CHUNK: Final = 200
+RESOURCE_KEY: Final = "resource_key"
+_PRIMARY_KEYS: Final = {"application": "application_id", "queue": "queue_id", RESOURCE_KEY: "resource_ref"}
+
+Row = tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CounterDrift:
+    """An application, queue or resource key whose counters differ from its tasks; values by column."""
+
+    kind: str
+    identity: Any
+    stored: dict[str, int]
+    counted: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A violated invariant. A note is harmless and goes away by itself; a `drift` can be repaired."""
+
+    check: str
+    object_id: str
+    text: str
+    drift: CounterDrift | None = None
+    is_note: bool = False
+
+
+Check = Callable[[], Iterator[Finding]]
+_checks: dict[str, Check] = {}
+
+
+def register(name: str, check: Check) -> None:
+    """Adds a check; apps above this one add those of their own rows."""
+    _checks[name] = check
+
+
+def names() -> tuple[str, ...]:
+    return tuple(_checks)
+
+
+def look(name: str) -> Iterator[Finding]:
+    return _checks[name]()
+
+
+def walk(
+    sql: str, *values: Any, table: str = "orbit_task", key: str = "task_id", after: Any = "", size: int | None = None
+) -> Iterator[Row]:
+    """Runs a query over a table, a chunk of keys at a time. Its first two parameters are `key > %s` and `key <= %s`."""
+    size = size or CHUNK
+    chunk = f"SELECT {key} FROM {table} WHERE {key} > %s ORDER BY {key} LIMIT {size}"
+    count = size
+    while count == size:
+        with reading() as tx:
+            ((count, last),) = tx.rows(f"SELECT COUNT(*), MAX({key}) FROM ({chunk}) chunk", [after])
+            rows = tx.rows(sql, [after, last, *values]) if count else []
+        yield from rows
+        after = last
+
+
+def walk_resource_keys(sql: str) -> Iterator[Row]:
+    return walk(sql, table="orbit_resource_key", key="resource_ref", after=0, size=KEYS_PER_CHUNK)
+
+
+def sql_list(words: Iterable[str]) -> str:
+    """Our own enum values as an SQL list: only a constant list lets a subquery use the index."""
+    return "(" + ", ".join(f"'{word}'" for word in sorted(words)) + ")"
+
+
+def counters() -> Iterator[Finding]:
+    """Counters of queues and applications equal their tasks; permits held equal the tasks that hold the key."""
+    for application_id in Application.objects.order_by("pk").values_list("pk", flat=True):
+        queue_ids = Queue.objects.filter(application_id=application_id).order_by("pk").values_list("pk", flat=True)
+        for kind, identity in [("application", application_id), *(("queue", one) for one in queue_ids)]:
+            with reading() as tx:
+                drift = drift_of(tx, kind, identity)
+            if drift is not None:
+                yield _finding(drift)
+    keys = walk_resource_keys(
+        "SELECT k.resource_ref, k.held, n.resource_limit, (SELECT COUNT(*) FROM orbit_task t"
+        f" WHERE t.resource_ref = k.resource_ref AND t.state IN {sql_list(HOLDS_RESOURCE_KEY)})"
+        " FROM orbit_resource_key k JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
+        " WHERE k.resource_ref > %s AND k.resource_ref <= %s ORDER BY k.resource_ref"
+    )
+    for ref, held, limit, counted in keys:
+        if held != counted:
+            yield _finding(CounterDrift(RESOURCE_KEY, ref, {"held": held}, {"held": counted}))
+        if counted > limit:
+            yield Finding("counters", f"resource key {ref}", f"is held by {counted} tasks, the limit is {limit}")
+
+
+def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
+    """Compares the counters of one row with its tasks; None if they agree or the row is gone."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    tasks = {
+        "application": f"{index} WHERE queue_id IN (SELECT queue_id FROM orbit_queue WHERE application_id = %s)",
+        "queue": f"{index} WHERE queue_id = %s",
+        RESOURCE_KEY: " WHERE resource_ref = %s",
+    }[kind]
+    columns = {"held": HOLDS_RESOURCE_KEY} if kind == RESOURCE_KEY else {"unfinished": UNFINISHED, "running": LEASED}
+    pairs = ", ".join(
+        f"{column}, (SELECT COUNT(*) FROM orbit_task{tasks} AND state IN {sql_list(states)})"
+        for column, states in columns.items()
+    )
+    row = tx.row(f"SELECT {pairs} FROM orbit_{kind} WHERE {_PRIMARY_KEYS[kind]} = %s", [identity] * (len(columns) + 1))
+    if row is None:
+        return None
+    stored, counted = (dict(zip(columns, values, strict=True)) for values in (row[::2], row[1::2]))
+    return None if stored == counted else CounterDrift(kind, identity, stored, counted)
+
+
+def _finding(drift: CounterDrift) -> Finding:
+    wrong = [
+        f"{column} is {stored}, the tasks say {drift.counted[column]}"
+        for column, stored in drift.stored.items()
+        if stored != drift.counted[column]
+    ]
+    return Finding("counters", f"{drift.kind.replace('_', ' ')} {drift.identity}", "; ".join(wrong), drift)
+
+
+def repair(drift: CounterDrift, *, actor: Actor) -> bool:
+    """Sets the counters to what the tasks say now; False if they agree by now.
+
+    The row is locked first. Every transaction that changes its tasks also changes the row, so none of them can commit
+    between our count and our commit.
+    """
+    table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
+
+    def run(tx: Tx) -> bool:
+        tx.row(f"SELECT 1 FROM {table} {where}{dialect.for_update(tx.connection)}", [drift.identity])
+        current = drift_of(tx, drift.kind, drift.identity)
+        if current is None:
+            return False
+        # The permits of a key decide which of its waiters can be claimed: maintenance must look at them again.
+        columns = current.counted | ({"recheck_at": tx.now_us} if drift.kind == RESOURCE_KEY else {})
+        assignments = ", ".join(f"{column} = %s" for column in columns)
+        tx.execute(f"UPDATE {table} SET {assignments} {where}", [*columns.values(), drift.identity])
+        data = {"before": current.stored, "after": current.counted}
+        audit.write(tx, actor, "counter.repair", drift.kind, str(drift.identity), data=data)
+        return True
+
+    return unit(run)
+
+
+def record_run(*, faults: int, notes: int, repaired: int, seconds: float, actor: Actor) -> None:
+    """Leaves an audit entry with the result of a check of the whole database."""
+    data = {"faults": faults, "notes": notes, "repaired": repaired, "seconds": round(seconds, 3)}
+    unit(lambda tx: audit.write(tx, actor, "check.run", "database", "database", data=data))
+
+
+def last_run() -> dict[str, Any]:
+    """What `record_run` last recorded, and when (`at`, a datetime); empty if no such entry is kept."""
+    entry = AuditEntry.objects.filter(object_id="database", action="check.run").order_by("-audit_id").first()
+    return {} if entry is None else {"at": entry.created_at, **json.loads(entry.data or "{}")}
+
+
+register("counters", counters)

@@ -1,0 +1,318 @@
+"""Measures the state of the whole system now and then on one node, and stores it for every `/metrics`.
+
+A scrape counts nothing: it reads the one row of `orbit_observation`. The first maintenance process that comes after
+`due_at` takes the next observation, so that N nodes measure once and each change is logged once. An observation reads
+without locks and its cost is bounded: counters that the schema keeps, an index-only count of at most `ROWS_MAX` rows,
+and a pause of at least `REST_FACTOR` times as long as it took.
+"""
+
+import json
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
+from datetime import datetime
+from typing import Any, Final
+
+from django.db.models import F, QuerySet, Sum, Window
+from django.db.models.functions import RowNumber
+
+from tasks_app import models
+from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.domain.reports import attention, statistics
+from tasks_app.domain.reports.attention import Need, QueueLoad, Tier
+from tasks_app.domain.upkeep import checks
+from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime
+from tasks_app.models import Application, Queue
+from tasks_app.observability import telemetry
+
+INTERVAL_SECONDS: Final = 15
+REST_FACTOR: Final = 20
+HELD_SECONDS: Final = 120  # after that, another node may take over an observation that was begun
+QUEUES_MAX: Final = 1000
+QUEUES_NAMED: Final = 100  # the others are summed under `OTHER`
+APPLICATIONS_NAMED: Final = 100
+ROWS_MAX: Final = 2_000_000
+STARVING_LOGGED: Final = 20  # log lines of each kind in one observation; a last one says how many more
+NAMES_KEPT: Final = 5
+DRIFT_QUEUES: Final = 20
+DRIFT_ROWS: Final = 10_000  # longer queues are compared by `orbit_check` alone
+OTHER: Final = "other"
+_ROW: Final = 1
+
+LATE: Final = "late_applications"
+NEEDS: dict[str, Callable[[], Need]] = {
+    "unknown_tasks": attention.unknown_tasks,
+    "dead_letters": attention.dead_letters,
+    "full_queues": attention.full_queues,
+    "paused_queues": attention.paused_queues,
+    "silent_nodes": attention.silent_nodes,
+    "failing_webhooks": attention.failing_webhooks,
+    LATE: attention.late,
+}
+
+
+def register_need(kind: str, look: Callable[[], Need]) -> None:
+    """Lets another app add a kind of thing that waits for a person."""
+    NEEDS[kind] = look
+
+
+@dataclass(frozen=True, slots=True)
+class ApplicationLoad:
+    name: str
+    unfinished: int
+    running: int
+
+
+@dataclass(frozen=True, slots=True)
+class Drift:
+    """By how much the counters of a queue differ from its tasks, or those of an application from its queues'."""
+
+    queue_id: str  # or the application's
+    unfinished: int
+    running: int
+
+
+@dataclass(frozen=True, slots=True)
+class Waits:
+    """A `Need` as it is stored."""
+
+    kind: str
+    count: int
+    oldest_seconds: float
+    names: Sequence[str] = ()  # the first few
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """Stored as JSON that nodes of other versions read too: the names of its fields, and its parts', must stay."""
+
+    taken_at: int
+    seconds: float
+    queues: tuple[QueueLoad, ...]
+    tiers: tuple[Tier, ...]
+    starving: tuple[Tier, ...]
+    applications: tuple[ApplicationLoad, ...]
+    needs: tuple[Waits, ...]
+    drifts: tuple[Drift, ...]
+    drift_after: str  # the last queue that was compared
+    left_out: int  # queues with work beyond `QUEUES_MAX`
+    cut: int  # waiting tasks beyond `ROWS_MAX`
+    check_at: int | None
+    check_faults: int | None
+    application_drifts: tuple[Drift, ...] = ()
+
+
+_PARTS: Final[dict[str, Any]] = {
+    "queues": QueueLoad,
+    "tiers": Tier,
+    "starving": Tier,
+    "applications": ApplicationLoad,
+    "needs": Waits,
+    "drifts": Drift,
+    "application_drifts": Drift,
+}
+_NOTHING: Final = Observation(0, 0.0, (), (), (), (), (), (), "", 0, 0, None, None)
+
+
+def latest() -> Observation | None:
+    """The last observation of any node; None before the first."""
+    text = models.Observation.objects.filter(pk=_ROW).values_list("data", flat=True).first()
+    return None if text is None else _parsed(text)
+
+
+def _parsed(text: str) -> Observation:
+    members = json.loads(text)
+    parts = {name: tuple(part(**one) for one in members.get(name, ())) for name, part in _PARTS.items()}
+    return Observation(**members | parts)
+
+
+def observe_if_due() -> bool:
+    """Takes an observation if it is due and no other node has begun one; True if ours was stored."""
+
+    def reschedule(tx: Tx, due_at: datetime, seconds: float, **columns: Any) -> datetime | None:
+        """The new `due_at`; None if another node has changed the row first."""
+        then = to_datetime(tx.now_us + int(seconds * US_PER_SECOND))
+        ours = models.Observation.objects.filter(pk=_ROW, due_at=due_at)
+        return then if ours.update(due_at=then, **columns) else None
+
+    def begin(tx: Tx) -> tuple[datetime | None, str | None]:
+        row, _ = models.Observation.objects.get_or_create(pk=_ROW, defaults={"due_at": to_datetime(0)})
+        is_due = from_datetime(row.due_at) <= tx.now_us
+        return reschedule(tx, row.due_at, HELD_SECONDS) if is_due else None, row.data
+
+    held_until, stored = unit(begin)
+    if held_until is None:
+        return False
+    before = _NOTHING if stored is None else _parsed(stored)
+    found = _observe(before)
+    rest = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
+    data = json.dumps(asdict(found), separators=(",", ":"))
+    if unit(lambda tx: reschedule(tx, held_until, rest, data=data)) is None:
+        return False
+    _log_starvation(_not_among(found.starving, before.starving), began=True)
+    _log_starvation(_not_among(before.starving, found.starving), began=False)
+    _log_lateness(before, found)
+    known = {one.queue_id for one in (*before.drifts, *before.application_drifts)}
+    for drift in (*found.drifts, *found.application_drifts):
+        if drift.queue_id not in known:
+            telemetry.counters_drifted(drift.queue_id, unfinished=drift.unfinished, running=drift.running)
+    return True
+
+
+def _not_among(tiers: Iterable[Tier], others: Iterable[Tier]) -> list[Tier]:
+    known = {(tier.queue_id, tier.priority) for tier in others}
+    return [tier for tier in tiers if (tier.queue_id, tier.priority) not in known]
+
+
+def _log_starvation(tiers: Sequence[Tier], *, began: bool) -> None:
+    for tier in tiers[:STARVING_LOGGED]:
+        seconds = round(tier.oldest_seconds, 1)
+        telemetry.starvation(
+            began=began, queue_id=tier.queue_id, queue=tier.name, priority=tier.priority, oldest_seconds=seconds
+        )
+    if len(tiers) > STARVING_LOGGED:
+        telemetry.more_tiers(began=began, count=len(tiers) - STARVING_LOGGED)
+
+
+def _log_lateness(before: Observation, now: Observation) -> None:
+    was, late = (next((one for one in seen.needs if one.kind == LATE and one.count), None) for seen in (before, now))
+    if late is not None and was is None:
+        telemetry.lateness_began(late.names, late.count, round(late.oldest_seconds, 1))
+    if late is None and was is not None:
+        telemetry.lateness_ended()
+
+
+def _observe(before: Observation) -> Observation:
+    started = time.monotonic()
+    with reading() as tx:
+        now_us = tx.now_us
+        inspected, named_ids = _chosen_queues()
+        tiers, uncounted = _tiers(tx, inspected)
+        queues = _with_others_summed(_with_scheduled(tx, inspected), named_ids)
+        drifts, drift_after = _drifts(tx, before)
+    # A tier that the count did not reach may still be starving.
+    unreached = [tier for tier in _not_among(before.starving, tiers) if tier.queue_id in uncounted]
+    check = checks.last_run()
+    return Observation(
+        taken_at=now_us,
+        queues=tuple(queues),
+        tiers=_named_tiers(tiers, {queue.queue_id for queue in queues}),
+        starving=(*(tier for tier in tiers if tier.is_starving), *unreached),
+        applications=_applications(),
+        needs=tuple(_waits(kind, look(), now_us) for kind, look in NEEDS.items()),
+        drifts=drifts,
+        drift_after=drift_after,
+        application_drifts=_application_drifts(),
+        left_out=_count_left_out(inspected),
+        cut=sum(uncounted.values()),
+        check_at=from_datetime(check["at"]) if check else None,
+        check_faults=check.get("faults"),
+        seconds=time.monotonic() - started,
+    )
+
+
+def _chosen_queues() -> tuple[list[QueueLoad], set[str]]:
+    """The queues to inspect, longest first, and the ids of those that get series of their own."""
+    named = attention.loads_of(_in_turns(Queue.objects.all())[: min(QUEUES_NAMED, QUEUES_MAX)])
+    named_ids = {one.queue_id for one in named}
+    others = Queue.objects.exclude(queue_id__in=named_ids)
+    chosen = {one.queue_id: one for one in named}
+    for queues in (others.filter(unfinished__gt=0), others.filter(unfinished=0)):
+        chosen |= {one.queue_id: one for one in attention.loads_of(_in_turns(queues)[: QUEUES_MAX - len(chosen)])}
+    return sorted(chosen.values(), key=lambda one: (-one.unfinished, one.queue_id)), named_ids
+
+
+def _in_turns(queues: QuerySet[Queue]) -> QuerySet[Queue]:
+    """The longest queue of every application, then the second longest of each, and so on: however many queues an
+    application has, it cannot displace those of one that has fewer."""
+    longest_first = ("-unfinished", "queue_id")
+    turn = Window(RowNumber(), partition_by="application_id", order_by=longest_first)
+    return queues.order_by(turn, *longest_first)
+
+
+def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
+    if len(inspected) < QUEUES_MAX:
+        return 0
+    return max(0, Queue.objects.filter(unfinished__gt=0).count() - sum(1 for one in inspected if one.unfinished))
+
+
+def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
+    """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
+    left, found, uncounted = ROWS_MAX, [], {}
+    for queue in reversed([one for one in queues if one.unfinished]):  # short ones first: a giant must not hide them
+        is_too_long = queue.unfinished > left
+        tiers = attention.tiers_of(tx, queue, rows_max=left if is_too_long else None)
+        if is_too_long:
+            uncounted[queue.queue_id] = max(0, queue.unfinished - queue.running - sum(one.waiting for one in tiers))
+        left = max(1, left - queue.unfinished)
+        found += tiers
+    return found, uncounted
+
+
+def _with_scheduled(tx: Tx, queues: Sequence[QueueLoad]) -> list[QueueLoad]:
+    """Adds the counts of tasks that are not due, within the same bound and short queues first."""
+    left, found = ROWS_MAX, []
+    for queue in reversed(queues):
+        delayed, backing_off = statistics.scheduled(tx, queue.queue_id, rows_max=left) if queue.unfinished else (0, 0)
+        left = max(1, left - delayed - backing_off)
+        found.append(replace(queue, delayed=delayed, backing_off=backing_off))
+    return found[::-1]
+
+
+def _with_others_summed(queues: Sequence[QueueLoad], named_ids: set[str]) -> list[QueueLoad]:
+    """A queue that is itself named `OTHER` goes into the sum too: no series may be there twice."""
+    named = [
+        one for one in queues if one.queue_id in named_ids and {one.application, one.namespace, one.queue} != {OTHER}
+    ]
+    if rest := [one for one in queues if one not in named]:
+        unfinished, running = sum(one.unfinished for one in rest), sum(one.running for one in rest)
+        paused = any(one.paused for one in rest)
+        delayed, backing_off = sum(one.delayed for one in rest), sum(one.backing_off for one in rest)
+        named.append(QueueLoad("", OTHER, OTHER, OTHER, unfinished, running, paused, delayed, backing_off))
+    return named
+
+
+def _named_tiers(tiers: Sequence[Tier], named: set[str]) -> tuple[Tier, ...]:
+    found = [tier for tier in tiers if tier.queue_id in named]
+    rest = [tier for tier in tiers if tier.queue_id not in named]
+    for priority in sorted({tier.priority for tier in rest}, reverse=True):
+        same = [tier for tier in rest if tier.priority == priority]
+        oldest = max(same, key=lambda tier: tier.oldest_seconds)
+        waiting = sum(tier.waiting for tier in same)
+        found.append(Tier("", OTHER, OTHER, OTHER, priority, waiting, oldest.oldest_seconds, oldest.is_starving))
+    return tuple(found)
+
+
+def _applications() -> tuple[ApplicationLoad, ...]:
+    busiest = Application.objects.order_by("-running", "-unfinished", "application_id")
+    found = [ApplicationLoad(*row) for row in busiest.values_list("name", "unfinished", "running")]
+    named = {one.name: one for one in found[:APPLICATIONS_NAMED] if one.name != OTHER}
+    if rest := [one for one in found if one.name not in named]:
+        named[OTHER] = ApplicationLoad(OTHER, sum(one.unfinished for one in rest), sum(one.running for one in rest))
+    return tuple(named.values())
+
+
+def _drifts(tx: Tx, before: Observation) -> tuple[tuple[Drift, ...], str]:
+    """Compares the next few queues. A drift is kept until its queue's next turn."""
+    queues = Queue.objects.filter(queue_id__gt=before.drift_after, unfinished__lte=DRIFT_ROWS).order_by("queue_id")
+    queue_ids = list(queues.values_list("queue_id", flat=True)[:DRIFT_QUEUES])
+    drifts = [drift for drift in before.drifts if drift.queue_id not in queue_ids]
+    for queue_id in queue_ids:
+        if found := checks.drift_of(tx, "queue", queue_id):
+            off = {column: abs(stored - found.counted[column]) for column, stored in found.stored.items()}
+            drifts.append(Drift(queue_id, **off))
+    return tuple(drifts), queue_ids[-1] if len(queue_ids) == DRIFT_QUEUES else ""
+
+
+def _application_drifts() -> tuple[Drift, ...]:
+    """Compares all applications at once, with the counters of their queues."""
+    rows = Application.objects.values_list("pk").annotate(
+        unfinished_off=F("unfinished") - Sum("queue__unfinished", default=0),
+        running_off=F("running") - Sum("queue__running", default=0),
+    )
+    return tuple(Drift(pk, abs(unfinished), abs(running)) for pk, unfinished, running in rows if unfinished or running)
+
+
+def _waits(kind: str, need: Need, now_us: int) -> Waits:
+    oldest = 0.0 if need.oldest_at is None else max(0, now_us - need.oldest_at) / US_PER_SECOND
+    return Waits(kind, need.count, oldest, need.names[:NAMES_KEPT])

@@ -1,0 +1,283 @@
+"""Deletes rows that are older than their retention period, in small batches, while everything runs.
+
+    kind       kept for                     from                  never before
+    tasks      ORBIT_RETAIN_TASKS           the end of the task   (with their attempts)
+      dead     ORBIT_RETAIN_DEAD_LETTERS    the end of the task   (if that is longer; an audit entry says how many went)
+    events     ORBIT_RETAIN_EVENTS          the event             the end of the task
+    task logs  ORBIT_RETAIN_TASK_LOGS       the start of the attempt
+    receipts   ORBIT_RETAIN_RECEIPTS        acceptance            the end of the task
+    firings    ORBIT_RETAIN_TASKS           the firing            the end of the task
+    audit      ORBIT_RETAIN_AUDIT           the entry
+    throughput two weeks at most            the span of time
+    bulk       ORBIT_RETAIN_AUDIT           the confirmation of the bulk operation
+
+Ids are time-ordered, so the rows that may be old enough are one range of the primary key. It is walked from its start:
+no index on time is needed, and nothing has to be remembered between runs.
+
+A batch is one transaction that deletes by primary key, a few rows a statement at first and at most 500. It commits once
+it has held its locks for `BATCH_SECONDS_MAX`, however many rows are left. The time is checked inside the transaction
+because what takes long is reading pages from disk, which no earlier batch can predict. A slow batch makes the next one
+smaller, and between two batches retention rests several times as long as it worked.
+"""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, database_now_us, reading, unit
+from tasks_app.domain import audit
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.upkeep.checks import Row
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
+from tasks_app.limits import MS_PER_DAY
+from tasks_app.models import Child, PlanFiring, Task, Throughput
+from tasks_app.observability import telemetry
+from tasks_app.states import UNFINISHED
+
+ROWS_MAX: Final = 500  # of one statement
+ROWS_MIN: Final = 20  # of one batch
+FIRST_BATCH_ROWS: Final = 100
+FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
+BATCH_SECONDS_MAX: Final = 0.025  # no statement begins later than that in a batch; a batch may hold its locks for 0.1 s
+REST_RATIO: Final = 4  # resting time for working time
+REST_SECONDS_MIN, REST_SECONDS_MAX = 0.01, 2.0
+US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
+
+Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to go on after (None: nothing older is left)
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """Rows with one retention period. `find(tx, after, cutoff, size)` reads, `delete(tx, keys, cutoff)` counts."""
+
+    name: str
+    days: Callable[[], int]
+    find: Callable[[Tx, Any, int, int], Expired]
+    delete: Callable[[Tx, Sequence[Any], int], int]
+    start: Any = ""  # below every key
+
+
+_kinds: dict[str, Kind] = {}
+
+
+def register(kind: Kind) -> None:
+    """Adds a kind; apps above this one add their own rows."""
+    _kinds[kind.name] = kind
+
+
+def kinds() -> tuple[Kind, ...]:
+    return tuple(_kinds.values())
+
+
+def cutoff_of(days: int) -> int:
+    return database_now_us() - days * US_PER_DAY
+
+
+def aged(name: str, table: str, key: str, days: Callable[[], int], *, where: str = "1 = 1") -> Kind:
+    """Rows with a time-ordered id that may go when they are old enough and `where` holds."""
+
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+        rows, last = _oldest(tx, table, key, f"CASE WHEN {where} THEN 1 ELSE 0 END", after, cutoff, size)
+        return [identity for identity, may_go in rows if may_go], last
+
+    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys, where))
+
+
+def with_task(name: str, table: str, key: str, days: Callable[[], int]) -> Kind:
+    """Rows with a time-ordered id and a `task_id` that stay, however old, until that task has ended."""
+
+    def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+        rows, last = _oldest(tx, table, key, "task_id", after, cutoff, size)
+        return _of_ended_tasks(rows), last
+
+    return Kind(name, days, find, lambda tx, keys, cutoff: _delete(tx, table, key, keys))
+
+
+def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int, size: int) -> tuple[list[Row], Any]:
+    """The next rows that were made before the cutoff, and the last key if there may be more."""
+    rows = tx.rows(
+        f"SELECT {key}, {columns} FROM {table} WHERE {key} > %s AND {key} < %s ORDER BY {key} LIMIT {size}",
+        [after, ids.id_floor(max(0, cutoff))],
+    )
+    return rows, rows[-1][0] if len(rows) == size else None
+
+
+def _of_ended_tasks(rows: Sequence[Row]) -> list[Any]:
+    """The first column of those rows whose second names no unfinished task."""
+    tasks = Task.objects.filter(pk__in={row[1] for row in rows}, state__in=sorted(UNFINISHED))
+    unfinished = set(tasks.values_list("pk", flat=True))
+    return [row[0] for row in rows if row[1] not in unfinished]
+
+
+def _delete(tx: Tx, table: str, key: str, keys: Sequence[Any], where: str = "1 = 1") -> int:
+    return tx.execute(f"DELETE FROM {table} WHERE {key} IN ({dialect.placeholders(keys)}) AND {where}", sorted(keys))
+
+
+def dead_letters_days() -> int:
+    """How long a failed task is kept that was neither replayed nor dismissed."""
+    return max(settings.ORBIT.retain_tasks_days, settings.ORBIT.retain_dead_letters_days)
+
+
+def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
+    """Tasks that ended before the cutoff; only so many that their attempts fit into one statement too."""
+    dead_cutoff = cutoff - (dead_letters_days() - settings.ORBIT.retain_tasks_days) * US_PER_DAY
+    rows, last = _oldest(tx, "orbit_task", "task_id", "finished_at, attempts, attention", after, cutoff, size)
+    expired: list[str] = []
+    attempts = 0
+    for task_id, finished_at, starts, attention in rows:
+        if finished_at is None or finished_at >= (cutoff if attention is None else dead_cutoff):
+            continue
+        attempts += starts
+        if attempts > ROWS_MAX and expired:
+            last = expired[-1]
+            break
+        expired.append(task_id)
+    # Children stay until their parent has ended: it may read their results again after any of its waits.
+    parents = dict(Child.objects.filter(child_id__in=expired).values_list("child_id", "parent_id"))
+    return _of_ended_tasks([(task_id, parents.get(task_id)) for task_id in expired]), last
+
+
+def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
+    """An ended task stays ended. One that another node or a replay has locked is left for the next run."""
+    free = Task.objects.select_for_update(skip_locked=True).filter(pk__in=task_ids, finished_at__lt=cutoff)
+    rows = free.order_by("pk").values_list("pk", "namespace_id", "attention")
+    if not rows:
+        return 0
+    for owner, count in Counter(namespace_id for _, namespace_id, attention in rows if attention is not None).items():
+        data = {"tasks": count, "days": dead_letters_days()}
+        audit.write(tx, SYSTEM, "dead_letters.prune", "namespace", owner, namespace_id=owner, data=data)
+    locked = [task_id for task_id, *_ in rows]
+    for table in ("orbit_attempt", "orbit_step", "orbit_wait"):
+        _delete(tx, table, "task_id", locked)
+    _delete(tx, "orbit_child", "child_id", locked)
+    return _delete(tx, "orbit_task", "task_id", locked)
+
+
+def _find_firings(tx: Tx, after: int, cutoff: int, size: int) -> Expired:
+    """Their ids are numbers that rise with time."""
+    rows = PlanFiring.objects.filter(id__gt=after).order_by("id").values_list("id", "task_id", "created_at")[:size]
+    old = [row for row in rows if from_datetime(row[2]) < cutoff]
+    return _of_ended_tasks(old), old[-1][0] if len(old) == size else None
+
+
+def _delete_firings(tx: Tx, keys: Sequence[int], cutoff: int) -> int:
+    return _delete(tx, "orbit_plan_firing", "id", keys)
+
+
+def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
+    """Spans of throughput as (length, beginning); each length has its own period."""
+    found: list[Row] = []
+    for span, kept in throughput.KEPT_SECONDS.items():
+        old = Throughput.objects.filter(span_seconds=span, began_at__lt=tx.now_us - kept * US_PER_SECOND)
+        found += [(span, at) for at in old.order_by("began_at").values_list("began_at", flat=True).distinct()[:size]]
+    return found[:size], None
+
+
+def _delete_spans(tx: Tx, spans: Sequence[Row], cutoff: int) -> int:
+    return sum(Throughput.objects.filter(span_seconds=span, began_at=at).delete()[0] for span, at in spans)
+
+
+register(Kind("tasks", lambda: settings.ORBIT.retain_tasks_days, _find_tasks, _delete_tasks))
+register(with_task("events", "orbit_event", "event_id", lambda: settings.ORBIT.retain_events_days))
+register(aged("task logs", "orbit_task_log", "attempt_id", lambda: settings.ORBIT.retain_task_logs_days))
+register(with_task("receipts", "orbit_idempotency_record", "record_id", lambda: settings.ORBIT.retain_receipts_days))
+register(Kind("firings", lambda: settings.ORBIT.retain_tasks_days, _find_firings, _delete_firings, start=0))
+register(aged("audit", "orbit_audit_entry", "audit_id", lambda: settings.ORBIT.retain_audit_days))
+register(aged("bulk", "orbit_bulk_operation", "bulk_id", lambda: settings.ORBIT.retain_audit_days))
+register(Kind("throughput", lambda: throughput.KEPT_DAYS, _find_spans, _delete_spans))
+
+
+def is_behind(kind: Kind) -> bool:
+    """Whether one of the oldest few rows could have been deleted a day ago."""
+    with reading() as tx:
+        expired, _ = kind.find(tx, kind.start, cutoff_of(kind.days() + 1), ROWS_MIN)
+    return bool(expired)
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    rows: int  # deleted, or in a dry run found
+    seconds: float  # including the read and the commit
+    locked_seconds: float
+    is_last: bool
+
+
+def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
+    """Yields each batch of a kind once it is committed. The caller rests between two, and may stop at any time."""
+    cutoff, size, after = cutoff_of(kind.days()), FIRST_BATCH_ROWS, kind.start
+    while after is not None:
+        began = time.monotonic()
+        with reading() as tx:
+            expired, after = kind.find(tx, after, cutoff, size)
+        deleted, locked_seconds = len(expired), 0.0
+        if expired and not dry_run:
+            delete = partial(_delete_while_quick, kind=kind, keys=expired, cutoff=cutoff)
+            deleted, reached, locked_seconds = unit(delete)
+            if reached < len(expired):
+                after = expired[reached - 1]  # the next batch finds the rest again
+            telemetry.PRUNED.labels(kind=kind.name).inc(deleted)
+            crash_points.point("retention.committed")
+        seconds = time.monotonic() - began
+        size = next_batch_size(size, took=seconds)
+        yield Batch(deleted, seconds, locked_seconds, is_last=after is None)
+
+
+def _delete_while_quick(tx: Tx, *, kind: Kind, keys: Sequence[Any], cutoff: int) -> tuple[int, int, float]:
+    """Deletes until all keys are done or `BATCH_SECONDS_MAX` are over; returns (rows deleted, keys done, seconds)."""
+    began = at = time.monotonic()
+    rows = done = 0
+    size = FIRST_STATEMENT_ROWS
+    while True:
+        some = keys[done : done + size]
+        rows += kind.delete(tx, some, cutoff)
+        done += len(some)
+        ended = time.monotonic()
+        if done == len(keys) or ended - began >= BATCH_SECONDS_MAX:
+            return rows, done, ended - began
+        size = next_size(len(some), took=ended - at, left=BATCH_SECONDS_MAX - (ended - began))
+        at = ended
+
+
+def next_size(rows: int, *, took: float, left: float) -> int:
+    """How many rows fit into half of the seconds left, at the last statement's speed; at most twice as many."""
+    fitting = int(rows * left / 2 / took) if took > 0 else ROWS_MAX
+    return max(FIRST_STATEMENT_ROWS, min(ROWS_MAX, 2 * rows, fitting))
+
+
+def next_batch_size(rows: int, *, took: float) -> int:
+    """Half as many rows after a batch that took too long, twice as many after a quick one."""
+    if took > BATCH_SECONDS_MAX:
+        return max(ROWS_MIN, rows // 2)
+    return min(ROWS_MAX, rows * 2) if took < BATCH_SECONDS_MAX / 2 else rows
+
+
+def rest_seconds(worked_seconds: float) -> float:
+    """How long to rest after a batch, so that retention takes a fifth of one connection at most."""
+    return min(REST_SECONDS_MAX, max(REST_SECONDS_MIN, worked_seconds * REST_RATIO))
+
+
+class Retention:
+    """Runs retention one batch at a time, for a maintenance loop."""
+
+    def __init__(self, rest: Callable[[float], object] = time.sleep) -> None:
+        self._rest = rest
+        self._batches: Iterator[Batch] | None = None
+
+    def step(self) -> bool:
+        """One batch and the rest after it; False at the end of a round. After that, or a failure, a new one begins."""
+        batches = self._batches or (batch for kind in kinds() for batch in run(kind))
+        self._batches = None
+        batch = next(batches, None)
+        if batch is None:
+            return False
+        self._batches = batches
+        self._rest(rest_seconds(batch.seconds))
+        return True

@@ -1,0 +1,189 @@
+"""Checks of `orbit_check` that read tasks, attempts, receipts, resource keys and events row by row."""
+
+from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import reading
+from tasks_app.domain.upkeep.checks import Finding, Row, register, sql_list, walk, walk_resource_keys
+from tasks_app.domain.upkeep.retention import cutoff_of
+from tasks_app.instants import US_PER_MS
+from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, Lane, TaskState
+
+
+def attempts() -> Iterator[Finding]:
+    """One live attempt per RUNNING task, its own; none elsewhere; as many attempts as starts, their tokens rising."""
+    rows = walk(
+        "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.attempt_id, a.attempt_id, a.number,"
+        " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
+        " WHERE t.task_id > %s AND t.task_id <= %s ORDER BY t.task_id, a.number"
+    )
+    for task_id, mine in groupby(rows, key=itemgetter(0)):
+        yield from (Finding("attempts", f"task {task_id}", text) for text in _attempt_faults(list(mine)))
+
+
+def _attempt_faults(rows: list[Row]) -> Iterator[str]:
+    _, state, starts, token, attempt_id, *_ = rows[0]
+    made = [row[5:] for row in rows if row[5] is not None]
+    numbers = [number for _, number, _, _ in made]
+    if numbers != list(range(1, starts + 1)):
+        yield f"was started {starts} times, its attempts are {numbers}"
+    tokens = [one for _, _, one, _ in made]
+    if tokens != sorted(set(tokens)) or any(one > token for one in tokens):
+        yield f"has the fencing token {token}, its attempts have {tokens}"
+    live = [one for one, _, _, attempt_state in made if attempt_state == AttemptState.RUNNING]
+    if live != ([attempt_id] if state == TaskState.RUNNING else []):
+        yield f"is {state} under attempt {attempt_id}, the live attempts are {live}"
+
+
+def leases() -> Iterator[Finding]:
+    """No running lease reaches past deadline or attempt time-out plus the grace; no two tasks share an attempt."""
+    grace = settings.ORBIT.finish_grace_ms * US_PER_MS
+    rows = walk(
+        "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id,"
+        " (SELECT COUNT(*) FROM orbit_attempt a WHERE a.attempt_id = t.attempt_id AND a.task_id <> t.task_id)"
+        f" FROM orbit_task t WHERE task_id > %s AND task_id <= %s AND state = '{TaskState.RUNNING.value}'"
+    )
+    for task_id, lease_until, deadline_at, timeout_at, attempt_id, shared in rows:
+        for limit, what in ((deadline_at, "deadline"), (timeout_at, "attempt time-out")):
+            if limit is not None and lease_until > limit + grace:
+                beyond = (lease_until - limit) // US_PER_MS
+                yield Finding("leases", f"task {task_id}", f"its lease ends {beyond} ms after its {what}")
+        if shared:
+            yield Finding("leases", f"task {task_id}", f"its attempt {attempt_id} is another task's")
+
+
+def ownership() -> Iterator[Finding]:
+    """Queue, handler and resource key of a task are of its namespace; a replay and its source name each other."""
+    rows = walk(
+        "SELECT t.task_id, n.application_id, t.application_id, q.namespace_id, t.namespace_id, q.application_id,"
+        " t.application_id, h.namespace_id, t.namespace_id, k.namespace_id,"
+        " CASE WHEN t.resource_ref IS NULL THEN NULL ELSE t.namespace_id END, t.replayed_as, r.replayed_from"
+        " FROM orbit_task t LEFT JOIN orbit_namespace n ON n.namespace_id = t.namespace_id"
+        " LEFT JOIN orbit_queue q ON q.queue_id = t.queue_id"
+        " LEFT JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
+        " LEFT JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref"
+        " LEFT JOIN orbit_task r ON r.task_id = t.replayed_as"
+        " WHERE t.task_id > %s AND t.task_id <= %s"
+    )
+    # The columns after the task's id are pairs: the actual owner, and the expected one.
+    owned = ("application", "queue", "queue's application", "handler", "resource key")
+    for task_id, *owners, new, source in rows:
+        found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
+        if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
+            yield Finding("ownership", f"task {task_id}", f"not of its namespace: {', '.join(wrong)}")
+        # Retention may have deleted the replay: then only its id is left.
+        if new is not None and source is not None and source != task_id:
+            yield Finding("ownership", f"task {task_id}", f"was replayed as {new}, which replays {source}")
+
+
+def revisions() -> Iterator[Finding]:
+    """Revisions of a task have one event each and no gap, for every task whose events are all still kept."""
+    oldest = cutoff_of(settings.ORBIT.retain_events_days)
+    rows = walk(
+        "SELECT t.task_id, t.revision, COUNT(e.event_id), COUNT(DISTINCT e.revision), MIN(e.revision),"
+        " MAX(e.revision) FROM orbit_task t LEFT JOIN orbit_event e ON e.task_id = t.task_id"
+        f" AND e.type NOT IN {sql_list(EVENTS_WITHOUT_REVISION)} WHERE t.task_id > %s AND t.task_id <= %s"
+        " AND t.created_at >= %s GROUP BY t.task_id, t.revision",
+        oldest,
+        after=ids.id_floor(max(0, oldest)),
+    )
+    for task_id, revision, events, distinct, first, last in rows:
+        if not (events == distinct == revision and first == 1 and last == revision):
+            text = f"is at revision {revision}; its events: {events}, from {first} to {last}, {distinct} different"
+            yield Finding("revisions", f"task {task_id}", text)
+
+
+def receipts() -> Iterator[Finding]:
+    """Every receipt has its task, with its first event and its audit entry, or is older than retention."""
+    tasks_from = cutoff_of(settings.ORBIT.retain_tasks_days)
+    events_from = cutoff_of(settings.ORBIT.retain_events_days)
+    audit_from = cutoff_of(settings.ORBIT.retain_audit_days)
+    rows = walk(
+        "SELECT r.idempotency_key, r.created_at, r.task_id, t.task_id,"
+        " CASE WHEN t.namespace_id = r.namespace_id AND t.queue_id = r.queue_id THEN 1 ELSE 0 END,"
+        f" EXISTS (SELECT 1 FROM orbit_event e WHERE e.task_id = r.task_id AND e.type = '{EventType.ACCEPTED.value}'),"
+        " EXISTS (SELECT 1 FROM orbit_audit_entry a WHERE a.object_id = r.task_id)"
+        " FROM orbit_idempotency_record r LEFT JOIN orbit_task t ON t.task_id = r.task_id"
+        " WHERE r.record_id > %s AND r.record_id <= %s AND r.task_id IS NOT NULL",
+        table="orbit_idempotency_record",
+        key="record_id",
+    )
+    for key, created_at, task_id, found, fits, has_event, has_entry in rows:
+        if found is None:
+            missing = ["its task"] if created_at > tasks_from else []
+        else:
+            missing = [] if fits else ["a task of its namespace and queue"]
+            missing += [] if has_event or created_at <= events_from else ["the event ACCEPTED"]
+            missing += [] if has_entry or created_at <= audit_from else ["the audit entry"]
+        if missing:
+            yield Finding("receipts", f"task {task_id}", f"its receipt (key {key}) lacks {', '.join(missing)}")
+
+
+def lanes() -> Iterator[Finding]:
+    """Waiters of a key: as many open to claims as it has free permits, the first in order; the others are held.
+
+    A free permit without a claimable waiter is a fault, unless a recheck is scheduled. A claimable waiter without a
+    permit is harmless: the claim notices at the key's row and holds the task back.
+    """
+    groups = walk_resource_keys(
+        "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
+        " SUM(CASE WHEN t.lane = 1 THEN 1 ELSE 0 END), SUM(CASE WHEN t.lane = 2 THEN 1 ELSE 0 END)"
+        " FROM orbit_resource_key k JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
+        " JOIN orbit_task t ON t.resource_ref = k.resource_ref AND t.state = 'READY' AND t.lane IN (1, 2)"
+        " WHERE k.resource_ref > %s AND k.resource_ref <= %s"
+        " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref"
+    )
+    for ref, queue_id, handler_ref, left, recheck_at, open_, held in groups:
+        free = max(0, left)
+        name = f"resource key {ref}, queue {queue_id}, handler {handler_ref}"
+        if held and open_ < free and recheck_at is None:
+            text = f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
+            yield Finding("lanes", name, text)
+        if open_ > free:
+            yield Finding("lanes", name, f"{open_} tasks can be seen by claims for {free} free permits", is_note=True)
+        if open_ and held and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
+            yield Finding("lanes", name, fault)
+
+
+def _order_fault(ref: int, queue_id: str, handler_ref: int) -> str | None:
+    """Whether a waiter that is held comes before one that is open, seen in one statement."""
+    arm = (
+        "SELECT t.lane, t.tier, t.dispatch_at, t.available_at, t.task_id, k.recheck_at FROM orbit_task t"
+        " JOIN orbit_resource_key k ON k.resource_ref = t.resource_ref WHERE t.resource_ref = %s AND t.state = 'READY'"
+        " AND t.lane = {lane} AND t.queue_id = %s AND t.handler_ref = %s"
+        " ORDER BY t.tier {way}, t.dispatch_at {way}, t.available_at {way}, t.task_id {way} LIMIT 1"
+    )
+    arms = [arm.format(lane=Lane.KEYED.value, way="DESC"), arm.format(lane=Lane.HELD.value, way="ASC")]
+    with reading() as tx:
+        rows = tx.rows(dialect.union_all(tx.connection, arms), [ref, queue_id, handler_ref] * 2)
+    if len(rows) < 2:
+        return None
+    last_open, first_held = sorted(rows)  # by lane
+    if first_held[1:5] < last_open[1:5] and first_held[5] is None:
+        return f"task {first_held[4]} is held although it comes before task {last_open[4]}, which is not"
+    return None
+
+
+def feed() -> Iterator[Finding]:
+    """Every namespace has a feed head, and no event's position is beyond it."""
+    with reading() as tx:
+        rows = tx.rows(
+            "SELECT n.namespace_id, h.position, (SELECT MAX(e.position) FROM orbit_event e"
+            " WHERE e.namespace_id = n.namespace_id) FROM orbit_namespace n"
+            " LEFT JOIN orbit_event_head h ON h.namespace_id = n.namespace_id ORDER BY n.namespace_id"
+        )
+    for namespace_id, head, last in rows:
+        if head is None:
+            yield Finding("feed", f"namespace {namespace_id}", "has no head of its feed")
+        elif last is not None and last > head:
+            yield Finding("feed", f"namespace {namespace_id}", f"its feed ends at {head}, an event stands at {last}")
+
+
+def register_checks() -> None:
+    for check in (attempts, leases, ownership, revisions, receipts, lanes, feed):
+        register(check.__name__, check)

@@ -1,0 +1,240 @@
+"""Delivers the ends of tasks to webhooks: signed, at least once, in the order of the namespace's event feed.
+
+Each webhook follows the feed (docs/decisions/event-feed.md) with a position of its own, so the transaction that ends a
+task writes nothing for it. `next_at` is both the time of the next try and a lease: the delivering node keeps it in the
+future, and stops when it finds a value there that is not its own. What a dead node sent without recording it is sent
+again `HELD_SECONDS` later, by any node.
+
+Headers and signature are those of Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
+"""
+
+import base64
+import hashlib
+import hmac
+import json
+import random
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from functools import partial
+from ipaddress import IPv6Address, ip_address, ip_network
+from typing import Any, Final
+
+from django.conf import settings
+
+from tasks_app import instants
+from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.domain.tasks.event_feed import read_feed
+from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.instants import US_PER_MS, US_PER_SECOND
+from tasks_app.models import Event, Task, Webhook
+from tasks_app.observability import telemetry
+from tasks_app.outbound.http_call import call_once
+from tasks_app.rules.retries import RetryPolicy, backoff_ms
+from tasks_app.runtime.threads import BoundedPool, PoolSaturated
+from tasks_app.states import ENDS, EventType, TaskState
+
+SENT_STATES: Final = (*sorted(ENDS), TaskState.UNKNOWN)
+_SENT_TYPES: Final = {*(state.value for state in SENT_STATES), EventType.RECONCILED.value}
+TIMEOUT_MS: Final = 15_000
+HELD_SECONDS: Final = 30
+TURN_SECONDS: Final = 5.0  # then others get the thread
+THREADS: Final = 8
+PAGE_EVENTS: Final = 500
+RETRY: Final = RetryPolicy.safe(initial_backoff_ms=1_000, max_backoff_ms=300_000, multiplier=2)
+PAUSED_AFTER_SECONDS: Final = 3 * 24 * 3600
+RECENT_MAX: Final = 20
+_GONE: Final = "410"  # the receiver asks for no more deliveries
+_IPV6_INTERNET: Final = ip_network("2000::/3")
+_6TO4: Final = ip_network("2002::/16")  # holds an IPv4 address, perhaps a private one
+
+assert TIMEOUT_MS < HELD_SECONDS * 1000, "no other node begins while a request is under way"
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """One request to a webhook. `answer` is an HTTP status, or why there was none."""
+
+    at: int
+    type: str
+    task_id: str
+    answer: str
+    ms: int
+    is_taken: bool
+    retry_after_ms: int = 0
+
+
+def may_reach(address: str) -> bool:
+    """Whether a webhook may be at this numeric address: on the Internet, or in `ORBIT_WEBHOOK_NETWORKS`.
+
+    Whoever can make a webhook could otherwise have a node call what only the node can reach.
+    """
+    parsed = ip_address(address.partition("%")[0])
+    if any(parsed in network for network in settings.ORBIT.webhook_networks):
+        return True
+    if isinstance(parsed, IPv6Address) and (parsed not in _IPV6_INTERNET or parsed in _6TO4):
+        return False
+    return parsed.is_global and not parsed.is_multicast
+
+
+def signature(secret: str, message_id: str, timestamp: int, body: bytes) -> str:
+    key = base64.b64decode(secret.removeprefix("whsec_"))
+    signed = b"%s.%d.%s" % (message_id.encode(), timestamp, body)
+    return f"v1,{base64.b64encode(hmac.new(key, signed, hashlib.sha256).digest()).decode()}"
+
+
+def send(hook: Webhook, message_id: str, kind: str, data: dict[str, Any], *, at: int | datetime) -> Delivery:
+    """Sends one message once. `at` is the time of the event."""
+    content = {"type": kind, "timestamp": instants.format_rfc3339(at), "data": data}
+    body = json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode()
+    now_us = instants.process_now_us()
+    secrets = [hook.secret]
+    if hook.old_secret and hook.old_secret_until and hook.old_secret_until > instants.to_datetime(now_us):
+        secrets.append(hook.old_secret)
+    timestamp = now_us // US_PER_SECOND
+    headers = {
+        "webhook-id": message_id,
+        "webhook-timestamp": str(timestamp),
+        "webhook-signature": " ".join(signature(secret, message_id, timestamp, body) for secret in secrets),
+    }
+    answer = call_once(
+        "POST", hook.url, timeout_ms=TIMEOUT_MS, body_bytes_max=4096, content=body,
+        more_headers=headers, may_reach=may_reach,
+    )  # fmt: skip
+    telemetry.WEBHOOKS.labels(result="taken" if answer.is_taken else "failed").inc()
+    outcome = str(answer.status or answer.fault)
+    task_id = data.get("task_id", "")
+    return Delivery(now_us, kind, task_id, outcome, answer.elapsed_ms, answer.is_taken, answer.retry_after_ms)
+
+
+@dataclass(frozen=True, slots=True)
+class Due:
+    webhook_id: str
+    application_id: str
+    next_at: int
+
+
+def due() -> list[Due]:
+    """Webhooks whose time has come and whose feed has new events, with or without a position yet."""
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
+        rows = tx.rows(
+            "SELECT w.webhook_id, n.application_id, w.next_at FROM orbit_webhook w"
+            " JOIN orbit_namespace n ON n.namespace_id = w.namespace_id"
+            " JOIN orbit_event_head h ON h.namespace_id = w.namespace_id"
+            f" WHERE w.paused_at IS NULL AND w.next_at <= {tx.now_sql} AND (h.position > w.position OR"
+            f" (SELECT e.event_id FROM orbit_event e{index} WHERE e.namespace_id = w.namespace_id"
+            " AND e.position IS NULL LIMIT 1) IS NOT NULL) ORDER BY w.next_at"
+        )
+    return [Due(*row) for row in rows]
+
+
+def deliver(one: Due) -> None:
+    """Sends what is new, in order, until there is no more, a request fails or the turn is over."""
+    held = _store(one.webhook_id, one.next_at)
+    hook = Webhook.objects.select_related("namespace__application").filter(webhook_id=one.webhook_id).first()
+    if held is None or hook is None:
+        return
+    ends_at = time.monotonic() + TURN_SECONDS
+    for position, event, data in _undelivered(hook):
+        columns: dict[str, Any] = {"position": position}
+        if event is not None:
+            delivery = send(hook, event.event_id, f"task.{event.state.lower()}", data, at=event.created_at)
+            crash_points.point("webhook.sent")
+            columns |= _columns_after(hook, delivery, position)
+        if time.monotonic() > ends_at:
+            columns.setdefault("wait_ms", 0)
+        held = _store(one.webhook_id, held, **columns)
+        if held is None or "wait_ms" in columns:
+            return
+        for name, value in columns.items():
+            setattr(hook, name, value)
+    _store(one.webhook_id, held, wait_ms=0)
+
+
+def _columns_after(hook: Webhook, delivery: Delivery, position: int) -> dict[str, Any]:
+    """The webhook's columns after a delivery. A failed one is retried with back-off, or after `Retry-After`."""
+    stored = asdict(delivery)
+    del stored["retry_after_ms"]  # during a rolling upgrade, older nodes cannot read an entry with unknown members
+    recent = json.dumps([stored, *json.loads(hook.recent)][:RECENT_MAX])
+    if delivery.is_taken:
+        return {"position": position, "recent": recent, "failures": 0, "failing_since": None}
+    failures = hook.failures + 1
+    since = delivery.at if hook.failing_since is None else instants.from_datetime(hook.failing_since)
+    is_hopeless = delivery.answer == _GONE or delivery.at - since > PAUSED_AFTER_SECONDS * US_PER_SECOND
+    backoff = backoff_ms(RETRY, failures, random.random())  # noqa: S311 - jitter
+    return {
+        "position": position - 1,
+        "recent": recent,
+        "failures": failures,
+        "failing_since": since,
+        "wait_ms": max(backoff, delivery.retry_after_ms),
+        "paused_at": delivery.at if is_hopeless else None,
+    }
+
+
+def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **columns: Any) -> int | None:
+    """Records progress and holds the webhook for `wait_ms`; returns the new `next_at`.
+
+    Writes nothing and returns None if another node has taken the webhook, or it was paused or removed.
+    """
+
+    def run(tx: Tx) -> int | None:
+        next_at = tx.now_us + wait_ms * US_PER_MS
+        mine = Webhook.objects.filter(webhook_id=webhook_id, next_at=instants.to_datetime(held), paused_at=None)
+        return next_at if mine.update(next_at=next_at, **columns) else None
+
+    return unit(run)
+
+
+def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:
+    """Yields (position, event, data) for each event to send, and (position, None, {}) at the end of each page."""
+    position, is_last = hook.position, False
+    principal = operator_of(hook.namespace_id)
+    while not is_last:
+        page = read_feed(principal, after=position, limit=PAGE_EVENTS)
+        wanted = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
+        # A message never holds a task's payload, its result or the text of an error.
+        tasks = Task.objects.filter(task_id__in={event.task_id for event in wanted})
+        rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
+        names = ("queue", "handler", "attempts", "error_code")
+        facts = {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}
+        for event in wanted:
+            data = {"task_id": event.task_id, "state": event.state, "queue_id": event.queue_id}
+            yield event.position or 0, event, data | owner_names(hook) | facts.get(event.task_id, {})
+        position, is_last = page.next_position, not page.events
+        yield position, None, {}
+
+
+def owner_names(hook: Webhook) -> dict[str, str]:
+    return {"application": hook.namespace.application.name, "namespace": hook.namespace.name}
+
+
+def _is_wanted(hook: Webhook, event: Event) -> bool:
+    return (
+        event.type in _SENT_TYPES
+        and event.state in hook.states.split()
+        and (not hook.queue_ids or event.queue_id in hook.queue_ids.split())
+    )
+
+
+class Deliveries:
+    """Delivers in a thread pool shared fairly by applications, so that a silent receiver delays no other tenant."""
+
+    def __init__(self) -> None:
+        self._pool = BoundedPool("orbit-webhooks", threads=THREADS, waiting_max=0)
+
+    def step(self) -> None:
+        for one in due():
+            try:
+                self._pool.submit(partial(deliver, one), key=one.application_id).add_done_callback(_log_failure)
+            except PoolSaturated:
+                continue  # it stays due
+
+
+def _log_failure(future: Future[None]) -> None:
+    if error := future.exception():
+        telemetry.loop_failing("webhooks", error)

@@ -1,0 +1,66 @@
+"""Counts in memory what happens to tasks, by minute, queue and handler; `domain/reports/throughput.py` stores it.
+
+Called after commits. What a process counted and did not store is lost with it: these numbers are for charts.
+"""
+
+import threading
+from bisect import bisect_left
+from typing import Final
+
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, process_now_us
+from tasks_app.states import EventType
+
+MINUTE_US: Final = 60 * US_PER_SECOND
+KEYS_MAX: Final = 50_000  # reached only if they are not being stored; new keys are then dropped
+COUNTED: Final = (
+    EventType.ACCEPTED, EventType.STARTED, EventType.SUCCEEDED, EventType.FAILED, EventType.RETRY_SCHEDULED,
+)  # fmt: skip
+WAITS_UP_TO_MS: Final = (30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 10_000_000)
+NUMBERS: Final = len(COUNTED) + len(WAITS_UP_TO_MS) + 1  # and the starts that waited for longer than all of them
+
+Key = tuple[int, str, int]  # the beginning of a minute, queue_id, handler_ref
+Tallies = dict[Key, list[int]]  # a number for each of COUNTED, then for each class of waits
+
+_PLACES: Final = {event: place for place, event in enumerate(COUNTED)}
+_lock = threading.Lock()
+_tallies: Tallies = {}
+
+
+def count(event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None) -> None:
+    """One event of a task, now. `waited_us`: how long a task that starts had waited."""
+    with _lock:
+        count_in(_tallies, process_now_us(), event, queue_id, handler_ref, waited_us=waited_us)
+
+
+def count_in(
+    tallies: Tallies, at_us: int, event: EventType, queue_id: str, handler_ref: int, *, waited_us: int | None = None
+) -> None:
+    """Adds an event to `tallies`; others than `COUNTED` are ignored."""
+    place = _PLACES.get(event)
+    if place is None:
+        return
+    key = (at_us - at_us % MINUTE_US, queue_id, handler_ref)
+    numbers = tallies.get(key)
+    if numbers is None:
+        if len(tallies) >= KEYS_MAX:
+            return
+        numbers = tallies[key] = [0] * NUMBERS
+    numbers[place] += 1
+    if waited_us is not None:
+        numbers[len(COUNTED) + bisect_left(WAITS_UP_TO_MS, waited_us / US_PER_MS)] += 1
+
+
+def taken() -> Tallies:
+    """What was counted since the last call."""
+    global _tallies
+    with _lock:
+        found, _tallies = _tallies, {}
+    return found
+
+
+def give_back(tallies: Tallies) -> None:
+    """Returns counts that could not be stored, for the next `taken`."""
+    with _lock:
+        for key, numbers in tallies.items():
+            now = _tallies.get(key)
+            _tallies[key] = numbers if now is None else [a + b for a, b in zip(now, numbers, strict=True)]

@@ -1,0 +1,1 @@
+"""HTTP requests that Orbit sends to other systems."""

@@ -1,0 +1,205 @@
+"""Makes one HTTP request exactly once, with one deadline over all of it.
+
+Written on httpcore2, the layer below httpx2, because the time-outs of a client are per read: a peer that sends one byte
+every few seconds keeps it waiting for ever. Here the look-up of the name, the addresses that are tried and all that is
+done on the socket share one deadline. The connection is made for this request and closed after it, so no pool can send
+anything again; there are no retries, no redirects, no proxies of the environment, no cookies and no decompression.
+"""
+
+import ssl
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from enum import StrEnum
+from functools import cache
+from typing import Any, Final
+
+import httpcore2
+
+from tasks_app.outbound.name_lookup import addresses_of
+from tasks_app.release import VERSION
+
+USER_AGENT: Final = f"orbit/{VERSION}"
+RETRY_AFTER_SECONDS_MAX: Final = 3600
+
+_ssl_context = cache(ssl.create_default_context)
+
+
+class CallFault(StrEnum):
+    """Why there is no complete response. Only with the first two is it certain that nothing was sent."""
+
+    NOT_CONNECTED = "NOT_CONNECTED"
+    NOT_ALLOWED = "NOT_ALLOWED"  # every address of the host is one that `may_reach` refuses
+    TIMED_OUT = "TIMED_OUT"
+    CONNECTION_BROKEN = "CONNECTION_BROKEN"
+    NOT_HTTP = "NOT_HTTP"
+    ANSWER_TOO_LONG = "ANSWER_TOO_LONG"
+
+
+@dataclass(frozen=True)
+class Answer:
+    """What came back, as far as it was read. `status` is None when no status line arrived."""
+
+    status: int | None
+    body: bytes
+    fault: CallFault | None
+    elapsed_ms: int
+    retry_after_ms: int = 0  # the delay that the peer asked for with `Retry-After`
+
+    @property
+    def is_taken(self) -> bool:
+        """2xx, even if the body was cut off or too long: enough for a notification."""
+        return self.status is not None and 200 <= self.status <= 299
+
+
+def call_once(
+    method: str,
+    url: str,
+    *,
+    timeout_ms: int,
+    body_bytes_max: int,
+    token: str | None = None,
+    content: bytes | None = None,
+    more_headers: Mapping[str, str] | None = None,
+    may_reach: Callable[[str], bool] = lambda address: True,
+) -> Answer:
+    """Never raises for what the peer or the network does; never sends twice.
+
+    `may_reach` filters the numeric addresses that the host resolves to; no other address is tried.
+    """
+    started = time.monotonic()
+    backend = _DeadlineBackend(started + timeout_ms / 1000, may_reach)
+    status: int | None = None
+    asked_delay_ms = 0
+    body = bytearray()
+    fault: CallFault | None = None
+    headers = [
+        ("User-Agent", USER_AGENT),
+        ("Accept", "application/json"),
+        ("Accept-Encoding", "identity"),
+        ("Connection", "close"),
+    ]
+    if token is not None:
+        headers.append(("Authorization", f"Bearer {token}"))
+    if content is not None:
+        headers.append(("Content-Type", "application/json"))
+    headers += (more_headers or {}).items()
+    try:
+        pool = httpcore2.ConnectionPool(
+            ssl_context=_ssl_context(), max_connections=1, max_keepalive_connections=0, network_backend=backend
+        )
+        with pool, pool.stream(method, url, headers=headers, content=content) as response:
+            status, asked_delay_ms = response.status, _retry_after_ms(response.headers)
+            for piece in response.iter_stream():
+                body += piece
+                if len(body) > body_bytes_max:
+                    fault = CallFault.ANSWER_TOO_LONG
+                    break
+    except httpcore2.TimeoutException:
+        fault = CallFault.TIMED_OUT
+    except httpcore2.ConnectError:
+        fault = CallFault.NOT_ALLOWED if backend.refused else CallFault.NOT_CONNECTED
+    except httpcore2.NetworkError:
+        fault = CallFault.CONNECTION_BROKEN
+    except httpcore2.ProtocolError:
+        # A connection that closes in the middle of the answer is reported as a protocol error too.
+        fault = CallFault.CONNECTION_BROKEN if backend.ended else CallFault.NOT_HTTP
+    if fault is CallFault.TIMED_OUT and not backend.connected:
+        fault = CallFault.NOT_CONNECTED
+    elapsed_ms = round((time.monotonic() - started) * 1000)
+    return Answer(status, bytes(body[:body_bytes_max]), fault, elapsed_ms, asked_delay_ms)
+
+
+def _retry_after_ms(headers: Iterable[tuple[bytes, bytes]]) -> int:
+    """The delay that `Retry-After` asks for, up to `RETRY_AFTER_SECONDS_MAX`. 0 if it is missing, invalid or past."""
+    values = {name.lower(): value.decode("latin-1").strip() for name, value in headers}
+    asked = values.get(b"retry-after", "")
+    if asked.isdecimal():
+        seconds = float(asked)  # unlike `int`, it accepts any number of digits
+    elif (retry_at := _timestamp(asked)) is not None:
+        # The peer's `Date` is on the same clock as its `Retry-After`, even if that clock is wrong.
+        seconds = retry_at - (_timestamp(values.get(b"date", "")) or time.time())
+    else:
+        return 0
+    return round(min(max(seconds, 0), RETRY_AFTER_SECONDS_MAX) * 1000)
+
+
+def _timestamp(http_date: str) -> float | None:
+    try:
+        moment = parsedate_to_datetime(http_date)
+    except (ValueError, OverflowError):
+        return None
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp()
+
+
+class _DeadlineBackend(httpcore2.NetworkBackend):
+    def __init__(self, deadline: float, may_reach: Callable[[str], bool]) -> None:
+        self._inner = httpcore2.SyncBackend()
+        self._deadline = deadline
+        self._may_reach = may_reach
+        self.refused = False
+        self.connected = False
+        self.ended = False  # by the peer
+
+    def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
+        seconds = self._deadline - time.monotonic()
+        if seconds <= 0:
+            raise error("the deadline of the call has passed")
+        return seconds
+
+    def connect_tcp(
+        self,
+        host: str,
+        port: int,
+        timeout: float | None = None,
+        local_address: str | None = None,
+        socket_options: Iterable[Any] | None = None,
+    ) -> httpcore2.NetworkStream:
+        try:
+            addresses = addresses_of(host, port, deadline=self._deadline)
+        except TimeoutError as error:
+            raise httpcore2.ConnectTimeout("the name was not looked up in time") from error
+        except OSError as error:
+            raise httpcore2.ConnectError(str(error)) from error
+        addresses = [address for address in addresses if self._may_reach(address)]
+        self.refused = not addresses
+        for position, address in enumerate(addresses, start=1):
+            # An address that never answers must leave the others their share of the time.
+            share = self.remaining(httpcore2.ConnectTimeout) / (len(addresses) - position + 1)
+            try:
+                stream = self._inner.connect_tcp(address, port, share, local_address, socket_options)
+            except (httpcore2.ConnectError, httpcore2.ConnectTimeout):
+                if position == len(addresses):
+                    raise
+            else:
+                return _DeadlineStream(stream, self)
+        raise httpcore2.ConnectError("the name has no address that may be reached")
+
+
+class _DeadlineStream(httpcore2.NetworkStream):
+    def __init__(self, inner: httpcore2.NetworkStream, backend: _DeadlineBackend) -> None:
+        self._inner, self._backend = inner, backend
+
+    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
+        data = self._inner.read(max_bytes, self._backend.remaining(httpcore2.ReadTimeout))
+        self._backend.ended = not data
+        return data
+
+    def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        # From the first byte on, nobody but the peer knows what was done with the request.
+        self._backend.connected = True
+        self._inner.write(buffer, self._backend.remaining(httpcore2.WriteTimeout))
+
+    def close(self) -> None:
+        self._inner.close()
+
+    def start_tls(
+        self, ssl_context: ssl.SSLContext, server_hostname: str | None = None, timeout: float | None = None
+    ) -> httpcore2.NetworkStream:
+        remaining = self._backend.remaining(httpcore2.ConnectTimeout)
+        return _DeadlineStream(self._inner.start_tls(ssl_context, server_hostname, remaining), self._backend)
+
+    def get_extra_info(self, info: str) -> Any:
+        return self._inner.get_extra_info(info)

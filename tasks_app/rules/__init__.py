@@ -1,0 +1,1 @@
+"""Rules about submissions, attempts and retries. This package does no I/O."""

@@ -1,0 +1,188 @@
+"""Defines the values of work on attempts: who claims, the items of a worker's messages, and their results.
+
+One object goes the whole way: the protocol parses an item, its connection adds what the worker did not send, the domain
+(`domain/tasks/attempts.py`) returns a `Result`, and the protocol writes that.
+"""
+
+import hashlib
+import json
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Final
+
+from tasks_app.errors import OrbitError
+from tasks_app.rules.endings import Report
+from tasks_app.states import Policy, TaskState
+
+UNKNOWN_TASK: Final = ""  # no task has this id
+NO_TOKEN: Final = 0  # stands for an attempt id or fencing token that Orbit cannot have issued
+
+
+class Answer(Enum):
+    """The status of one item, as named in the worker protocol."""
+
+    STARTED = "STARTED"
+    LEASE_LOST = "LEASE_LOST"  # expired, taken or yielded
+    CANCELED = "CANCELED"
+    EXPIRED = "EXPIRED"
+    QUEUE_PAUSED = "QUEUE_PAUSED"
+    LIMITED = "LIMITED"  # a permit or budget was used up since the claim; the reservation is given back
+    RENEWED = "RENEWED"
+    RECORDED = "RECORDED"
+    COMMITTED = "COMMITTED"
+    ALREADY = "ALREADY"
+    INVALID = "INVALID"
+    RELEASED = "RELEASED"
+    LOST = "LOST"
+    LOCKED = "LOCKED"  # never sent to a worker
+
+
+START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
+
+
+@dataclass(slots=True)
+class Held:
+    """Identifies an attempt. The worker sends attempt id and fencing token; its connection adds the rest."""
+
+    task_id: str
+    attempt_id: str
+    fencing_token: int
+    namespace_id: str
+    unsent: bool = False  # its claim started it, and the offer never left the node
+    queue_scope: frozenset[str] | None = None  # of the connection's credential; None: every queue
+
+
+@dataclass(frozen=True, slots=True)
+class Claimant:
+    """A worker session that claims tasks, and which ones it can take. Its credential decides the application."""
+
+    application_id: str
+    namespace_id: str
+    policy: Policy
+    session_id: str
+    queue_ids: tuple[str, ...]
+    handler_refs: tuple[int, ...]
+    resource_keys: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Starter:
+    """The session that starts attempts. Its credential is checked in the transaction that starts them."""
+
+    credential_id: str
+    session_id: str
+    worker_name: str
+    knows_steps: bool = False
+
+
+@dataclass(slots=True)
+class Item:
+    """One item of a worker's message. An item with a `fault` is answered INVALID and never reaches the domain."""
+
+    held: Held
+    fault: OrbitError | None = field(default=None, kw_only=True)
+
+    @property
+    def attempt_id(self) -> str:
+        return self.held.attempt_id
+
+
+@dataclass(slots=True)
+class StartItem(Item):
+    starter: Starter
+
+
+@dataclass(slots=True)
+class RenewItem(Item):
+    percent: int | None = None
+    message: str | None = None
+    with_event: bool = True  # False: the progress is stored without an event
+    progress_fault: str | None = None  # why the progress was dropped; the lease is renewed all the same
+
+
+class StepEvent(Enum):
+    """What a worker reports of a step."""
+
+    BEGUN = "BEGUN"  # it must not run twice, and begins once this is recorded
+    DONE = "DONE"
+    UNDONE = "UNDONE"  # it certainly had no effect
+
+
+@dataclass(slots=True)
+class StepItem(Item):
+    name: str
+    event: StepEvent
+    result: str | None = None  # JSON text as sent; only with DONE
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedStep:
+    """A step as it is sent to the next attempt."""
+
+    name: str
+    is_open: bool
+    result: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """What a task waits for: the first of these. `until` is an instant (microseconds)."""
+
+    until: int | None = None
+    signals: tuple[str, ...] = ()
+    children: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorReport:
+    """Why an attempt did not succeed."""
+
+    code: str
+    message: str
+    details: str | None = None  # JSON text as sent
+
+
+@dataclass(slots=True)
+class FinishItem(Item):
+    outcome: Report
+    result: str | None = None  # JSON text as sent
+    error: ErrorReport | None = None
+    retryable: bool = True
+    retry_after_ms: int | None = None
+    wait: Wait | None = None  # exactly with WAITING
+    connection_id: str = ""  # the connection that has a free slot afterwards
+
+    def digest(self) -> bytes:
+        """Identifies a repeat of this report. Digests are stored, so their content must not change."""
+        error = (None, None, None) if self.error is None else (self.error.code, self.error.message, self.error.details)
+        content: list[object] = [f"finish {self.outcome}", self.result, *error, self.retryable, self.retry_after_ms]
+        if self.wait is not None:
+            content += [self.wait.until, self.wait.children, *self.wait.signals]
+        return hashlib.sha256(json.dumps(content).encode()).digest()
+
+    def error_json(self) -> str | None:
+        return None if self.error is None else error_json(self.error.code, self.error.message, self.error.details)
+
+
+def error_json(code: str, message: str, details: str | None = None, *, cause: str | None = None) -> str:
+    """The stored form of an error. `details` and `cause` (another error) are JSON text, and keep their digits."""
+    text = json.dumps({"code": code, "message": message}, ensure_ascii=False)
+    for name, raw in (("details", details), ("cause", cause)):
+        if raw is not None:
+            text = f'{text[:-1]}, "{name}": {raw}}}'
+    return text
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The answer to one item, with the values that belong to it."""
+
+    attempt_id: str
+    answer: Answer
+    lease_until: int | None = None
+    cancel_requested: bool = False
+    state: TaskState | None = None
+    revision: int | None = None
+    message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
+    code: str = "INVALID_ARGUMENT"  # goes with `message`
+    steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that knows steps

@@ -1,0 +1,222 @@
+"""Parses and validates a submitted task, and computes the digest by which a repeated one is recognised.
+
+Faults come in three kinds, checked at three moments:
+- *structural* (`read_task`, `read_batch`): members, JSON types, `null`, encodings. They refuse a whole batch.
+- *semantic* (`semantic_fault`): ranges, lengths, characters, enums, rules across fields. They refuse one item.
+- *of time* (`time_fault`): what depends on now. Checked after the receipt was looked up, so that a repeat is answered
+  with its receipt however late it comes.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from tasks_app import limits
+from tasks_app.errors import InvalidArgument, OrbitError, PayloadTooLarge
+from tasks_app.instants import US_PER_MS
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.states import Policy, RetryMode
+from tasks_app.wire.json_fields import Faults, Fields, read_object
+from tasks_app.wire.printable import printable_fault
+from tasks_app.wire.strict_json import Node, canonical, child_path, parse_document
+
+REQUIRED: Final = ("queue_id", "handler", "handler_version", "payload_version", "payload")
+OPTIONAL: Final = (
+    "priority",
+    "available_at",
+    "delay_ms",
+    "expires_in_ms",
+    "attempt_timeout_ms",
+    "retry",
+    "resource_key",
+    "parent_task_id",
+    "parent_fencing_token",
+)
+_RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
+_KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
+_KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without blanks"
+_DIGEST_FORM: Final = b"orbit submit 1\n"  # a change of the normal form would need another name
+
+
+@dataclass(frozen=True)
+class SubmitRequest:
+    """A parsed task object, not yet validated. `None` means omitted; instants are microseconds, durations milliseconds.
+
+    `payload` is the JSON text exactly as sent. `path` is where the object stood in its document; `payload_digest` is
+    the digest of the payload's canonical form (computed from `payload` where it was not given).
+    """
+
+    queue_id: str
+    handler: str
+    handler_version: str
+    payload_version: str
+    payload: str
+    priority: int | None = None
+    available_at: int | None = None
+    delay_ms: int | None = None
+    expires_in_ms: int | None = None
+    attempt_timeout_ms: int | None = None
+    retry: RetryPolicy = NEVER
+    resource_key: str | None = None
+    parent_task_id: str | None = None
+    parent_fencing_token: str | None = None
+    path: str = field(default="", compare=False)
+    payload_digest: bytes = field(default=b"", compare=False, repr=False)
+
+
+def read_task(node: Node, *, without: Collection[str] = ()) -> SubmitRequest:
+    """The task object at `node`, which may not have the members `without`. Raises for structural faults only."""
+    fields = read_object(node, required=REQUIRED, optional=[name for name in OPTIONAL if name not in without])
+    payload = fields.required_node("payload")
+    return SubmitRequest(
+        queue_id=fields.required_identity("queue_id"),
+        handler=fields.required_string("handler"),
+        handler_version=fields.required_string("handler_version"),
+        payload_version=fields.required_string("payload_version"),
+        payload=payload.raw,
+        priority=fields.integer("priority"),
+        available_at=fields.instant("available_at"),
+        delay_ms=fields.integer("delay_ms"),
+        expires_in_ms=fields.integer("expires_in_ms"),
+        attempt_timeout_ms=fields.integer("attempt_timeout_ms"),
+        retry=_read_retry(fields.object("retry", required=("mode",), optional=_RETRY_OPTIONAL)),
+        resource_key=fields.string("resource_key"),
+        parent_task_id=fields.identity("parent_task_id"),
+        parent_fencing_token=fields.string("parent_fencing_token"),
+        path=node.path,
+        payload_digest=hashlib.sha256(canonical(payload)).digest(),
+    )
+
+
+def read_batch(document: Node) -> list[tuple[str, SubmitRequest]]:
+    """(idempotency key, request) of each item of `POST /v1/tasks:batch`, in order; every structural rule is checked."""
+    items = read_object(document, required=("items",)).required_elements(
+        "items", at_least=limits.BATCH_ITEMS_MIN, at_most=limits.BATCH_ITEMS_MAX
+    )
+    requests: list[tuple[str, SubmitRequest]] = []
+    first_with: dict[str, int] = {}
+    for index, item in enumerate(items):
+        fields = read_object(item, required=("idempotency_key", "task"))
+        key = fields.required_string("idempotency_key")
+        place = fields.path("idempotency_key")
+        if _KEY.fullmatch(key) is None:
+            raise InvalidArgument.field(place, _KEY_RULE)
+        if key in first_with:
+            raise InvalidArgument.field(place, f"is the key of items[{first_with[key]}] too", first=first_with[key])
+        first_with[key] = index
+        requests.append((key, read_task(fields.required_node("task"))))
+    return requests
+
+
+def check_idempotency_key(values: Sequence[str]) -> str:
+    """The one value of the `Idempotency-Key` header, quotes included. Raises InvalidArgument."""
+    if len(values) != 1:
+        raise InvalidArgument.field("Idempotency-Key", "is required" if not values else "must be sent exactly once")
+    if _KEY.fullmatch(values[0]) is None:
+        raise InvalidArgument.field("Idempotency-Key", _KEY_RULE)
+    return values[0]
+
+
+def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
+    """One error with all faults that the request has in a namespace of that policy, regardless of the time."""
+    if len(request.payload.encode("utf-8")) > limits.PAYLOAD_BYTES_MAX:
+        place, rule = child_path(request.path, "payload"), f"must be at most {limits.PAYLOAD_BYTES_MAX} bytes as sent"
+        return PayloadTooLarge.about(place, rule, f"payload: {rule}", limit=limits.PAYLOAD_BYTES_MAX)
+    faults = Faults(request.path)
+    for name in ("handler", "handler_version", "payload_version", "resource_key"):
+        value: str | None = getattr(request, name)
+        if value is not None and (reason := printable_fault(value, length_max=limits.NAME_LENGTH_MAX)):
+            faults.add(name, reason)
+    faults.range("priority", request.priority, *priority_range(policy))
+    faults.range("delay_ms", request.delay_ms, 0, limits.HORIZON_MS_MAX)
+    faults.range("expires_in_ms", request.expires_in_ms, 1, limits.HORIZON_MS_MAX)
+    timeout_range = limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX
+    faults.range("attempt_timeout_ms", request.attempt_timeout_ms, *timeout_range)
+    if request.available_at is not None and request.delay_ms is not None:
+        faults.add("delay_ms", "must not be given together with available_at")
+    if (request.parent_task_id is None) != (request.parent_fencing_token is None):
+        missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
+        faults.add(missing, "parent_task_id and parent_fencing_token go together")
+    _check_retry(request.retry, faults.inside("retry"))
+    return faults.refusal()
+
+
+def time_fault(request: SubmitRequest, now_us: int) -> InvalidArgument | None:
+    """The error in the times of an otherwise valid request, if it were accepted at `now_us`."""
+    faults = Faults(request.path)
+    if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
+        faults.add("available_at", "must be at most 31 days ahead")
+    available_at, deadline_at = resolve_times(request, now_us)
+    if deadline_at is not None and deadline_at <= available_at:
+        faults.add("expires_in_ms", "must end after the task is available")
+    return faults.refusal()
+
+
+def resolve_times(request: SubmitRequest, now_us: int) -> tuple[int, int | None]:
+    """(`available_at`, `deadline_at`) of the task if it is accepted at `now_us`. A time in the past means now."""
+    available_at = now_us + (request.delay_ms or 0) * US_PER_MS
+    if request.available_at is not None:
+        available_at = max(request.available_at, now_us)
+    deadline_at = None if request.expires_in_ms is None else now_us + request.expires_in_ms * US_PER_MS
+    return available_at, deadline_at
+
+
+def digest(request: SubmitRequest, policy: Policy) -> bytes:
+    """SHA-256 (32 bytes) of the request's normal form: two requests with one digest ask for the same."""
+    payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
+    retry, priority = request.retry, request.priority
+    # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
+    if policy == Policy.AGED and request.parent_task_id is None:
+        priority = priority or 0
+    normal = {
+        "queue_id": request.queue_id,
+        "handler": request.handler,
+        "handler_version": request.handler_version,
+        "payload_version": request.payload_version,
+        "payload": payload_digest.hex(),
+        "priority": priority,
+        "available_at": request.available_at,
+        "delay_ms": request.delay_ms or None,  # 0 is what an omitted one stands for: now
+        "expires_in_ms": request.expires_in_ms,
+        "attempt_timeout_ms": request.attempt_timeout_ms,
+        "retry": [retry.mode, retry.max_attempts, retry.initial_backoff_ms, retry.max_backoff_ms, retry.multiplier],
+        "resource_key": request.resource_key,
+        "parent_task_id": request.parent_task_id,
+    }
+    return hashlib.sha256(_DIGEST_FORM + json.dumps(normal, sort_keys=True).encode("ascii")).digest()
+
+
+def priority_range(policy: Policy) -> tuple[int, int]:
+    if policy == Policy.STRICT:
+        return limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX
+    return limits.AGED_PRIORITY_MIN, limits.AGED_PRIORITY_MAX
+
+
+def _read_retry(fields: Fields | None) -> RetryPolicy:
+    if fields is None:
+        return NEVER
+    mode = fields.required_string("mode")
+    given = {name: number for name in _RETRY_OPTIONAL if (number := fields.integer(name)) is not None}
+    full = NEVER if mode == RetryMode.NEVER else RetryPolicy.safe(**given)
+    attempts = given.get("max_attempts", full.max_attempts)
+    return RetryPolicy(mode, attempts, full.initial_backoff_ms, full.max_backoff_ms, full.multiplier, fields.names())
+
+
+def _check_retry(retry: RetryPolicy, faults: Faults) -> None:
+    if retry.mode == RetryMode.NEVER:
+        for name in sorted(retry.written - {"mode", "max_attempts"}):
+            faults.add(name, "must not be given with mode NEVER")
+        faults.range("max_attempts", retry.max_attempts, 1, 1)
+        return
+    if retry.mode != RetryMode.SAFE:
+        faults.add("mode", "must be NEVER or SAFE", allowed=[RetryMode.NEVER.value, RetryMode.SAFE.value])
+        return
+    faults.range("max_attempts", retry.max_attempts, 1, limits.RETRY_ATTEMPTS_MAX)
+    faults.range("initial_backoff_ms", retry.initial_backoff_ms, 0, limits.RETRY_BACKOFF_MS_MAX)
+    faults.range("multiplier", retry.multiplier, limits.RETRY_MULTIPLIER_MIN, limits.RETRY_MULTIPLIER_MAX)
+    if retry.initial_backoff_ms <= limits.RETRY_BACKOFF_MS_MAX:
+        lowest = max(retry.initial_backoff_ms, 0)
+        faults.range("max_backoff_ms", retry.max_backoff_ms, lowest, limits.RETRY_BACKOFF_MS_MAX)

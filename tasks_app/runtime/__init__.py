@@ -1,0 +1,1 @@
+"""What a process needs to run database work: thread pools, periodic loops, hints and readiness checks."""

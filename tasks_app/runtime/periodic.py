@@ -1,0 +1,99 @@
+"""Periodic work: calls a function again and again, in a thread and with a database connection of its own.
+
+A failing loop logs once, retries with a growing pause, and logs when it recovers, so an outage is one line in the log.
+"""
+
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from django.db import close_old_connections, connections
+
+from tasks_app.observability import telemetry
+from tasks_app.runtime import overload
+
+JITTER_RATIO = 0.2
+BATCHES_MAX = 50  # in one go; then others get their turn at the database
+PAUSE_SECONDS_MAX = 30.0
+
+# In heavy overload a loop with a backlog rests after each batch, but not so long that what comes due for other tenants
+# meanwhile is late.
+REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
+
+
+class Loop:
+    """Calls `work` every `seconds`, and at once when `wake` is set.
+
+    `work` does one small batch, and returns True to be called again at once.
+    """
+
+    def __init__(
+        self, name: str, seconds: float, work: Callable[[], bool | None], *, wake: threading.Event | None = None
+    ) -> None:
+        self.name = name
+        self.seconds = seconds
+        self._work = work
+        self._wake = wake or threading.Event()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
+        telemetry.LOOP_ERRORS.labels(loop=name)  # exports the series before its first failure
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def ask_to_stop(self) -> None:
+        """No further batch begins."""
+        self._stopping.set()
+        self._wake.set()
+
+    def stop(self, *, wait_seconds: float = 1.0) -> None:
+        """Waits for the current batch; one that hangs is left behind, as in a crash."""
+        self.ask_to_stop()
+        self._thread.join(wait_seconds)
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread.is_alive()
+
+    def _run(self) -> None:
+        failures = 0
+        while True:
+            self._wake.wait(_pause(self.seconds, failures))
+            self._wake.clear()
+            if self._stopping.is_set():
+                break
+            try:
+                close_old_connections()
+                for _ in range(BATCHES_MAX):
+                    began = time.monotonic()
+                    if not self._work() or self._stopping.is_set():
+                        break
+                    if overload.is_heavy:
+                        self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
+            except Exception as error:  # whatever it is, the next try may work; the loop must not end
+                failures += 1
+                telemetry.LOOP_ERRORS.labels(loop=self.name).inc()
+                if failures == 1:
+                    telemetry.loop_failing(self.name, error)
+                close_old_connections()
+            else:
+                if failures:
+                    telemetry.loop_recovered(self.name)
+                failures = 0
+        connections.close_all()
+
+
+def stop_all(loops: Sequence[Loop], *, wait_seconds: float) -> None:
+    """Signals all loops first, so that none begins another batch while one is being joined."""
+    for loop in loops:
+        loop.ask_to_stop()
+    for loop in loops:
+        loop.stop(wait_seconds=wait_seconds)
+
+
+def _pause(seconds: float, failures: int) -> float:
+    """The loop's interval with jitter, so that nodes do not work in step; longer with every failure."""
+    if failures:
+        seconds = min(max(seconds, 0.5) * 2**failures, PAUSE_SECONDS_MAX)
+    return seconds * random.uniform(1 - JITTER_RATIO, 1 + JITTER_RATIO)  # noqa: S311 - jitter

@@ -1,0 +1,96 @@
+"""The checks behind `/readyz`. Each app registers its own."""
+
+import threading
+from collections.abc import Callable
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import ProgrammingError, connections
+from django.db.migrations.executor import MigrationExecutor
+
+from tasks_app.databases.assertions import require_sound
+from tasks_app.databases.error_codes import NO_SUCH_TABLE, WRITES_REFUSED_CODES
+from tasks_app.databases.transactions import AWAY, DATABASE, Tx, error_code, idempotent_unit, reading
+
+Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
+
+_checks: dict[str, Check] = {}
+_sound, _migrated = threading.Event(), threading.Event()
+
+
+def register(name: str, check: Check) -> None:
+    """Adds a check, or replaces the one of that name."""
+    _checks[name] = check
+
+
+def findings() -> dict[str, str | None]:
+    """The result of every check by name, in the order of registration. An unreachable database is no error here."""
+    return {name: _run(check) for name, check in _checks.items()}
+
+
+def _run(check: Check) -> str | None:
+    try:
+        return check()
+    except AWAY as error:
+        # The page is public, and the driver's message may name hosts and users.
+        if error_code(error) in WRITES_REFUSED_CODES:
+            return f"the database refuses writes (error {error_code(error)})"
+        return f"the database does not answer ({type(error).__name__})"
+
+
+def _database() -> str | None:
+    """A server that is cut off from its cluster, or has become a replica, answers SELECT 1 but refuses writes.
+    The probe retries on a new connection: one that was lost since the last probe says nothing about
+    the database, and would make every node unready at once when the writer moves."""
+    if connections[DATABASE].vendor == "mysql":
+        _leave_outdated_session()
+        try:
+            idempotent_unit(_try_writing)
+        except ProgrammingError as error:
+            if error_code(error) != NO_SUCH_TABLE:  # the check of the migrations reports a missing table
+                raise
+    else:
+        with reading() as tx:
+            tx.row("SELECT 1")
+    return None
+
+
+def _try_writing(tx: Tx) -> None:
+    """The UPDATE matches no row, but meets every refusal that a submit would. START TRANSACTION READ WRITE does not:
+    it overrides a read-only session, and never reaches the storage engine."""
+    tx.execute("UPDATE orbit_application SET running = running WHERE application_id = ''")
+
+
+def _leave_outdated_session() -> None:
+    """A global `transaction_read_only` affects only new sessions, so an older one would hide it."""
+    # MariaDB calls it tx_read_only before 11.1.
+    sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
+    variables = idempotent_unit(lambda tx: tx.rows(sql))
+    if any(value == "ON" for _, value in variables):
+        connections[DATABASE].close()
+
+
+def _server() -> str | None:
+    """Checked until it passes, since a node may start before its database. The details are not for a public page."""
+    if not _sound.is_set():
+        try:
+            require_sound(connections[DATABASE])
+        except ImproperlyConfigured:
+            return "the database is not as it must be: restart the node, and it says what to mend"
+        _sound.set()
+    return None
+
+
+def _migrations() -> str | None:
+    """Checked until it passes: migrations are not reverted under a running node."""
+    if not _migrated.is_set():
+        executor = MigrationExecutor(connections[DATABASE])
+        missing = len(executor.migration_plan(executor.loader.graph.leaf_nodes()))
+        if missing:
+            return f"{missing} migrations are not applied: run manage.py migrate"
+        _migrated.set()
+    return None
+
+
+register("database", _database)
+register("server", _server)
+register("migrations", _migrations)

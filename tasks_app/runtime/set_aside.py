@@ -1,0 +1,74 @@
+"""Backs off from rows on which maintenance failed, longer with every failure, so that they hold up nothing else.
+
+Each process keeps its own list, in memory.
+"""
+
+import time
+from collections.abc import Hashable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, Final, Generic, TypeVar
+
+from django.db import DataError, Error, IntegrityError, connections
+
+from tasks_app.databases.error_codes import ROLLED_BACK_CODES
+from tasks_app.databases.transactions import DATABASE, CommitOutcomeUnknown, error_code, give_up_at
+from tasks_app.observability import telemetry
+
+LOCK_SECONDS_MAX: Final = 2.0
+PAUSE_SECONDS_MAX: Final = 300.0
+KEPT_MAX: Final = 1000  # with more failures than this, single rows are not the cause
+
+T = TypeVar("T", bound=Hashable)
+
+
+class SetAside(Generic[T]):
+    """Things of one kind that failed, by what identifies them."""
+
+    def __init__(self, kind: str) -> None:
+        self._kind = kind
+        self._failures: dict[T, tuple[int, float]] = {}  # how often in a row, and until when it is left alone
+
+    def __contains__(self, one: T) -> bool:
+        """Whether its last try failed."""
+        return one in self._failures
+
+    def resting(self) -> set[T]:
+        """What is left alone now."""
+        now = time.monotonic()
+        known = list(self._failures.items())
+        for one, (_, until) in known:
+            if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node did it
+                self.worked(one)
+        return {one for one, (_, until) in known if until > now}
+
+    def failed(self, one: T, error: BaseException, **names: Any) -> None:
+        """Logs the failure; after the first one the next try may come at once. Raises `error` if this row is not its
+        cause: the database is unreachable, or everything fails."""
+        if not is_row_error(error) or len(self._failures) >= KEPT_MAX:
+            raise error
+        count = self._failures.get(one, (0, 0.0))[0] + 1
+        pause = min(PAUSE_SECONDS_MAX, 2.0**count - 2)
+        self._failures[one] = (count, time.monotonic() + pause)
+        telemetry.set_aside(self._kind, error, failures=count, pause_seconds=pause, **names)
+
+    def worked(self, one: T) -> None:
+        self._failures.pop(one, None)
+
+
+def short_lock_timeout() -> AbstractContextManager[None]:
+    """Shortens lock waits, so that one tenant's held lock does not delay the others. SQLite has one lock for all."""
+    if connections[DATABASE].vendor == "sqlite":
+        return nullcontext()
+    return give_up_at(time.monotonic() + LOCK_SECONDS_MAX)
+
+
+def is_lock_error(error: BaseException) -> bool:
+    """Somebody else holds a row for long."""
+    return isinstance(error, Error) and error_code(error) in ROLLED_BACK_CODES
+
+
+def is_row_error(error: BaseException) -> bool:
+    """Whether other rows may go through where this one did not."""
+    if isinstance(error, Error):
+        return is_lock_error(error) or isinstance(error, IntegrityError | DataError)
+    return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)

@@ -1,0 +1,223 @@
+"""Bounded thread pools for database work: one connection per thread, a bounded queue, a fair share for each key.
+
+Channels runs the database work of all sockets in one thread, so one stuck query would stop all renewals. The standard
+executor has an unbounded queue and is joined at exit, so one stuck query would keep the process alive. These threads
+are daemons: at exit the database sees a broken connection and rolls back, exactly as in a crash.
+"""
+
+import asyncio
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from typing import Any, TypeAlias, TypeVar
+
+from django.db import close_old_connections, connections
+
+from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Use
+from tasks_app.runtime.shares import may_take
+
+T = TypeVar("T")
+
+THROTTLED_THREADS = 2  # for the requests of one caller
+
+
+class PoolSaturated(Exception):
+    """The queue of the pool or the key's share of it is full, or the pool is closed: nothing was done, ask again."""
+
+
+@dataclass(frozen=True, slots=True)
+class PoolFigures:
+    """What one pool is doing. `saturation`: 0 idle, 1 every thread busy, 2 the queue full too."""
+
+    name: str
+    threads: int
+    running: int
+    waiting: int
+    waiting_max: int
+
+    @property
+    def saturation(self) -> float:
+        queued = self.waiting / self.waiting_max if self.waiting_max else 0.0
+        return self.running / self.threads + min(queued, 1.0)
+
+
+@dataclass(slots=True, eq=False)
+class _Unit:
+    work: Callable[[], Any]
+    future: Future[Any]
+
+
+@dataclass(slots=True)
+class _Line:
+    """The waiting units of one key, and how many run."""
+
+    key: Hashable
+    waiting: deque[_Unit] = field(default_factory=deque)
+    running: int = 0
+
+    def may_hold(self, held: int, free: int) -> bool:
+        """Whether the key may have one more of something of which it holds `held` and `free` are left."""
+        return free > 0 if self.key is None else may_take(held, free)
+
+
+# A thread's next unit; None tells it to exit.
+_Inbox: TypeAlias = "SimpleQueue[tuple[_Unit, _Line] | None]"
+
+
+class BoundedPool:
+    """`threads` daemon threads that do database work; at most `waiting_max` units wait for one of them.
+
+    A unit may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
+    runs the fewest units, and among equals to the one served longest ago. No key gets more than its share
+    (`tasks_app.runtime.shares`) of the threads or the queue, so neither hanging units nor a flood of one key block the
+    others.
+    A unit without a key is the node's own work: it takes turns like a key, but has no such limit. With `billed_as`, the
+    processor time of a unit counts against its key in the node's throttle.
+
+    `close_old_connections()` runs before every unit, to replace a connection that the server dropped while the thread
+    was idle, and after one that raised.
+    """
+
+    def __init__(self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None) -> None:
+        if threads < 1 or waiting_max < 0:
+            raise ValueError("a pool needs at least one thread and no negative queue")
+        self.name = name
+        self.threads = threads
+        self.waiting_max = waiting_max
+        self._billed_as = billed_as
+        self._lock = threading.Lock()
+        self._lines: dict[Hashable, _Line] = {}  # of keys with units, served longest ago first
+        self._workers: list[threading.Thread] = []
+        self._free: list[_Inbox] = []  # of idle threads, the most recently used last
+        self._running = 0
+        self._waiting = 0
+        self._closed = False
+
+    def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
+        """Queues `work` for `key`. Raises PoolSaturated instead of queueing without a bound.
+
+        Cancelling the future removes a waiting unit from the queue.
+        """
+        unit = _Unit(work, Future())
+        with self._lock:
+            line = self._lines.get(key) or _Line(key)
+            free = self.threads + self.waiting_max - self._running - self._waiting
+            if self._closed or not line.may_hold(line.running + len(line.waiting), free):
+                raise PoolSaturated(self.name)
+            self._lines[key] = line
+            line.waiting.append(unit)
+            self._waiting += 1
+            self._fill_threads()
+        unit.future.add_done_callback(lambda future: self._take_back(unit, line) if future.cancelled() else None)
+        return unit.future
+
+    async def run(self, work: Callable[[], T], *, key: Hashable = None) -> T:
+        """Runs `work` in a thread and awaits its result. Raises PoolSaturated, or what `work` raised.
+
+        Cancelling removes a waiting unit; a running one is not interrupted, and its result is dropped.
+        """
+        return await asyncio.wrap_future(self.submit(work, key=key))
+
+    def is_idle_for(self, key: Hashable = None) -> bool:
+        """Whether a thread would take a unit of that key at once."""
+        with self._lock:
+            line = self._lines.get(key) or _Line(key)
+            return line.may_hold(line.running, self.threads - self._running)
+
+    def figures(self) -> PoolFigures:
+        with self._lock:
+            return PoolFigures(self.name, self.threads, self._running, self._waiting, self.waiting_max)
+
+    def close(self, *, wait_seconds: float) -> bool:
+        """Refuses new work and finishes the queued work. True if all threads ended within `wait_seconds`."""
+        with self._lock:
+            self._closed = True
+            workers = list(self._workers)
+            self._let_threads_leave()
+        end = time.monotonic() + wait_seconds
+        for worker in workers:
+            worker.join(max(0.0, end - time.monotonic()))
+        return not any(worker.is_alive() for worker in workers)
+
+    def _take_back(self, unit: _Unit, line: _Line) -> None:
+        with self._lock:
+            if unit in line.waiting:
+                line.waiting.remove(unit)
+                self._waiting -= 1
+                self._forget_if_empty(line)
+
+    def _serve(self, inbox: _Inbox) -> None:
+        while (taken := inbox.get()) is not None:
+            unit, line = taken
+            began = time.thread_time()
+            if unit.future.set_running_or_notify_cancel():
+                _perform(unit)
+            del taken, unit  # a thread that waits must not keep the last result alive
+            if self._billed_as is not None:
+                overload.processor_times.append((line.key, self._billed_as, time.thread_time() - began))
+            with self._lock:
+                self._running -= 1
+                line.running -= 1
+                self._forget_if_empty(line)
+                self._free.append(inbox)
+                self._fill_threads()
+                if self._closed:
+                    self._let_threads_leave()
+        connections.close_all()
+
+    def _let_threads_leave(self) -> None:
+        while self._free:
+            self._free.pop().put(None)
+
+    def _fill_threads(self) -> None:
+        """Assigns waiting units to free threads, until none is free or every waiting key has its share."""
+        while (line := self._whose_turn()) is not None:
+            self._lines[line.key] = self._lines.pop(line.key)  # to the end
+            unit = line.waiting.popleft()
+            self._waiting -= 1
+            self._running += 1
+            line.running += 1
+            # The thread that worked last has the warmest connection.
+            inbox = self._free.pop() if self._free else self._new_thread()
+            inbox.put((unit, line))
+
+    def _new_thread(self) -> _Inbox:
+        inbox: _Inbox = SimpleQueue()
+        name = f"{self.name}-{len(self._workers)}"
+        self._workers.append(threading.Thread(target=self._serve, args=[inbox], name=name, daemon=True))
+        self._workers[-1].start()
+        return inbox
+
+    def _whose_turn(self) -> _Line | None:
+        """The line that gets the next free thread. The search ends at the first that runs nothing."""
+        free = self.threads - self._running
+        best: _Line | None = None
+        for line in self._lines.values() if free else ():
+            if line.running >= THROTTLED_THREADS and self._billed_as is Use.REQUESTS and line.key in overload.throttled:
+                continue  # hundreds may have been queued before the overload was noticed
+            if line.waiting and (best is None or line.running < best.running) and line.may_hold(line.running, free):
+                best = line
+                if not line.running:
+                    break
+        return best
+
+    def _forget_if_empty(self, line: _Line) -> None:
+        if not line.running and not line.waiting and self._lines.get(line.key) is line:
+            del self._lines[line.key]
+
+
+def _perform(unit: _Unit) -> None:
+    # Whatever the work raises belongs to whoever awaits the future; the thread itself must outlive it.
+    try:
+        close_old_connections()
+        result = unit.work()
+    except BaseException as error:
+        unit.future.set_exception(error)
+        close_old_connections()
+    else:
+        unit.future.set_result(result)

@@ -11,7 +11,7 @@ from typing import Any
 
 import MySQLdb
 
-from orbit_project.database_urls import parse_database_url
+from orbit_project.config.database_urls import parse_database_url
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
 from tools.node import Node, bootstrap_command, manage
 

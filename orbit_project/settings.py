@@ -5,11 +5,11 @@ import sys
 from datetime import timedelta
 from pathlib import Path
 
-from orbit_project.configuration import ConfigurationError, load
-from orbit_project.databases import database_settings
-from orbit_project.logs import logging_settings
+from orbit_project.config.configuration import ConfigurationError, load
+from orbit_project.config.databases import database_settings
+from orbit_project.config.logs import logging_settings
+from orbit_project.config.traces import are_wanted
 from orbit_project.operators_site.layout import UNFOLD as UNFOLD
-from orbit_project.traces import are_wanted
 from tasks_app import limits
 
 PACKAGE = Path(__file__).resolve().parent

@@ -13,8 +13,8 @@ _django = get_wsgi_application()
 
 from django.conf import settings  # noqa: E402  (read only after Django is set up)
 
-from orbit_project.serving.client_addresses import caller  # noqa: E402
-from workers_app.maintenance import counting  # noqa: E402
+from orbit_project.serving.http.client_addresses import caller  # noqa: E402
+from orbit_project.serving.maintenance import counting  # noqa: E402
 
 
 @cache

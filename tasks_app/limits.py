@@ -1,7 +1,7 @@
 """Fixed limits of Orbit, with their unit in the name.
 
-What an operator may tune is a setting (`orbit_project/configuration.py`); what is part of the contract stands here.
-Relations between limits are asserted at the end, so that a change that breaks one cannot be imported.
+What an operator may tune is a setting (`orbit_project/config/configuration.py`); what is part of the contract stands
+here. Relations between limits are asserted at the end, so that a change that breaks one cannot be imported.
 """
 
 KIB = 1024

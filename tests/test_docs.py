@@ -13,7 +13,7 @@ import pytest
 import yaml
 from jsonschema import Draft202012Validator
 
-from orbit_project.configuration import BY_NAME, load
+from orbit_project.config.configuration import BY_NAME, load
 from tasks_app.api.errors import STATUS
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT, bootstrap

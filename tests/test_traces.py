@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orbit_project.traces import are_wanted, start_if_wanted
+from orbit_project.config.traces import are_wanted, start_if_wanted
 from tasks_app.observability import tracing
 from tasks_app.release import VERSION
 from tests.support.api import Api, task_request
@@ -166,7 +166,7 @@ def test_without_the_variables_nothing_of_opentelemetry_is_imported():
         "import sys, os; os.environ['DJANGO_SETTINGS_MODULE'] = 'orbit_project.settings';"
         "import django; django.setup();"
         "import orbit_project.urls, orbit_project.serving.roles, orbit_sdk.worker.runtime;"
-        "from orbit_project.traces import start_if_wanted; start_if_wanted();"
+        "from orbit_project.config.traces import start_if_wanted; start_if_wanted();"
         "sys.exit(any(name.split('.')[0] == 'opentelemetry' for name in sys.modules))"
     )
     assert run_python("-c", program, env={"ORBIT_DEBUG": "1"}, cwd=ROOT, timeout=60).returncode == 0

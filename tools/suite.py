@@ -14,7 +14,7 @@ import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 
-from orbit_project.setting_text import without_password
+from orbit_project.config.setting_text import without_password
 from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.scratch import one_run
 from tools import environment, system_packages

@@ -18,7 +18,7 @@ from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import CloseCode
 
-# Before the accept a close code becomes a status: 400, 401, 403, 503 (`orbit_project.serving.websockets`).
+# Before the accept a close code becomes a status: 400, 401, 403, 503 (`orbit_project.serving.sockets.websockets`).
 REFUSED_REQUEST, REFUSED_TOKEN, REFUSED_ACTION, REFUSED_NOW = 4400, 4401, 4403, 1013
 
 

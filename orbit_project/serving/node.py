@@ -18,16 +18,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from orbit_project.configuration import Configuration
+from orbit_project.config.configuration import Configuration
 from orbit_project.serving import telemetry
-from orbit_project.serving.callers import Callers
-from orbit_project.serving.daphne_server import AsgiApplication, OrbitServer
-from orbit_project.serving.handover import Receiver
-from orbit_project.serving.http_front import HttpFront
-from orbit_project.serving.long_polls import Key, LongPolls, Wait
+from orbit_project.serving.admission.callers import Callers
+from orbit_project.serving.admission.throttle import Throttle
+from orbit_project.serving.front.long_polls import Key, LongPolls, Wait
+from orbit_project.serving.front.router import HttpFront
+from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
-from orbit_project.serving.throttle import Throttle
-from orbit_project.stop_signals import on_stop_signal
+from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
+from orbit_project.serving.stop_signals import on_stop_signal
 from tasks_app.runtime.overload import Use
 from tasks_app.runtime.threads import BoundedPool
 from workers_app.hint_relay import HintRelay

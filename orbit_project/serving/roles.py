@@ -10,20 +10,20 @@ from lifecycle_app.consumers import storage_node_socket
 from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX, NODE_MESSAGE_BYTES_MAX
 from lifecycle_app.node_part import LifecyclePart
-from orbit_project import outboxes
-from orbit_project.serving import process_figures, server_limits
-from orbit_project.serving.daphne_server import AsgiApplication
-from orbit_project.serving.file_descriptors import connections_allowed
-from orbit_project.serving.long_poll_changes import changed
+from orbit_project.serving import outboxes, server_limits
+from orbit_project.serving.admission.throttle import Throttle
+from orbit_project.serving.front.long_poll_changes import changed
+from orbit_project.serving.maintenance import counting, loops
 from orbit_project.serving.node import Node, Part
-from orbit_project.serving.throttle import Throttle
+from orbit_project.serving.processes import metrics
+from orbit_project.serving.sockets.daphne_server import AsgiApplication
+from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from tasks_app import limits
 from tasks_app.domain.tenants.credentials import application_of
 from tasks_app.runtime.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
 from workers_app.hub import WorkersHub
-from workers_app.maintenance import counting, loops
 
 ROLES = ("api", "workers", "nodes", "maintenance", "admin")
 WORKERS_PATH, NODES_PATH = "/v1/workers/connect", "/v1/nodes/connect"
@@ -76,7 +76,7 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         shares_address=is_one_of_several,
         connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
     )
-    figures = [counting(), *([process_figures.storing()] if settings.METRICS_ARE_SHARED else [])]
+    figures = [counting(), *([metrics.storing()] if settings.METRICS_ARE_SHARED else [])]
     parts: list[Part] = [lifecycle, LoopsPart("figures", figures)]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket

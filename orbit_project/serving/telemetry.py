@@ -8,10 +8,10 @@ from collections.abc import Sequence
 import structlog
 from prometheus_client import Counter, Histogram
 
-from orbit_project.configuration import Configuration
-from orbit_project.logs import DirectLogger
-from orbit_project.serving.http_exchange import Head
-from orbit_project.serving.refusals import Refusal
+from orbit_project.config.configuration import Configuration
+from orbit_project.config.logs import DirectLogger
+from orbit_project.serving.http.messages import Head
+from orbit_project.serving.http.refusals import Refusal
 from tasks_app.databases.transactions import is_away
 
 _log = structlog.get_logger("orbit.serving")

@@ -1,7 +1,7 @@
 """OpenTelemetry spans of accepted requests and claims, with the extra `otel`.
 
-Off unless `start()` was called, which `orbit_project.traces` does when the standard `OTEL_…` variables ask for it;
-until then nothing of OpenTelemetry is imported, and each hook is one comparison. Spans carry ids, no payloads.
+Off unless `start()` was called, which `orbit_project.config.traces` does when the standard `OTEL_…` variables ask for
+it; until then nothing of OpenTelemetry is imported, and each hook is one comparison. Spans carry ids, no payloads.
 """
 
 from collections.abc import Iterable, Iterator

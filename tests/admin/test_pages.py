@@ -14,7 +14,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 
-from orbit_project.configuration import FOREIGN_NAMES, VARIABLES
+from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
 from tasks_app.admin import json_viewer, start_page, time_line
 from tasks_app.admin.overview import trend

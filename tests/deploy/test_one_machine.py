@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from orbit_project.configuration import load
+from orbit_project.config.configuration import load
 from tests.deploy.guide import DEPLOY, shell_blocks
 from tests.deploy.nodes import request, running_node
 from tests.support.fixtures import migrated_database

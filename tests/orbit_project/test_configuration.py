@@ -2,9 +2,9 @@
 
 import pytest
 
-from orbit_project import configuration
-from orbit_project.configuration import VARIABLES, ConfigurationError, load
-from orbit_project.setting_values import Address
+from orbit_project.config import configuration
+from orbit_project.config.configuration import VARIABLES, ConfigurationError, load
+from orbit_project.config.setting_values import Address
 
 SECRET = "s" * 32
 PRODUCTION = {"ORBIT_SECRET_KEY": SECRET, "ORBIT_DATABASE_URL": "mysql://orbit@db.example/orbit"}

@@ -9,10 +9,10 @@ import pytest
 from django.db import OperationalError
 from django.db.utils import ConnectionHandler
 
-from orbit_project.configuration import load
-from orbit_project.database_urls import parse_database_url
-from orbit_project.databases import database_settings
-from orbit_project.outboxes import Outbox
+from orbit_project.config.configuration import load
+from orbit_project.config.database_urls import parse_database_url
+from orbit_project.config.databases import database_settings
+from orbit_project.serving.outboxes import Outbox
 from tests.support.certificates import CertificateAuthority
 from tests.support.mariadb import PrivateMariaDB, start_private_mariadb
 from tests.support.server import manage

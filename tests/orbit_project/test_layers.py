@@ -89,7 +89,7 @@ def test_settings_are_read_from_the_environment_in_one_place():
         "orbit_project/settings.py",
         "orbit_project/asgi.py",
         "orbit_project/command.py",
-        "orbit_project/serving/supervisor.py",
+        "orbit_project/serving/processes/supervisor.py",
         "orbit_project/wsgi.py",
         "tasks_app/databases/crash_points.py",
     }

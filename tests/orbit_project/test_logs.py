@@ -9,7 +9,7 @@ from tests.support.server import ROOT
 
 PROGRAM = """
 import logging, logging.config, os, structlog
-from orbit_project.logs import DirectLogger, logging_settings
+from orbit_project.config.logs import DirectLogger, logging_settings
 logging.config.dictConfig(logging_settings(log_format={format!r}, log_level={level!r}))
 {statement}
 print("went on")

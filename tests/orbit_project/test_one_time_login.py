@@ -9,8 +9,8 @@ from django.contrib.auth import get_user_model
 from django.core.management import CommandError, call_command
 from django.test import Client
 
+from orbit_project.config.setting_values import Address
 from orbit_project.operators_site.one_time_login import SECONDS_MAX, make_link
-from orbit_project.setting_values import Address
 
 pytestmark = pytest.mark.django_db
 

@@ -3,8 +3,8 @@
 import pytest
 from django.conf import settings
 
-from orbit_project.outboxes import Outbox
-from orbit_project.setting_values import OutboxPlace
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry

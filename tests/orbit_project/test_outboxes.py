@@ -9,10 +9,10 @@ from django.core.management import call_command
 from django.db import transaction
 from django.utils import timezone
 
-from orbit_project import outboxes
-from orbit_project.configuration import ConfigurationError, load
-from orbit_project.outboxes import Outbox
-from orbit_project.setting_values import OutboxPlace
+from orbit_project.config.configuration import ConfigurationError, load
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving import outboxes
+from orbit_project.serving.outboxes import Outbox
 from orbit_sdk import SubmitTask
 from orbit_sdk.contrib.django import outbox, relay
 from orbit_sdk.contrib.django.models import OutboxEntry

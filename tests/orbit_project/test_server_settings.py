@@ -10,9 +10,9 @@ from typing import Any
 import MySQLdb
 import pytest
 
-from orbit_project.database_urls import parse_database_url
-from orbit_project.outboxes import Outbox
-from orbit_project.setting_values import OutboxPlace
+from orbit_project.config.database_urls import parse_database_url
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving.outboxes import Outbox
 from tasks_app.models import Namespace, Task
 from tests.support.api import Api, task_request
 from tests.support.databases import connect

@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_project.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.databases import database_settings
-from orbit_project.setting_text import without_password
-from orbit_project.setting_values import Address, parse_address
+from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.databases import database_settings
+from orbit_project.config.setting_text import without_password
+from orbit_project.config.setting_values import Address, parse_address
 
 
 @pytest.mark.parametrize(

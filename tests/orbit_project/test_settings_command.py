@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from orbit_project.configuration import VARIABLES
+from orbit_project.config.configuration import VARIABLES
 from tests.support.python import run_python
 from tests.support.server import ROOT
 

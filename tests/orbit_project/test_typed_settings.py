@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_project.configuration import BY_NAME, VARIABLES, Configuration, ConfigurationError, load
+from orbit_project.config.configuration import BY_NAME, VARIABLES, Configuration, ConfigurationError, load
 
 PLAIN = {variable.name: variable.default for variable in VARIABLES if variable.default is not None} | {
     "ORBIT_DATABASE_URL": "mysql://orbit:pw@db.example:3306/orbit?ssl_ca=/etc/ca.pem",

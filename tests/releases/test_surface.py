@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orbit_project.configuration import ConfigurationError, load
+from orbit_project.config.configuration import ConfigurationError, load
 from orbit_sdk import Config, NotFound, QueueConfig, StartRate
 from tests.releases.archive import RECORDED, RELEASES, ROOT, surface_of
 from tests.releases.breaks import breaks

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from orbit_project.database_urls import parse_database_url
+from orbit_project.config.database_urls import parse_database_url
 from tests.releases.archive import RECORDED, RELEASES, ROOT, unpack
 from tests.releases.deployment import Programs, deployed
 from tests.support.databases import private_database

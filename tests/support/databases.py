@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from orbit_project.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from tests.support import engine
 
 T = TypeVar("T")

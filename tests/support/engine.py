@@ -10,7 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
-from orbit_project.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
 from tests.support.mariadb import start_private_mariadb
 from tests.support.scratch import one_run
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from orbit_project.database_urls import parse_database_url
-from orbit_project.databases import database_settings
+from orbit_project.config.database_urls import parse_database_url
+from orbit_project.config.databases import database_settings
 from tests.support import engine
 from tests.support.mariadb import free_port
 from tests.support.python import PythonProcess, run_python

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 from django.db import OperationalError
 
+from orbit_project.serving.maintenance import loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
@@ -14,7 +15,6 @@ from tasks_app.runtime.periodic import Loop
 from tests.support.waiting import eventually
 from tests.tasks_app.factories import Tenant, now, rows_of
 from tests.tasks_app.test_plans import definition
-from workers_app.maintenance import loops
 
 pytestmark = pytest.mark.usefixtures("no_database")
 

@@ -8,10 +8,10 @@ from django.core.management.base import BaseCommand
 from lifecycle_app.domain.ownership import new_process_owner
 from lifecycle_app.maintenance import MAINTENANCE, LifecycleMaintenance
 from lifecycle_app.startup import StartOrder
-from orbit_project import outboxes
-from orbit_project.stop_signals import on_stop_signal
+from orbit_project.serving import outboxes
+from orbit_project.serving.maintenance import counting, loops
+from orbit_project.serving.stop_signals import on_stop_signal
 from tasks_app.runtime.periodic import stop_all
-from workers_app.maintenance import counting, loops
 
 STOP_SECONDS = 10.0
 

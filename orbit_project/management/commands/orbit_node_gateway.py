@@ -11,10 +11,10 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
 from lifecycle_app.maintenance import NODES
 from lifecycle_app.node_part import LifecyclePart
-from orbit_project.configuration import default_node_id
-from orbit_project.serving.file_descriptors import connections_allowed
-from orbit_project.setting_values import Address, parse_address
-from orbit_project.stop_signals import on_stop_signal
+from orbit_project.config.configuration import default_node_id
+from orbit_project.config.setting_values import Address, parse_address
+from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.stop_signals import on_stop_signal
 
 
 class Command(BaseCommand):

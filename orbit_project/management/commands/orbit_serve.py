@@ -11,12 +11,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import OperationalError, connection
 
-from orbit_project.configuration import NODE_ID_LENGTH_MAX, PROCESS_LENGTH, PROCESSES_MAX, ConfigurationError
-from orbit_project.serving.handover import Receiver
+from orbit_project.config.configuration import NODE_ID_LENGTH_MAX, PROCESS_LENGTH, PROCESSES_MAX, ConfigurationError
+from orbit_project.config.setting_values import Address, parse_address
+from orbit_project.config.traces import start_if_wanted
+from orbit_project.serving.processes.handover import Receiver
+from orbit_project.serving.processes.supervisor import Supervisor
 from orbit_project.serving.roles import ROLES, compose, parse_roles
-from orbit_project.serving.supervisor import Supervisor
-from orbit_project.setting_values import Address, parse_address
-from orbit_project.traces import start_if_wanted
 from tasks_app.databases.assertions import require_sound
 from tasks_app.runtime import readiness
 

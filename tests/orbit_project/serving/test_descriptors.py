@@ -9,7 +9,7 @@ ASK = """
 import resource, sys
 soft, hard, wanted, beside = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-from orbit_project.serving.file_descriptors import connections_allowed
+from orbit_project.serving.sockets.file_descriptors import connections_allowed
 print(connections_allowed(wanted, beside=beside), resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 """
 

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from orbit_project.serving.fair_selector import FairSelector
 from orbit_project.serving.server_limits import SOCKETS_PER_TURN
+from orbit_project.serving.sockets.fair_selector import FairSelector
 from tests.orbit_project.serving.conftest import TinyNode, head
 from tests.orbit_project.serving.test_websockets import handshake
 from tests.support.waiting import eventually

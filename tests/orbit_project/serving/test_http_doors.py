@@ -2,7 +2,7 @@
 
 import pytest
 
-from orbit_project.serving.http_exchange import origin_form
+from orbit_project.serving.http.messages import origin_form
 from tasks_app import limits
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, head, trickling
 from tests.support.waiting import eventually

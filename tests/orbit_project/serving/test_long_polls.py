@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 from django.db import OperationalError
 
-from orbit_project.serving.long_polls import LongPolls, parse_wait
+from orbit_project.serving.front.long_polls import LongPolls, parse_wait
 from tasks_app.runtime.threads import BoundedPool
 from tests.orbit_project.serving.conftest import RawConnection, StartNode, TinyNode, answered, head
 from tests.support.waiting import eventually
@@ -95,7 +95,7 @@ def test_busy_subject_does_not_run_the_request_for_every_change(start_node: Star
 
 async def test_outage_is_logged_when_it_begins_and_when_it_ends_however_often_is_polled(monkeypatch, caplog) -> None:
     """Each poll once left a traceback, every 1.25 s for as long as the database was away."""
-    monkeypatch.setattr("orbit_project.serving.long_polls.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("orbit_project.serving.front.long_polls.POLL_SECONDS", 0.01)
     caplog.set_level("INFO", "orbit.serving")
     wait = parse_wait('{"kind": "task", "task_id": "t", "revision": 1, "wait_ms": 20000}')
     away = OperationalError(2006, "gone")

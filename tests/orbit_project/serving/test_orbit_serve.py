@@ -8,7 +8,7 @@ from functools import cache
 
 import pytest
 
-from orbit_project.database_urls import parse_database_url
+from orbit_project.config.database_urls import parse_database_url
 from tests.support.api import Api
 from tests.support.databases import private_database
 from tests.support.fixtures import RunningOrbit, Site

@@ -14,7 +14,7 @@ import pytest
 from prometheus_client import ProcessCollector
 from prometheus_client.parser import text_string_to_metric_families
 
-from orbit_project.serving.supervisor import restart_delay
+from orbit_project.serving.processes.supervisor import restart_delay
 from orbit_sdk import Context, OrbitClient, SubmitTask, TaskState, Worker
 from tests.lifecycle_app.processes import Outside
 from tests.orbit_project.serving.conftest import RawConnection, head

@@ -11,7 +11,7 @@ import pytest
 from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
-from orbit_project.serving.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
+from orbit_project.serving.admission.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
 from tasks_app.runtime import overload
 from tasks_app.runtime.overload import Use, processor_times
 from tasks_app.runtime.threads import PoolSaturated

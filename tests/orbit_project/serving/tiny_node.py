@@ -20,10 +20,11 @@ from django.conf import settings
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
-from orbit_project.configuration import load
-from orbit_project.logs import logging_settings
-from orbit_project.serving import server_limits, throttle
-from orbit_project.serving.event_loop import SOCKETS
+from orbit_project.config.configuration import load
+from orbit_project.config.logs import logging_settings
+from orbit_project.serving import server_limits
+from orbit_project.serving.admission import throttle
+from orbit_project.serving.sockets.event_loop import SOCKETS
 from tasks_app import limits
 from tasks_app.api import long_polling
 from tasks_app.runtime import hints

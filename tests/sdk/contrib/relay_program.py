@@ -17,7 +17,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils import timezone
 
-from orbit_project.database_urls import parse_database_url
+from orbit_project.config.database_urls import parse_database_url
 from orbit_sdk import OrbitClient, SubmitTask
 
 ENTRIES = 3  # two requests of at most two

@@ -2,7 +2,7 @@
 
 import json
 
-from orbit_project.serving import long_polls
+from orbit_project.serving.front import long_polls
 from tasks_app.api import long_polling
 from tasks_app.models import Event
 from tests.support.in_turn import in_turn

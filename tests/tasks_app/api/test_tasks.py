@@ -8,7 +8,7 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from orbit_project.serving import long_polls
+from orbit_project.serving.front import long_polls
 from tasks_app.api import long_polling
 from tasks_app.domain.tasks import reads
 from tasks_app.instants import format_rfc3339

@@ -6,7 +6,7 @@ receipt. Several relays may run; they may send the same entry, and make one task
 the network is used.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-`orbit_project.outboxes` follows the same rules inside a node.
+`orbit_project.serving.outboxes` follows the same rules inside a node.
 """
 
 import itertools

@@ -17,12 +17,12 @@ from typing import IO, TYPE_CHECKING, Any
 from django.core.handlers.wsgi import WSGIHandler
 
 from orbit_project.serving import server_limits
-from orbit_project.serving.http_exchange import Answer, Head
+from orbit_project.serving.http.messages import Answer, Head
 from tasks_app.api import long_polling
 from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
 
 if TYPE_CHECKING:
-    from orbit_project.serving.http_channel import OrbitRequest
+    from orbit_project.serving.sockets.http_channel import OrbitRequest
 
 
 class ResponseTooLong(Exception):

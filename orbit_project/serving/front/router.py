@@ -14,18 +14,19 @@ from weakref import WeakValueDictionary
 
 from django.core.wsgi import get_wsgi_application
 
-from orbit_project.serving import refusals, server_limits
-from orbit_project.serving.callers import Callers
-from orbit_project.serving.http_exchange import Answer
-from orbit_project.serving.long_polls import LongPolls, parse_wait
-from orbit_project.serving.pooled_wsgi import run_wsgi
-from orbit_project.serving.throttle import Kind, Throttle
+from orbit_project.serving import server_limits
+from orbit_project.serving.admission.callers import Callers
+from orbit_project.serving.admission.throttle import Kind, Throttle
+from orbit_project.serving.front.long_polls import LongPolls, parse_wait
+from orbit_project.serving.front.pooled_wsgi import run_wsgi
+from orbit_project.serving.http import refusals
+from orbit_project.serving.http.messages import Answer
 from tasks_app import limits
 from tasks_app.api import long_polling
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 if TYPE_CHECKING:
-    from orbit_project.serving.http_channel import OrbitRequest
+    from orbit_project.serving.sockets.http_channel import OrbitRequest
 
 LIVE_PATHS = (b"/healthz", b"/livez")
 READY_PATH = b"/readyz"

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
-from orbit_project.setting_values import Network
+from orbit_project.config.setting_values import Network
 
 UNKNOWN_ADDRESS: Final = "unknown"  # a trusted proxy named a client, but not by an IP address
 _WITH_PORT: Final = re.compile(r"\[(?P<ipv6>[^\]]+)\](?::[0-9]{1,5})?|(?P<ipv4>[0-9.]+):[0-9]{1,5}")

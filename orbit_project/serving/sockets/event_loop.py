@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted.internet import asyncioreactor, tcp
 
-from orbit_project.serving.fair_selector import FairSelector
+from orbit_project.serving.sockets.fair_selector import FairSelector
 
 SOCKETS = FairSelector()
 LOOP = asyncio.SelectorEventLoop(SOCKETS)

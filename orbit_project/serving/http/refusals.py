@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Iterable
 from http import HTTPStatus
 
-from orbit_project.serving.http_exchange import Answer
+from orbit_project.serving.http.messages import Answer
 from tasks_app import errors
 from tasks_app.errors import InvalidArgument, OrbitError
 

@@ -16,10 +16,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project import setting_values as values
-from orbit_project.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.setting_text import HIDDEN, InvalidValue, trimmed
-from orbit_project.setting_values import Address, Kind, Network, OutboxPlace
+from orbit_project.config import setting_values as values
+from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.setting_text import HIDDEN, InvalidValue, trimmed
+from orbit_project.config.setting_values import Address, Kind, Network, OutboxPlace
 from tasks_app import limits
 
 PREFIX: Final = "ORBIT_"

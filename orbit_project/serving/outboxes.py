@@ -14,9 +14,9 @@ from typing import Any, Final
 from django.conf import settings
 from django.db.utils import ConnectionHandler
 
-from orbit_project.databases import database_settings
-from orbit_project.outbox_forms import earlier_forms
-from orbit_project.setting_values import OutboxPlace
+from orbit_project.config.databases import database_settings
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving.outbox_forms import earlier_forms
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from orbit_project.serving.long_polls import Key, Wait
+from orbit_project.serving.front.long_polls import Key, Wait
 from tasks_app.domain.tasks import event_feed
 from tasks_app.models import Task
 

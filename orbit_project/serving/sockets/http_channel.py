@@ -17,14 +17,15 @@ from urllib.parse import unquote_to_bytes
 
 from twisted.web import http
 
-from orbit_project.serving import refusals, server_limits, telemetry
-from orbit_project.serving.http_exchange import Answer, Head, origin_form, read_head
-from orbit_project.serving.refusals import Refusal
+from orbit_project.serving import server_limits, telemetry
+from orbit_project.serving.http import refusals
+from orbit_project.serving.http.messages import Answer, Head, origin_form, read_head
+from orbit_project.serving.http.refusals import Refusal
 from tasks_app import limits
 from tasks_app.errors import Internal, InvalidArgument
 
 if TYPE_CHECKING:
-    from orbit_project.serving.daphne_server import OrbitServer
+    from orbit_project.serving.sockets.daphne_server import OrbitServer
 
 BATCH_PATH = b"/v1/tasks:batch"
 NO_BODY_STATUSES = frozenset({204, 304})

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-from orbit_project.setting_text import InvalidValue, host_and_port
+from orbit_project.config.setting_text import InvalidValue, host_and_port
 
 MYSQL_SCHEMES: Final = ("mysql", "mariadb")
 TLS_FILE_OPTIONS: Final = ("ssl_ca", "ssl_cert", "ssl_key")

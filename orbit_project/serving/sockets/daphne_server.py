@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
-from orbit_project.serving.event_loop import LOOP, PromptConnection  # installs the reactor, and so comes first
+from orbit_project.serving.sockets.event_loop import LOOP, PromptConnection  # installs the reactor, and so comes first
 
 # isort: split
 
@@ -24,12 +24,13 @@ from twisted.logger import globalLogBeginner
 from twisted.web import http
 
 from lifecycle_app.limits import NODE_CONNECTIONS_MAX
-from orbit_project.configuration import Configuration
-from orbit_project.serving import refusals, server_limits, telemetry
-from orbit_project.serving.file_descriptors import connections_allowed
-from orbit_project.serving.handover import Receiver
-from orbit_project.serving.http_channel import OrbitChannel, OrbitRequest
-from orbit_project.serving.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
+from orbit_project.config.configuration import Configuration
+from orbit_project.serving import server_limits, telemetry
+from orbit_project.serving.http import refusals
+from orbit_project.serving.processes.handover import Receiver
+from orbit_project.serving.sockets.file_descriptors import connections_allowed
+from orbit_project.serving.sockets.http_channel import OrbitChannel, OrbitRequest
+from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
 
 APPLICATION_CLOSE_SECONDS = 10  # what an application may still do after its connection is gone

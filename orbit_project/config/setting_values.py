@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from orbit_project.database_urls import DatabaseUrl, parse_database_url
-from orbit_project.setting_text import (
+from orbit_project.config.database_urls import DatabaseUrl, parse_database_url
+from orbit_project.config.setting_text import (
     HIDDEN,
     InvalidValue,
     for_message,

@@ -4,7 +4,7 @@ import ssl
 from pathlib import Path
 from typing import Any, Final
 
-from orbit_project.database_urls import TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
+from orbit_project.config.database_urls import TLS_FILE_OPTIONS, VERIFYING_SSL_MODES, DatabaseUrl
 from tasks_app.databases import time_limits
 
 CONNECT_SECONDS: Final = 5

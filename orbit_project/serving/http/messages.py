@@ -8,8 +8,8 @@ from urllib.parse import unquote_to_bytes
 
 from daphne.utils import INVALID_HEADER_VALUE_BYTES
 
-from orbit_project.serving.client_addresses import Caller, caller
-from orbit_project.setting_values import Network
+from orbit_project.config.setting_values import Network
+from orbit_project.serving.http.client_addresses import Caller, caller
 from tasks_app.errors import InvalidArgument
 
 _ABSOLUTE_FORM = re.compile(rb"https?://(?P<authority>[^/?]*)/?(?P<rest>.*)", re.IGNORECASE | re.DOTALL)

@@ -20,9 +20,9 @@ from django.conf import settings
 from prometheus_client.multiprocess import mark_process_dead
 
 from orbit_project.serving import telemetry
-from orbit_project.serving.handover import Sender
+from orbit_project.serving.processes.handover import Sender
 from orbit_project.serving.server_limits import LISTEN_BACKLOG
-from orbit_project.stop_signals import on_stop_signal
+from orbit_project.serving.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64
 LOOK_SECONDS = 5.0
@@ -109,7 +109,7 @@ class Supervisor:
         theirs.setblocking(False)
         with theirs:
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "orbit_project.serving.process", str(number)),
+                *(sys.executable, "-m", "orbit_project.serving.processes.process", str(number)),
                 *("--handover", str(theirs.fileno()), *self._arguments),
                 env=environ,
                 stdin=asyncio.subprocess.DEVNULL,

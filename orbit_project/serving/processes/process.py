@@ -1,4 +1,5 @@
-"""One of the processes of `orbit_serve --processes N`: `python -m orbit_project.serving.process NUMBER ARGUMENT…`.
+"""One of the processes of `orbit_serve --processes N`: `python -m orbit_project.serving.processes.process NUMBER
+ARGUMENT…`.
 
 Started by `supervisor.py`, which also names the directory where all of them keep their metrics. The files there go by
 the number and not by the process id, so that a process counts on from where the one whose place it takes has stopped.

@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any
 
 from daphne.ws_protocol import WebSocketFactory, WebSocketProtocol
 
-from orbit_project.serving import refusals, server_limits, telemetry
-from orbit_project.serving.refusals import Refusal
+from orbit_project.serving import server_limits, telemetry
+from orbit_project.serving.http import refusals
+from orbit_project.serving.http.refusals import Refusal
 from tasks_app import limits
 from tasks_app.errors import InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
-    from orbit_project.serving.daphne_server import OrbitServer
+    from orbit_project.serving.sockets.daphne_server import OrbitServer
 
 CLOSE_NO_CODE, CLOSE_NOT_TEXT, CLOSE_INTERNAL, CLOSE_SILENT = 1005, 1007, 1011, 4408
 INBOX_FRAMES_MAX = limits.INBOUND_FRAMES_IN_FLIGHT_MAX

@@ -15,7 +15,7 @@ from functools import partial
 from hashlib import sha256
 
 from orbit_project.serving import server_limits, telemetry
-from orbit_project.serving.http_exchange import Head
+from orbit_project.serving.http.messages import Head
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 

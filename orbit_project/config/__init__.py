@@ -1,0 +1,1 @@
+"""Reads the `ORBIT_*` settings and configures databases, logging and tracing."""

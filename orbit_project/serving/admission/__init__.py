@@ -1,0 +1,1 @@
+"""Identifies callers and throttles those that overload a node."""

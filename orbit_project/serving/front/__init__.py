@@ -1,0 +1,1 @@
+"""Routes HTTP requests to Django and holds long polls."""

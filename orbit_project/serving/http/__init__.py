@@ -1,0 +1,1 @@
+"""HTTP requests, responses and client addresses, without sockets."""

@@ -1,0 +1,1 @@
+"""Runs several server processes behind one port."""

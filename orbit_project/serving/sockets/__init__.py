@@ -1,0 +1,1 @@
+"""The embedded HTTP and WebSocket server and its event loop."""

@@ -3,9 +3,9 @@
 Of two priorities the larger is the more urgent, everywhere.
 """
 
-from orbit_sdk.aclient import AsyncOrbitClient
 from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.asynchronous import AsyncOrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import (
     AlreadyExists,

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Annotated, Any, Self
 from urllib.parse import urlsplit
 
+from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
+from orbit_sdk.encoding.jsoncodec import InvalidJson
+from orbit_sdk.encoding.names import Id, is_id
+from orbit_sdk.encoding.typed_json import Misfit, Model, ReadBy, read
 from orbit_sdk.errors import ConfigError, InvalidRequest
-from orbit_sdk.json_files import BOM, decode_file, parse_document
-from orbit_sdk.jsoncodec import InvalidJson
-from orbit_sdk.names import Id, is_id
 from orbit_sdk.states import Policy
-from orbit_sdk.typed_json import Misfit, Model, ReadBy, read
 
 URL_VARIABLE = "ORBIT_URL"
 TOKEN_VARIABLE = "ORBIT_TOKEN"  # noqa: S105 (the name of a variable)

@@ -32,7 +32,7 @@ def as_python(task: Task) -> str:
     return "\n".join(
         (
             "from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask",
-            "from orbit_sdk.jsoncodec import Numbers, decode",
+            "from orbit_sdk.encoding.jsoncodec import Numbers, decode",
             "",
             "task = SubmitTask(",
             *(f"    {line}," for line in lines),

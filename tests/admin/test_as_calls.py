@@ -4,7 +4,7 @@ import shlex
 from typing import Any
 
 from orbit_sdk import Credentials, SubmitTask
-from orbit_sdk.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
 from tasks_app.admin.as_calls import as_curl, as_python
 from tests.admin.world import World, task
 from tests.tasks_app.factories import submit

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_sdk.repeating import jittered
+from orbit_sdk.client.repeating import jittered
 
 
 @given(failures=st.integers(1, 10_000))

@@ -8,8 +8,8 @@ import pytest
 from orbit_sdk import App, Context, Fail, RetryPolicy, SubmitTask, Worker, chain, group
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.handlers import Handlers
-from orbit_sdk.worker.publishing import ChildPublisher
+from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.handling.publishing import ChildPublisher
 
 
 class Project:

@@ -7,7 +7,7 @@ import pytest
 from orbit_sdk import App, Config, Fail, QueueConfig, chain, chord, group
 from orbit_sdk.app import TaskFailed
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import Handlers
 
 
 @pytest.fixture

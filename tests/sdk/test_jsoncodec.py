@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orbit_sdk.jsoncodec import InvalidJson, Literal, Numbers, decode, encode
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, decode, encode
 
 
 @pytest.mark.parametrize("text", ["9007199254740993", "-1", "0", "1" * 4400, "-" + "9" * 20000], ids=len)

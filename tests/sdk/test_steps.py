@@ -11,8 +11,8 @@ from orbit_sdk.app import App, Config, chain, chord, group
 from orbit_sdk.cli.root import run
 from orbit_sdk.cli.session import Session
 from orbit_sdk.testing import InMemoryOrbit, run_handler
-from orbit_sdk.worker import publishing
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling import publishing
+from orbit_sdk.worker.handling.handlers import Handlers
 
 
 class Declined(Exception):

@@ -10,13 +10,13 @@ from orbit_sdk import in_memory
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.tasks import AppTask
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import with_asked_names
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import AlreadyExists, ConfigError
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.queue_names import with_asked_names
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
 P = ParamSpec("P")

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import send
+from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.encoding.values import marked, unmarked
+from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.instants import seconds_of
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.values import marked, unmarked
-from orbit_sdk.wire import without_none
-from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask

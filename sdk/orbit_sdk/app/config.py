@@ -6,8 +6,8 @@ from typing import Any, Final, Self
 
 from orbit_sdk import limits
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.names import checked_integer, checked_name
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from orbit_sdk.errors import OrbitError, RevisionConflict, WaitTimeout
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.worker.flows import FLOW_HANDLER
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.sending import send
+from orbit_sdk.encoding.instants import seconds_of
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.instants import seconds_of
 from orbit_sdk.limits import RETRY_ATTEMPTS_MAX
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.names import checked_name
-from orbit_sdk.values import annotations_of, marked, restored, unmarked
-from orbit_sdk.worker.context import Context
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from typer import BadParameter
 
 from orbit_sdk.cli.session import session
 from orbit_sdk.cli.times import as_rfc3339
-from orbit_sdk.json_files import BOM, decode_file, parse_document
-from orbit_sdk.jsoncodec import InvalidJson, Numbers
+from orbit_sdk.encoding.json_files import BOM, decode_file, parse_document
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers
+from orbit_sdk.encoding.typed_json import Misfit, read
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.typed_json import Misfit, read
 
 _ITEM_MEMBERS = {"idempotency_key", "task"}
 

@@ -11,8 +11,8 @@ from typer.core import TyperGroup
 from orbit_sdk.cli.commands import dead_letters, plans, queues, setup, submitting, tasks, worker
 from orbit_sdk.cli.options import checked_duration
 from orbit_sdk.cli.session import ExitCode, print_json, session
+from orbit_sdk.encoding.terminal_text import escape_line, escape_text
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
-from orbit_sdk.terminal_text import escape_line, escape_text
 from orbit_sdk.version import VERSION
 
 HELP = """Orbit on the command line.

@@ -11,15 +11,15 @@ from typing import Any, TextIO, TypeVar
 from rich.console import Console
 from rich.text import Text
 
-from orbit_sdk.answers import Page
 from orbit_sdk.cli.tables import cell_text, laid_out
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.answers import Page
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import with_asked_names
+from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.jsoncodec import Numbers, decode, encode_text
-from orbit_sdk.queue_names import with_asked_names
-from orbit_sdk.terminal_text import escape_line, escape_text, escape_to_ascii
-from orbit_sdk.transport import HttpTransport
-from orbit_sdk.wire import Call, Request, Response
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
+from orbit_sdk.encoding.terminal_text import escape_line, escape_text, escape_to_ascii
+from orbit_sdk.encoding.wire import Call, Request, Response
 
 T = TypeVar("T")
 Rows = Iterable[Sequence[object]]

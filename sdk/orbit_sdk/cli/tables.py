@@ -9,7 +9,7 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from orbit_sdk.terminal_text import escape_line
+from orbit_sdk.encoding.terminal_text import escape_line
 
 _GAP = 2  # columns between two cells, and how far the lines of a block are indented
 NOTHING = "-"

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import Id
+from orbit_sdk.encoding.typed_json import Model
+from orbit_sdk.encoding.wire import Answer, Refusal, check_key
 from orbit_sdk.errors import BatchItemError, InvalidRequest, UnverifiableResponse
 from orbit_sdk.limits import BATCH_ITEMS_MAX, BATCH_ITEMS_MIN
 from orbit_sdk.models.tasks import Receipt, SubmitTask
-from orbit_sdk.names import Id
 from orbit_sdk.states import BatchStatus
-from orbit_sdk.typed_json import Model
-from orbit_sdk.wire import Answer, Refusal, check_key
 
 
 @dataclass(frozen=True)

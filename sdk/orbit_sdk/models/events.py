@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.names import Id, Revision
+from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.typed_json import Model, RawModel
 from orbit_sdk.states import EventType, TaskState
-from orbit_sdk.typed_json import Model, RawModel
 
 
 @dataclass(frozen=True)

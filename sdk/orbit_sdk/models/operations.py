@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.names import Id
+from orbit_sdk.encoding.names import Id
+from orbit_sdk.encoding.typed_json import RawModel
 from orbit_sdk.states import OperationState
-from orbit_sdk.typed_json import RawModel
 
 
 @dataclass(frozen=True)

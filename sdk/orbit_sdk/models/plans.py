@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from orbit_sdk.names import Id, Revision
-from orbit_sdk.typed_json import RawModel
+from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.typed_json import RawModel
 
 
 @dataclass(frozen=True)

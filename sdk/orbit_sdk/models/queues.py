@@ -6,10 +6,10 @@ from datetime import datetime
 from functools import partial
 from typing import Annotated, Any
 
+from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.typed_json import Misfit, Model, RawModel, ReadBy, read
 from orbit_sdk.models.tasks import Waiting
-from orbit_sdk.names import Id, Revision
 from orbit_sdk.states import RetryPriority, TaskState
-from orbit_sdk.typed_json import Misfit, Model, RawModel, ReadBy, read
 
 
 @dataclass(frozen=True)

@@ -6,11 +6,11 @@ from datetime import datetime
 from typing import Any, Self
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import Id, Revision
+from orbit_sdk.encoding.typed_json import Model, RawModel
+from orbit_sdk.encoding.wire import checked_instant, without_none
 from orbit_sdk.errors import InvalidRequest
-from orbit_sdk.names import Id, Revision
 from orbit_sdk.states import ENDS, RetryMode, TaskState
-from orbit_sdk.typed_json import Model, RawModel
-from orbit_sdk.wire import checked_instant, without_none
 
 
 @dataclass(frozen=True)

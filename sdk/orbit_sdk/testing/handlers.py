@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from orbit_sdk.instants import format_instant
-from orbit_sdk.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.values import marked
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
-from orbit_sdk.values import marked
-from orbit_sdk.worker.context import Context, OfferedTask, Progress
-from orbit_sdk.worker.execution import execute, execute_coroutine
-from orbit_sdk.worker.handlers import Handler, Handlers, RunIn
+from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
+from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.publishing import ChildPublisher
-from orbit_sdk.worker.steps import Steps
+from orbit_sdk.worker.running.execution import execute, execute_coroutine
 
 
 @dataclass(frozen=True)

@@ -14,24 +14,24 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from orbit_sdk import in_memory
-from orbit_sdk.aclient import AsyncOrbitClient
 from orbit_sdk.app import App
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.asynchronous import AsyncOrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
-from orbit_sdk.jsoncodec import Numbers, decode, encode
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
-from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.testing.handlers import LocalAttempt
 from orbit_sdk.testing.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.testing.submissions import Refused
-from orbit_sdk.wire import Request, Response
-from orbit_sdk.worker.context import OfferedTask
-from orbit_sdk.worker.flows import FLOW_HANDLER, built_in_handler
-from orbit_sdk.worker.handlers import Handler, Handlers
-from orbit_sdk.worker.publishing import ChildPublisher
+from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
+from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.worker import Worker
 
 Json = dict[str, Any]

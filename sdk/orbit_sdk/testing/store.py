@@ -9,14 +9,14 @@ from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from orbit_sdk.instants import format_instant, parse_instant
-from orbit_sdk.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.instants import format_instant, parse_instant
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.typed_json import Model
+from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
 from orbit_sdk.testing.submissions import Refused, digest_of, invalid, read_submission
-from orbit_sdk.typed_json import Model
-from orbit_sdk.wire import without_none
 from orbit_sdk.worker.outcomes import Report
 
 _KEY_REUSED = "the idempotency key was used with other content"

@@ -3,10 +3,10 @@
 from typing import Any
 
 from orbit_sdk import limits
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.jsoncodec import Literal, encode
+from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.instants import parse_instant
-from orbit_sdk.jsoncodec import Literal, encode
-from orbit_sdk.names import checked_name
 from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 _MS_PER_DAY = 86_400_000

@@ -12,12 +12,12 @@ from websockets import exceptions
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.typing import Subprotocol
 
+from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import FRAME_BYTES_MAX
-from orbit_sdk.proxies import proxy_for
 from orbit_sdk.version import USER_AGENT
-from orbit_sdk.worker.forks import keep_from_forks
+from orbit_sdk.worker.running.forks import keep_from_forks
 
 SUBPROTOCOL = Subprotocol("orbit.worker.v1")
 _SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # since websockets 15

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from logging import DEBUG, ERROR, INFO, WARNING
 from typing import Any
 
-from orbit_sdk.terminal_text import escape_line
+from orbit_sdk.encoding.terminal_text import escape_line
 from orbit_sdk.worker.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")

@@ -18,29 +18,29 @@ from functools import partial
 from websockets.asyncio.client import ClientConnection
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
 
+from orbit_sdk.client.repeating import jittered
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.jsoncodec import Numbers
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.jsoncodec import Numbers
-from orbit_sdk.repeating import jittered
 from orbit_sdk.worker import stuck
-from orbit_sdk.worker.attempts import Attempt, StepReport
 from orbit_sdk.worker.connecting import open_websocket
-from orbit_sdk.worker.context import Context, OfferedTask, Progress
-from orbit_sdk.worker.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.events import EventLog, logger
-from orbit_sdk.worker.execution import execute, execute_coroutine
-from orbit_sdk.worker.executors import CoroutineLoop, ThreadPool
-from orbit_sdk.worker.flows import built_in_handler
-from orbit_sdk.worker.forks import guarded_forks
-from orbit_sdk.worker.handlers import Handler, Handlers, RunIn
-from orbit_sdk.worker.lease_clock import elapsed
-from orbit_sdk.worker.messages import Profile, ProtocolViolation
+from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
+from orbit_sdk.worker.handling.flows import built_in_handler
+from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.processes import ProcessHandlers
-from orbit_sdk.worker.protocol import WorkerProtocol
-from orbit_sdk.worker.publishing import ChildPublisher
-from orbit_sdk.worker.steps import Steps
+from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections
+from orbit_sdk.worker.running.execution import execute, execute_coroutine
+from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
+from orbit_sdk.worker.running.forks import guarded_forks
+from orbit_sdk.worker.running.processes import ProcessHandlers
+from orbit_sdk.worker.session.attempts import Attempt, StepReport
+from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.messages import Profile, ProtocolViolation
+from orbit_sdk.worker.session.protocol import WorkerProtocol
 
 OPEN_SECONDS = 10.0  # for the handshake, and again for `welcome`
 CLOSE_SECONDS = 2.0

@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 
 from orbit_sdk.errors import OrbitError
-from orbit_sdk.worker.attempts import Attempt
+from orbit_sdk.worker.session.attempts import Attempt
 
 GRACE_SECONDS = 5.0  # for a handler to stop after its attempt is over
 EXIT_SECONDS = 5.0  # for the interpreter to exit after WorkerStuck

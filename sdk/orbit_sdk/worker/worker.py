@@ -10,16 +10,16 @@ from contextlib import nullcontext, suppress
 from typing import Any, Self, TypeVar
 
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.names import checked_integer, checked_name
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
-from orbit_sdk.names import checked_integer, checked_name
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
 from orbit_sdk.worker.events import EventLog
-from orbit_sdk.worker.handlers import Handlers, RunIn
-from orbit_sdk.worker.messages import Profile
-from orbit_sdk.worker.processes import is_spawned_child
+from orbit_sdk.worker.handling.handlers import Handlers, RunIn
+from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
+from orbit_sdk.worker.session.messages import Profile
 from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -14,7 +14,7 @@ from orbit_sdk.contrib.django.task_worker import discover, register, task_worker
 from orbit_sdk.errors import api_error
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 from orbit_sdk.testing import orbit_in_memory
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import Handlers
 from tests.sdk.contrib.test_backend import BACKEND, fresh_tasks, settings_of
 
 

@@ -11,8 +11,8 @@ from orbit_sdk.contrib.django.execution import handler_for
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
-from orbit_sdk.worker.context import Context
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handlers
 
 pytestmark = pytest.mark.django_db
 running: list[Context] = []

@@ -4,8 +4,8 @@ import pytest
 
 from orbit_sdk import ConfigError, OrbitClient, SubmitTask, Worker
 from orbit_sdk.limits import HELLO_HANDLERS_MAX
-from orbit_sdk.worker.handlers import Handlers
-from orbit_sdk.worker.messages import Profile
+from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.session.messages import Profile
 
 
 @pytest.mark.parametrize("policy", ["aged", "strict"])

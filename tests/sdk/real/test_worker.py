@@ -13,7 +13,7 @@ import pytest
 import time_machine
 
 from orbit_sdk import Context, Fail, OrbitClient, Retry, RetryPolicy, TaskState, Worker
-from orbit_sdk.worker import processes
+from orbit_sdk.worker.running import processes
 from tests.sdk.fake_api import a_task
 from tests.sdk.worker import process_handlers
 from tests.support.fixtures import RunningOrbit, make_site

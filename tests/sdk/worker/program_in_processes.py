@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from orbit_sdk import Context, Worker
-from orbit_sdk.worker import processes
+from orbit_sdk.worker.running import processes
 
 processes.KILL_SECONDS = 1.0
 if sys.argv[2:] and processes.is_spawned_child():

@@ -128,7 +128,7 @@ def lose_when_running(node: FakeNode, handler: str) -> None:
 def test_a_thread_that_hangs_past_its_timeout_is_replaced(
     node: FakeNode, make_worker: MakeWorker, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("orbit_sdk.worker.lease_clock.FINISH_GRACE_SECONDS", 1.0)
+    monkeypatch.setattr("orbit_sdk.worker.session.lease_clock.FINISH_GRACE_SECONDS", 1.0)
     worker = make_worker(concurrency=1, prefetch=2)
     worker.handler("hang")(lambda ctx, payload: release.wait(120))
     worker.handler("quick")(lambda ctx, payload: None)

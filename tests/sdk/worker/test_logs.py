@@ -8,7 +8,7 @@ import pytest
 
 from orbit_sdk import Context, TaskLogHandler, Worker
 from orbit_sdk.limits import LOG_BYTES_MAX
-from orbit_sdk.worker.logs import Unsent
+from orbit_sdk.worker.handling.logs import Unsent
 from tests.sdk.fake_node import FakeNode
 from tests.sdk.worker.running import run
 

@@ -11,8 +11,8 @@ import pydantic
 import pytest
 
 from orbit_sdk import ConfigError
-from orbit_sdk.typed_json import Misfit, read, reader_of
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.encoding.typed_json import Misfit, read, reader_of
+from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail
 
 

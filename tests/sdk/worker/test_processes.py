@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from orbit_sdk import ConfigError, Worker
-from orbit_sdk.worker import processes
+from orbit_sdk.worker.running import processes
 from tests.sdk.fake_node import QUEUE, FakeNode, running_node
 from tests.sdk.worker import process_handlers
 from tests.sdk.worker.running import MakeWorker

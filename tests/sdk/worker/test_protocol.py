@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 
-from orbit_sdk.worker.attempts import Attempt
-from orbit_sdk.worker.messages import Profile, ProtocolViolation
 from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.messages import Profile, ProtocolViolation
+from orbit_sdk.worker.session.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
 from tasks_app.rules.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.sdk.fake_node import NOW_US, QUEUE, welcome

@@ -12,9 +12,9 @@ import httpx2
 from typer import Exit
 
 from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError, OrbitError, PermissionDenied, Unauthenticated
-from orbit_sdk.proxies import proxy_for
 from orbit_sdk.version import VERSION
 
 SKEW_SECONDS_MAX = 5.0

@@ -9,7 +9,7 @@ from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.tables import cell_text
-from orbit_sdk.jsoncodec import encode_text
+from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.states import Decision, TaskState
 

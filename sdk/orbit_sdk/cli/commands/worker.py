@@ -11,8 +11,8 @@ from typer import Argument, BadParameter, Exit, Option
 from orbit_sdk.app import App
 from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.encoding.terminal_text import escape_text
 from orbit_sdk.reloading import run_reloading
-from orbit_sdk.terminal_text import escape_text
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 

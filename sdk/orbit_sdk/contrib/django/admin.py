@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.jsoncodec import decode
+from orbit_sdk.encoding.jsoncodec import decode
 
 # The model is declared in English, which is what migrations see; here its labels are shown in the reader's language.
 OutboxEntry._meta.verbose_name = _("outbox entry")

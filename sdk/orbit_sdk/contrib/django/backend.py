@@ -33,7 +33,7 @@ from django.core import checks
 from django.utils import timezone
 
 from orbit_sdk import in_memory
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, destination_of
@@ -47,11 +47,11 @@ from orbit_sdk.contrib.django.tasks import (
     OrbitTaskFailed,
     OrbitTaskResult,
 )
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest
 from orbit_sdk.limits import HORIZON_MS_MAX, RETRY_ATTEMPTS_MAX
-from orbit_sdk.names import is_id
 from orbit_sdk.states import Policy
-from orbit_sdk.wire import check_key
 
 __all__ = [
     "VERSION",

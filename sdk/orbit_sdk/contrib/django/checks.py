@@ -59,7 +59,7 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
 
 def _check_worker(project: Any) -> Iterator[CheckMessage]:
     """Report what would stop a worker from starting. These are warnings, because the web process still works."""
-    from orbit_sdk.worker.handlers import Handlers
+    from orbit_sdk.worker.handling.handlers import Handlers
 
     problems = []
     if len(project.queues) > HELLO_QUEUES_MAX:

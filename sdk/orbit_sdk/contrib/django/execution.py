@@ -19,7 +19,7 @@ from orbit_sdk.contrib.django.results import class_path, running_result
 from orbit_sdk.contrib.django.return_values import storable
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.states import TaskState
-from orbit_sdk.worker.context import Context
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, Unknown, cut_traceback, report_of_exception
 
 _log = logging.getLogger("orbit_sdk.tasks")

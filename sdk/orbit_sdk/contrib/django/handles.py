@@ -5,8 +5,8 @@ from typing import Any
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.contrib.django import outbox
+from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.wire import check_key
 
 
 class OutboxHandle(TaskHandle[Any]):

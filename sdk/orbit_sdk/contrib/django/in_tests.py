@@ -6,7 +6,7 @@ from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.testing import InMemoryOrbit
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:

@@ -18,12 +18,12 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
+from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
-from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.typed_json import read
-from orbit_sdk.wire import check_key
 
 POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 

@@ -21,7 +21,8 @@ from django.db import Error as DatabaseError
 from django.db import close_old_connections
 from django.utils import timezone
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import database, decode_request
@@ -29,7 +30,6 @@ from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
-from orbit_sdk.repeating import jittered
 
 _log = logging.getLogger("orbit_sdk.outbox")
 FIRST_DELAY_SECONDS = 1.0

@@ -11,20 +11,20 @@ from django.conf import settings
 from django.db import DatabaseError
 from django.utils import timezone
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, tasks
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist, TaskResultStatus
 from orbit_sdk.contrib.django.payloads import VERSION, Call, known_task, read_payload
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import NotFound, OrbitError
-from orbit_sdk.instants import parse_instant
-from orbit_sdk.jsoncodec import decode
 from orbit_sdk.models.tasks import Attempt, Task, TaskError
 from orbit_sdk.states import EventType, RetryMode, TaskState
 
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.models import OutboxEntry
-    from orbit_sdk.worker.context import Context
+    from orbit_sdk.worker.handling.context import Context
 
 _log = logging.getLogger("orbit_sdk.tasks")
 APP = "orbit_sdk.contrib.django"

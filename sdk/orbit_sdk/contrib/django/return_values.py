@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from orbit_sdk.jsoncodec import DEPTH_MAX
+from orbit_sdk.encoding.jsoncodec import DEPTH_MAX
 from orbit_sdk.worker.outcomes import Fail, report_of_result
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from django.db import router, transaction
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll

@@ -11,11 +11,11 @@ from typing import Any
 
 from django.utils import timezone
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.payloads import VERSION, Call, read_payload
 from orbit_sdk.contrib.django.priorities import orbit_priority, possible_levels
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
-from orbit_sdk.jsoncodec import decode, encode_text
 from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
 from orbit_sdk.states import Policy
 

@@ -12,11 +12,11 @@ from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
 from orbit_sdk.contrib.django.execution import handler_for
 from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
+from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.jsoncodec import decode
 from orbit_sdk.models import tasks as rows
-from orbit_sdk.names import is_id
-from orbit_sdk.worker.handlers import Handlers
+from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")

@@ -3,7 +3,7 @@
 import logging
 import threading
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import loaded_task, project_task
 from orbit_sdk.states import TaskState

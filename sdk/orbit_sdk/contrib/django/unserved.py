@@ -12,18 +12,18 @@ from typing import Any
 
 from django.db import close_old_connections
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
 from orbit_sdk.contrib.django.execution import handler_for
 from orbit_sdk.contrib.django.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import outbox_entry, project_task
+from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.jsoncodec import decode
 from orbit_sdk.models.tasks import Task, TaskSummary
 from orbit_sdk.states import TaskState
 from orbit_sdk.worker.announcing import announce
-from orbit_sdk.worker.flows import built_in_handler
+from orbit_sdk.worker.handling.flows import built_in_handler
 from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")

@@ -17,7 +17,8 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.autoreload import get_child_arguments
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.development import USER, DevelopmentNode
 from orbit_sdk.contrib.django.relay import Relay
@@ -27,9 +28,8 @@ from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.contrib.django.unserved import UnservedTasks
 from orbit_sdk.credentials import FILE_VARIABLE
 from orbit_sdk.errors import ConfigError, OrbitError
-from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.reloading import run_reloading
-from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, Worker
 
 CONNECT_SECONDS = 2.0

@@ -13,14 +13,14 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
 from orbit_sdk import in_memory
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.connection import find_credentials
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors, in_background
 from orbit_sdk.contrib.django.relay import KEPT, LOOK_SECONDS, Relay, RoundResult
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
-from orbit_sdk.queue_names import make_missing_queues
 from orbit_sdk.stop_signals import stop_signals
 
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates

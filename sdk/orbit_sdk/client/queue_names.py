@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from orbit_sdk.base_client import DEFAULT_TIMEOUT_SECONDS
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.base import DEFAULT_TIMEOUT_SECONDS
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.credentials import Credentials, QueueNames
 from orbit_sdk.errors import AlreadyExists, PermissionDenied
 

@@ -11,7 +11,7 @@ from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask
-    from orbit_sdk.worker.context import Context
+    from orbit_sdk.worker.handling.context import Context
 
 
 class ChildOptions(TypedDict, total=False):

@@ -25,15 +25,15 @@ from typing import Any, NoReturn
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.stop_signals import STOP_SIGNALS
-from orbit_sdk.worker.attempts import Attempt
-from orbit_sdk.worker.context import Context, OfferedTask
-from orbit_sdk.worker.django_connections import fresh_connections
-from orbit_sdk.worker.execution import execute
-from orbit_sdk.worker.forks import guarded_forks, keep_from_forks
-from orbit_sdk.worker.handlers import Handler
-from orbit_sdk.worker.lease_clock import elapsed
+from orbit_sdk.worker.handling.context import Context, OfferedTask
+from orbit_sdk.worker.handling.handlers import Handler
+from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Report, failure
-from orbit_sdk.worker.publishing import ChildPublisher
+from orbit_sdk.worker.running.django_connections import fresh_connections
+from orbit_sdk.worker.running.execution import execute
+from orbit_sdk.worker.running.forks import guarded_forks, keep_from_forks
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.lease_clock import elapsed
 
 _POLL_SECONDS = 0.05
 START_SECONDS_MAX = 60.0  # for a child to import the program

@@ -10,11 +10,11 @@ from collections.abc import Callable, Generator
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from orbit_sdk.encoding.wire import Call
 from orbit_sdk.errors import OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.limits import WAIT_MS_MAX
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.wire import Call
 
 T = TypeVar("T")
 Script = Generator[Call[Any] | float, Any, T]  # a float is a pause in seconds

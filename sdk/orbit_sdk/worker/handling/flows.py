@@ -10,12 +10,12 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import BatchItemError, FailedPrecondition
-from orbit_sdk.jsoncodec import Numbers
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
-from orbit_sdk.values import marked
-from orbit_sdk.worker.context import Context
-from orbit_sdk.worker.handlers import Handler, RunIn
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handler, RunIn
 from orbit_sdk.worker.outcomes import ChildFailed, Fail
 
 FLOW_HANDLER: Final = "orbit.flow"

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
+from orbit_sdk.encoding.wire import Answer, Call, Query, get, long_poll, query_of
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse
 from orbit_sdk.limits import PAGE_LIMIT_MAX, PAGE_LIMIT_MIN
 from orbit_sdk.models.events import Event, EventPage
 from orbit_sdk.models.tasks import Accepted, Receipt, Task
-from orbit_sdk.wire import Answer, Call, Query, get, long_poll, query_of
 
 T = TypeVar("T")
 

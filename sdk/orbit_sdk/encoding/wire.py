@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Generic, TypeVar
 
+from orbit_sdk.encoding.instants import format_instant
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode, place_of_fault
+from orbit_sdk.encoding.names import is_id
+from orbit_sdk.encoding.typed_json import Misfit, Model, read
 from orbit_sdk.errors import InvalidRequest, UnverifiableResponse, api_error
-from orbit_sdk.instants import format_instant
-from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode, place_of_fault
 from orbit_sdk.limits import BODY_BYTES_MAX, WAIT_MS_MAX
-from orbit_sdk.names import is_id
-from orbit_sdk.typed_json import Misfit, Model, read
 
 T = TypeVar("T")
 Query = tuple[tuple[str, str], ...]

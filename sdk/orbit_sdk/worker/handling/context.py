@@ -14,18 +14,18 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
+from orbit_sdk.encoding.instants import parse_instant, seconds_of
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError
-from orbit_sdk.instants import parse_instant, seconds_of
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
-from orbit_sdk.worker.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.children import adopt, build_child
-from orbit_sdk.worker.fingerprints import call_site, digest
-from orbit_sdk.worker.logs import ContextLog
+from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
+from orbit_sdk.worker.handling.children import adopt, build_child
+from orbit_sdk.worker.handling.fingerprints import call_site, digest
+from orbit_sdk.worker.handling.logs import ContextLog
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, clean_message
-from orbit_sdk.worker.publishing import ChildPublisher
-from orbit_sdk.worker.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 
 if TYPE_CHECKING:
     from orbit_sdk.app.tasks import AppTask

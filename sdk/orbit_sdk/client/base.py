@@ -5,9 +5,9 @@ from collections.abc import Callable, Mapping
 from typing import Any, Generic, Self, TypeVar
 
 from orbit_sdk.credentials import Credentials
-from orbit_sdk.jsoncodec import Numbers
+from orbit_sdk.encoding.jsoncodec import Numbers
+from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.tasks import SubmitTask
-from orbit_sdk.wire import without_none
 
 TransportT = TypeVar("TransportT")
 DEFAULT_TIMEOUT_SECONDS = 30.0

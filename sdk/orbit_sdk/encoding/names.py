@@ -4,9 +4,9 @@ import re
 from functools import partial
 from typing import Annotated
 
+from orbit_sdk.encoding.typed_json import Misfit, ReadBy
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import NAME_LENGTH_MAX
-from orbit_sdk.typed_json import Misfit, ReadBy
 
 _ID = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _REVISION = re.compile(r"[1-9]\d{0,19}", re.ASCII)

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from orbit_sdk.jsoncodec import encode_text
+from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.version import VERSION
-from orbit_sdk.worker.attempts import Attempt, StepReport
 from orbit_sdk.worker.events import logger
-from orbit_sdk.worker.flows import FLOW_HANDLER, FLOW_VERSION
-from orbit_sdk.worker.logs import Unsent
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
+from orbit_sdk.worker.handling.logs import Unsent
+from orbit_sdk.worker.session.attempts import Attempt, StepReport
 
 # Of the frames that a connection may have in flight, some are kept for what must never wait: renewals and heartbeats.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16

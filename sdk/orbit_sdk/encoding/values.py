@@ -12,7 +12,7 @@ from enum import Enum
 from types import NoneType, UnionType
 from typing import Any
 
-from orbit_sdk.jsoncodec import DEPTH_MAX, MarkedDecimal
+from orbit_sdk.encoding.jsoncodec import DEPTH_MAX, MarkedDecimal
 
 
 def marked(value: Any) -> Any:

@@ -22,8 +22,8 @@ from itertools import cycle, repeat
 from types import NoneType, UnionType
 from typing import Annotated, Any
 
+from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.instants import parse_instant
 
 Reader = Callable[[Any], Any]
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any
 
+from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.typed_json import Misfit, Reader, reader_of
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.jsoncodec import encode_text
 from orbit_sdk.limits import FRAME_BYTES_MAX, HELLO_HANDLERS_MAX, KIB
-from orbit_sdk.names import checked_name
-from orbit_sdk.typed_json import Misfit, Reader, reader_of
 from orbit_sdk.worker.outcomes import Fail
 
 _ANNOUNCED_BYTES_MAX = FRAME_BYTES_MAX - 32 * KIB  # The rest of the frame holds the other members of `hello`.

@@ -13,10 +13,14 @@ from functools import partial
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
-from orbit_sdk import answers, limits
-from orbit_sdk.answers import Page, accepted, one, page
-from orbit_sdk.base_client import BaseClient
+from orbit_sdk import limits
+from orbit_sdk.client import answers
+from orbit_sdk.client.answers import Page, accepted, one, page
+from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.repeating import Script, until_ended, until_known
+from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.driven import drive
+from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, read_batch
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
@@ -24,10 +28,7 @@ from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
 from orbit_sdk.models.tasks import Accepted, Attempt, Step, SubmitTask, Task, TaskSummary
-from orbit_sdk.repeating import Script, until_ended, until_known
 from orbit_sdk.states import Decision, OperationDecision, OperationState, RetryPriority, TaskState
-from orbit_sdk.transport import HttpTransport, Transport
-from orbit_sdk.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 
 T = TypeVar("T")
 _CREATED = (201,)

@@ -16,15 +16,23 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol, TypeVar
 
-from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX, MESSAGE_ITEMS_MAX
 from orbit_sdk.states import Policy
-from orbit_sdk.worker.attempts import Attempt, Phase, StepReport
-from orbit_sdk.worker.context import Progress
-from orbit_sdk.worker.lease_clock import LeaseClock
-from orbit_sdk.worker.logs import Unsent
-from orbit_sdk.worker.messages import Messages, Profile, ProtocolViolation, Sent, finish_item, log_item, renewal_item
+from orbit_sdk.worker.handling.context import Progress
+from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.outcomes import Fail, Report
+from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
+from orbit_sdk.worker.session.lease_clock import LeaseClock
+from orbit_sdk.worker.session.messages import (
+    Messages,
+    Profile,
+    ProtocolViolation,
+    Sent,
+    finish_item,
+    log_item,
+    renewal_item,
+)
 
 T = TypeVar("T")
 

@@ -9,8 +9,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from orbit_sdk.jsoncodec import encode_text
-from orbit_sdk.worker.logs import Unsent
+from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.outcomes import Cancelled, Report
 
 

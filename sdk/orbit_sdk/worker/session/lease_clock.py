@@ -5,8 +5,8 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from orbit_sdk.instants import parse_instant
-from orbit_sdk.worker.attempts import Attempt
+from orbit_sdk.encoding.instants import parse_instant
+from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # no lease reaches further than an attempt's time-out and this
 

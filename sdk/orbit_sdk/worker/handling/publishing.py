@@ -7,14 +7,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import Repetition
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, NotFound, OrbitError, OutcomeUnknown
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
-from orbit_sdk.repeating import Repetition
-from orbit_sdk.values import unmarked
 
 T = TypeVar("T")
 

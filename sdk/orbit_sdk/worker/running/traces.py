@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 from orbit_sdk.version import VERSION
-from orbit_sdk.worker.context import Context
+from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.observers import errors_printed
 
 

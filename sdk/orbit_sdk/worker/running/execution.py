@@ -4,11 +4,11 @@ import asyncio
 import contextvars
 
 from orbit_sdk.worker import outcomes
-from orbit_sdk.worker.context import Context
-from orbit_sdk.worker.handlers import Handler
-from orbit_sdk.worker.logs import writer
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handler
+from orbit_sdk.worker.handling.logs import writer
 from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, Suspended, Unknown
-from orbit_sdk.worker.traces import attempt_span, set_outcome
+from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 
 def execute(handler: Handler, context: Context, *, with_traceback: bool) -> Report:

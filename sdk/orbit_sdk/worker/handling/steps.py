@@ -20,19 +20,19 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from orbit_sdk.encoding.instants import format_instant, parse_instant
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.values import marked
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, WaitTimeout
-from orbit_sdk.instants import format_instant, parse_instant
-from orbit_sdk.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.limits import SIGNAL_NAME_LENGTH_MAX, SIGNAL_PREFIX, STEP_RESULTS_BYTES_MAX, WAIT_SIGNALS_MAX
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.names import checked_name
-from orbit_sdk.values import marked
-from orbit_sdk.worker.fingerprints import Fingerprint, digest, positions
+from orbit_sdk.worker.handling.fingerprints import Fingerprint, digest, positions
+from orbit_sdk.worker.handling.publishing import ChildOutcome
 from orbit_sdk.worker.outcomes import DuplicateStep, Fail, Suspended, Unknown
-from orbit_sdk.worker.publishing import ChildOutcome
 
 if TYPE_CHECKING:
-    from orbit_sdk.worker.context import OfferedTask
+    from orbit_sdk.worker.handling.context import OfferedTask
 
 _RESULT_LEVEL = 4  # `step` is {"items": [{"result": …}]}
 _LIMIT = "STEP_LIMIT"

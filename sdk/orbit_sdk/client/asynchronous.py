@@ -5,13 +5,13 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, Self, TypeAlias, TypeVar
 
-from orbit_sdk.answers import Page
-from orbit_sdk.base_client import BaseClient
-from orbit_sdk.client import OrbitClient
+from orbit_sdk.client.answers import Page
+from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import Script
+from orbit_sdk.client.transport import AsyncHttpTransport, AsyncTransport
 from orbit_sdk.driven import adrive
-from orbit_sdk.repeating import Script
-from orbit_sdk.transport import AsyncHttpTransport, AsyncTransport
-from orbit_sdk.wire import Call
+from orbit_sdk.encoding.wire import Call
 
 P = ParamSpec("P")
 T = TypeVar("T")

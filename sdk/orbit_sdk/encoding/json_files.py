@@ -7,7 +7,7 @@ import json
 import re
 from typing import Any
 
-from orbit_sdk.jsoncodec import InvalidJson, JsonSyntaxError, Numbers, decode
+from orbit_sdk.encoding.jsoncodec import InvalidJson, JsonSyntaxError, Numbers, decode
 
 BOM = "\ufeff"
 

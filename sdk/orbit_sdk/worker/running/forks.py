@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from orbit_sdk.stop_signals import STOP_SIGNALS
-from orbit_sdk.worker import django_connections
+from orbit_sdk.worker.running import django_connections
 
 
 class _HasDescriptor(Protocol):

@@ -12,9 +12,9 @@ from hashlib import blake2b
 from types import CodeType, FrameType
 from typing import Any, Final, Self
 
-from orbit_sdk.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.jsoncodec import decode, encode_text
+from orbit_sdk.encoding.values import unmarked
 from orbit_sdk.models.tasks import SubmitTask, Task
-from orbit_sdk.values import unmarked
 
 _DAY_SECONDS: Final = 86_400
 _GENERATED: Final = re.compile(
@@ -22,7 +22,7 @@ _GENERATED: Final = re.compile(
     r"|(?P<id>\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\b)"
     r"|(?P<number>(?<![\d.])\d{10,19}(?:\.\d+)?(?!\d))"
 )
-_CALLERS_OF_HANDLERS: Final = ("orbit_sdk.worker.execution", "asyncio.events", "threading")
+_CALLERS_OF_HANDLERS: Final = ("orbit_sdk.worker.running.execution", "asyncio.events", "threading")
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ from typing import Generic, Protocol, TypeVar
 
 import httpx2
 
+from orbit_sdk.client.proxies import proxy_for
 from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConfigError, ConnectionLost
-from orbit_sdk.proxies import proxy_for
 from orbit_sdk.version import USER_AGENT
-from orbit_sdk.wire import Request, Response
 
 PoolT = TypeVar("PoolT")
 

@@ -1,0 +1,5 @@
+"""The HTTP clients."""
+
+from orbit_sdk.client.blocking import UNSET, OrbitClient, Unset
+
+__all__ = ["UNSET", "OrbitClient", "Unset"]

@@ -1,0 +1,1 @@
+"""Converts values to and from the JSON and text that Orbit exchanges."""

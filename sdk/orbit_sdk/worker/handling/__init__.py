@@ -1,0 +1,1 @@
+"""What a handler works with: its context, steps, children and log."""

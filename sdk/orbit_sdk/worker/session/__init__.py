@@ -1,0 +1,1 @@
+"""The worker protocol as a state machine without I/O."""

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from enum import Enum
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, given_reason, require_own_namespace
 from tasks_app.errors import NotFound, RevisionConflict
@@ -48,7 +48,7 @@ def drain_session(
         )  # fmt: skip
         return True
 
-    return unit(run, on_unknown=lambda: unit(run))
+    return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def lost_leases(session_ids: Collection[str]) -> dict[str, int]:

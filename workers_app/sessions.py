@@ -13,7 +13,7 @@ from django.db.models import F
 
 from tasks_app import ids
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.attempts import release_in
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.submission import handler_refs
@@ -55,7 +55,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
         for handler, ref in handler_refs(principal.namespace_id, hello.handlers, with_steps=with_steps).items()
     }
     # Made beforehand: run again after a lost COMMIT, the unit finds its own row and takes it over from itself.
-    new_id = ids.new_id(unit(lambda tx: tx.now_us))
+    new_id = ids.new_id(run_transaction(lambda tx: tx.now_us))
     owner = {"namespace_id": principal.namespace_id, "credential_id": principal.credential_id}
 
     def run(tx: Tx) -> OpenedSession:
@@ -89,7 +89,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
         WorkerSession.objects.create(session_id=new_id, opened_at=to_datetime(tx.now_us), **owner, **announced)
         return OpenedSession(new_id, False, capabilities, (), tx.now_us)
 
-    return unit(run, on_unknown=lambda: unit(run))
+    return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
@@ -158,7 +158,7 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
         paused = Queue.objects.filter(pk__in=held_queues, paused=True).values_list("pk", flat=True)
         return WatchReport(tx.now_us, frozenset(taken_over), unauthorised, sent_away, frozenset(paused))
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _consumer(tx: Tx, credential_id: str) -> Principal | None:
@@ -173,7 +173,7 @@ def _consumer(tx: Tx, credential_id: str) -> Principal | None:
 def announce(session_id: str, connection_id: str, *, capacity: int, draining: bool) -> None:
     """Stores what the worker changed since its hello."""
     session = WorkerSession.objects.filter(pk=session_id, connection_id=connection_id)
-    unit(lambda tx: session.update(capacity=capacity, draining=draining))
+    run_transaction(lambda tx: session.update(capacity=capacity, draining=draining))
 
 
 def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[Held] = ()) -> bool:
@@ -196,7 +196,7 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[He
             release_in(tx, returning)
         return closed == 1
 
-    return unit(run, on_unknown=lambda: unit(run))
+    return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def prune() -> int:
@@ -210,4 +210,4 @@ def prune() -> int:
         batch = list(old.order_by("disconnected_at").values_list("pk", flat=True)[:PRUNE_BATCH])
         return WorkerSession.objects.filter(pk__in=batch, disconnected_at__isnull=False).delete()[0]
 
-    return unit(run)
+    return run_transaction(run)

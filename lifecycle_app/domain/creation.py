@@ -27,7 +27,7 @@ from lifecycle_app.upstream.client import Prepared, SubmitOutcome, SubmitResult,
 from lifecycle_app.upstream.concurrency import upstream_turns
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, unit, violated
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction, violated
 from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
@@ -89,7 +89,9 @@ class Generation:
     def _reserve(self) -> None:
         while True:
             try:
-                unit(self._insert, on_unknown=lambda: self._is(IntentState.RESERVED) or unit(self._insert))
+                run_transaction(
+                    self._insert, on_unknown=lambda: self._is(IntentState.RESERVED) or run_transaction(self._insert)
+                )
                 return
             except metering.WeekRowMissing:
                 metering.ensure_week(self.namespace_id, self.requester)
@@ -161,7 +163,7 @@ class Generation:
             crash_points.point("lifecycle.create.before_submitting")
             return True
 
-        return unit(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or unit(run))
+        return run_transaction(run, on_unknown=lambda: self._is(IntentState.SUBMITTING) or run_transaction(run))
 
     def _release_reservation(self) -> None:
         try:
@@ -202,7 +204,7 @@ class Generation:
                 crash_points.point("lifecycle.create.before_submitted")
             return True
 
-        is_recorded = unit(run)
+        is_recorded = run_transaction(run)
         crash_points.point("lifecycle.create.submitted")
         if not is_recorded:
             raise FailedPrecondition(_SETTLED_OTHERWISE)
@@ -218,7 +220,7 @@ class Generation:
             crash_points.point("lifecycle.create.before_refused")
             return True
 
-        is_recorded = unit(run, on_unknown=lambda: unit(run))
+        is_recorded = run_transaction(run, on_unknown=lambda: run_transaction(run))
         crash_points.point("lifecycle.create.refused")
         if not is_recorded:
             raise FailedPrecondition(_SETTLED_OTHERWISE)
@@ -236,7 +238,7 @@ class Generation:
             return IntentState.UNKNOWN
 
         try:
-            state = unit(run)
+            state = run_transaction(run)
         except DATABASE_ERRORS:
             # The intent stays SUBMITTING; the sweep of this process makes it UNKNOWN when the database is back.
             logger.warning("UNKNOWN could not be recorded yet", extra={"operation_id": self.operation_id})
@@ -260,13 +262,13 @@ class Generation:
                 transitions.release(tx, intent, Why(self.actor, "operation.release"))
             crash_points.point("lifecycle.create.before_released")
 
-        unit(run, on_unknown=lambda: unit(run))
+        run_transaction(run, on_unknown=lambda: run_transaction(run))
 
     def _locked(self, *states: IntentState) -> OperationIntent | None:
         return transitions.lock_generation(self.namespace_id, self.gid, self.operation_id, states)
 
     def _is(self, state: IntentState) -> bool:
-        return unit(lambda tx: self._locked(state) is not None)
+        return run_transaction(lambda tx: self._locked(state) is not None)
 
 
 def _already_exists(**facts: str) -> AlreadyExists:

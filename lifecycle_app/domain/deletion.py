@@ -8,7 +8,7 @@ from lifecycle_app.states import NOT_CERTAIN, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.errors import FailedPrecondition, NotFound
 
@@ -46,5 +46,5 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         if intent is None or intent.state != IntentState.DELETED:
             run(tx)
 
-    unit(run, on_unknown=lambda: unit(look_again))
+    run_transaction(run, on_unknown=lambda: run_transaction(look_again))
     crash_points.point("lifecycle.delete.requested")

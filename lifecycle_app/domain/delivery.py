@@ -18,7 +18,7 @@ from lifecycle_app.node_protocol.messages import Command
 from lifecycle_app.states import COMMANDS, CommandAction, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 
 _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
@@ -28,7 +28,9 @@ def assign_waiting(namespace_ids: Collection[str]) -> None:
     rows = _WAITING.filter(storage_node__isnull=True, namespace_id__in=namespace_ids)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     for namespace_id in dict(waiting):
-        unit(partial(_assign, namespace_id=namespace_id, gids=[gid for of, gid in waiting if of == namespace_id]))
+        run_transaction(
+            partial(_assign, namespace_id=namespace_id, gids=[gid for of, gid in waiting if of == namespace_id])
+        )
         crash_points.point("lifecycle.deliver.assigned")
 
 
@@ -102,6 +104,6 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
 
     # When the answer to COMMIT is lost, what is marked was marked here and never left: without a second look it would
     # wait for the node's next connection.
-    commands = unit(run, on_unknown=lambda: unit(partial(run, marked_too=True)))
+    commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, marked_too=True)))
     crash_points.point("lifecycle.deliver.marked")
     return commands

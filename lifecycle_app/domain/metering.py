@@ -6,7 +6,7 @@ from lifecycle_app.models import LifecycleTask, OperationIntent, UsageEntry, Wee
 from lifecycle_app.states import NOT_CERTAIN
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import QuotaExceeded
 from tasks_app.instants import to_datetime
 from tasks_app.models import Namespace
@@ -38,7 +38,7 @@ def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
 
 def ensure_week(namespace_id: str, requester: str) -> None:
     """Makes the requester's row of this week, in a transaction of its own, so that no other one waits for it."""
-    unit(lambda tx: _add_to_week(tx, [namespace_id, requester, iso_week(tx.now_us)], 0))
+    run_transaction(lambda tx: _add_to_week(tx, [namespace_id, requester, iso_week(tx.now_us)], 0))
 
 
 def require_room(tx: Tx, namespace_id: str, requester: str) -> None:

@@ -14,7 +14,7 @@ from lifecycle_app import limits, telemetry, wakeups
 from lifecycle_app.models import Notification, OperationIntent
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
 from tasks_app.outbound.http_call import call_once
 
@@ -68,7 +68,7 @@ def take_due() -> list[Notification]:
         )
         return taken
 
-    due = unit(run)
+    due = run_transaction(run)
     if due:
         crash_points.point("lifecycle.notify.taken")
     return due
@@ -88,10 +88,10 @@ def _send(due: Notification, url: str) -> None:
     crash_points.point("lifecycle.notify.sent")
     row = Notification.objects.filter(pk=due.pk, delivered_at__isnull=True)
     if answer.is_taken:
-        unit(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
+        run_transaction(lambda tx: row.update(delivered_at=tx.now_us, next_attempt_at=None))
     else:  # `due` was read before this attempt was counted
         wait_ms = max(backoff_ms(due.attempts + 1), answer.retry_after_ms)
-        unit(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
+        run_transaction(lambda tx: row.update(next_attempt_at=tx.now_us + wait_ms * US_PER_MS))
     crash_points.point("lifecycle.notify.recorded")
     telemetry.NOTIFICATIONS.labels(result="RECEIVED" if answer.is_taken else "FAILED").inc()
 

@@ -12,7 +12,7 @@ from django.db.models import Exists, OuterRef
 from lifecycle_app.domain import transitions
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import IntentState
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.errors import NotFound
 from tasks_app.instants import to_datetime
 
@@ -66,7 +66,7 @@ def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite,
             namespace_id=namespace_id, gid=gid, requester=requester, defaults={"created_at": to_datetime(tx.now_us)}
         )
 
-    return unit(run, on_unknown=lambda: unit(run))
+    return run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
@@ -74,7 +74,7 @@ def remove_favorite(namespace_id: str, gid: int, requester: str) -> None:
         transitions.lock_intent(namespace_id, gid)
         Favorite.objects.of(namespace_id, gid).filter(requester=requester).delete()
 
-    unit(run, on_unknown=lambda: unit(run))
+    run_transaction(run, on_unknown=lambda: run_transaction(run))
 
 
 def _of_old_row(task: LifecycleTask) -> OperationIntent:

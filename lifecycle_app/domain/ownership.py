@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from django.conf import settings
 
 from tasks_app import ids
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import process_now_us
 from tasks_app.models import Node, NodeState
 from tasks_app.release import VERSION
@@ -58,7 +58,7 @@ def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take
             rows.update(**columns)
         return True
 
-    return unit(run)
+    return run_transaction(run)
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.upstream.client import LookedUp, Upstream
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, require_own_namespace
 from tasks_app.errors import FailedPrecondition, InvalidArgument, NotFound, RevisionConflict, Unavailable
@@ -96,7 +96,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         if not any(json.loads(entry.data or "{}").get("decision_id") == decision_id for entry in entries):
             run(tx)
 
-    unit(run, on_unknown=lambda: unit(look_again))
+    run_transaction(run, on_unknown=lambda: run_transaction(look_again))
     crash_points.point("lifecycle.reconcile.committed")
     return None
 
@@ -123,7 +123,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> No
 
 def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookedUp:
     """Asks outside of any transaction, then keeps the answer, if the intent is still what was seen."""
-    unit(lambda tx: _locked_as_seen(verdict))
+    run_transaction(lambda tx: _locked_as_seen(verdict))
     if upstream is None:
         raise Unavailable("no upstream is configured")
     looked_up = upstream.lookup(verdict.gid)
@@ -139,7 +139,7 @@ def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> Looke
         transitions.write_audit(tx, intent, why)
         crash_points.point("lifecycle.lookup.before_commit")
 
-    unit(run, on_unknown=lambda: unit(run))  # at worst the answer is in the evidence twice
+    run_transaction(run, on_unknown=lambda: run_transaction(run))  # at worst the answer is in the evidence twice
     crash_points.point("lifecycle.lookup.committed")
     return looked_up
 

@@ -17,7 +17,7 @@ from lifecycle_app.limits import OWNER_SILENCE_SECONDS_MAX
 from lifecycle_app.models import OperationIntent, RecoveryRun
 from lifecycle_app.states import IntentState
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Node
@@ -52,7 +52,9 @@ def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
         return True
     if intent.owner_incarnation == owner.incarnation:
         return not is_in_flight(intent.operation_id)
-    return unit(lambda tx: from_datetime(node.heartbeat_at) < tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND)
+    return run_transaction(
+        lambda tx: from_datetime(node.heartbeat_at) < tx.now_us - OWNER_SILENCE_SECONDS_MAX * US_PER_SECOND
+    )
 
 
 def _recover(seen: OperationIntent, owner: Owner) -> str | None:
@@ -69,7 +71,7 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
         crash_points.point("lifecycle.recovery.before_commit")
         return "unknown" if intent.state == IntentState.UNKNOWN else "released"
 
-    result = unit(run)
+    result = run_transaction(run)
     crash_points.point("lifecycle.recovery.committed")
     return result
 
@@ -81,4 +83,4 @@ def record_run(owner: Owner, error: str | None) -> None:
         columns = {"incarnation": owner.incarnation, "error": error and error[:1000], "created_at": tx.now_us}
         RecoveryRun.objects.update_or_create(orbit_node_id=owner.node_id, defaults=columns)
 
-    unit(run)
+    run_transaction(run)

@@ -13,7 +13,7 @@ from lifecycle_app.states import StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tenants.credentials import Principal, authenticate
 from tasks_app.errors import PermissionDenied, limit_reached
 from tasks_app.instants import US_PER_SECOND
@@ -73,7 +73,7 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
         crash_points.point("lifecycle.connect.before_commit")
         return Connected(node.storage_node_id, namespace_id, name, connection_id, principal.credential_id)
 
-    connected = unit(run)
+    connected = run_transaction(run)
     crash_points.point("lifecycle.connect.committed")
     return connected
 
@@ -92,12 +92,14 @@ def _require_room(namespace_id: str, name: str) -> None:
 
 def negotiated(connected: Connected, protocol: StorageProtocol) -> bool:
     """Records the connection's protocol. False when the connection has been replaced meanwhile."""
-    return unit(lambda tx: connected.row().update(protocol=protocol, last_seen_at=tx.now_us) == 1)
+    return run_transaction(lambda tx: connected.row().update(protocol=protocol, last_seen_at=tx.now_us) == 1)
 
 
 def disconnected(connected: Connected) -> None:
     """Records the connection's end. Nothing happens when a newer one has taken its place."""
-    unit(lambda tx: connected.row().update(connection_id=None, disconnected_at=tx.now_us, last_seen_at=tx.now_us))
+    run_transaction(
+        lambda tx: connected.row().update(connection_id=None, disconnected_at=tx.now_us, last_seen_at=tx.now_us)
+    )
 
 
 def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
@@ -113,7 +115,7 @@ def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
     had = {one.connection_id for one in connections}
     if ghosts := {pk: ghost for pk, ghost in old.values_list("pk", "connection_id") if ghost not in had}:
         rows = StorageNode.objects.filter(pk__in=list(ghosts), connection_id__in=list(ghosts.values()))
-        unit(lambda tx: rows.update(connection_id=None, disconnected_at=tx.now_us))
+        run_transaction(lambda tx: rows.update(connection_id=None, disconnected_at=tx.now_us))
 
 
 def replaced(connections: Collection[Connected]) -> set[Connected]:

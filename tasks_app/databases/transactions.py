@@ -39,8 +39,10 @@ Query = tuple[str, Sequence[Any]]  # a statement and its parameters
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
-UNIT_SECONDS_MAX = 30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
-assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < UNIT_SECONDS_MAX, (
+TRANSACTION_SECONDS_MAX = (
+    30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
+)
+assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
     "must exceed the time until the server frees a dead client's locks"
 )
 
@@ -175,10 +177,10 @@ def give_up_at(moment: float) -> Iterator[None]:
 
 def seconds_left() -> float:
     """How long a unit that this thread begins now may take."""
-    return min(UNIT_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
+    return min(TRANSACTION_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
 
 
-def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
+def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
 
     `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
@@ -225,9 +227,9 @@ def unit(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) ->
     raise AssertionError("unreachable: the last try returns or raises")
 
 
-def idempotent_unit(fn: Callable[[Tx], T]) -> T:
+def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
     """`unit` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not answered."""
-    return unit(fn, on_unknown=lambda: unit(fn))
+    return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
 def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
@@ -259,7 +261,7 @@ def unit_with_insert(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable
     between, which breaks the constraint `unique`, `fn` runs again and finds it."""
     while True:
         try:
-            return unit(fn, on_unknown=on_unknown)
+            return run_transaction(fn, on_unknown=on_unknown)
         except IntegrityError as error:
             if not violated(error, unique):
                 raise

@@ -8,7 +8,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.credentials import revoke_credential
 from tasks_app.management.tables import as_json
@@ -54,7 +54,7 @@ def write_credential_file(path: Path, issue: Callable[[], dict[str, Any]], *, ac
         return as_json(members) + "\n"
 
     def revoke() -> None:
-        unit(lambda tx: revoke_credential(tx, members["credential_id"], actor=actor))
+        run_transaction(lambda tx: revoke_credential(tx, members["credential_id"], actor=actor))
 
     write_secret_file(path, make, undo=revoke, undone="the credential was revoked")
     return members

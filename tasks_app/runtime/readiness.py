@@ -9,7 +9,7 @@ from django.db.migrations.executor import MigrationExecutor
 
 from tasks_app.databases.assertions import require_sound
 from tasks_app.databases.error_codes import NO_SUCH_TABLE, WRITES_REFUSED_CODES
-from tasks_app.databases.transactions import AWAY, DATABASE, Tx, error_code, idempotent_unit, reading
+from tasks_app.databases.transactions import AWAY, DATABASE, Tx, error_code, reading, run_idempotent_transaction
 
 Check = Callable[[], str | None]  # what is wrong, in one sentence; None when all is well
 
@@ -44,7 +44,7 @@ def _database() -> str | None:
     if connections[DATABASE].vendor == "mysql":
         _leave_outdated_session()
         try:
-            idempotent_unit(_try_writing)
+            run_idempotent_transaction(_try_writing)
         except ProgrammingError as error:
             if error_code(error) != NO_SUCH_TABLE:  # the check of the migrations reports a missing table
                 raise
@@ -64,7 +64,7 @@ def _leave_outdated_session() -> None:
     """A global `transaction_read_only` affects only new sessions, so an older one would hide it."""
     # MariaDB calls it tx_read_only before 11.1.
     sql = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('transaction_read_only', 'tx_read_only')"
-    variables = idempotent_unit(lambda tx: tx.rows(sql))
+    variables = run_idempotent_transaction(lambda tx: tx.rows(sql))
     if any(value == "ON" for _, value in variables):
         connections[DATABASE].close()
 

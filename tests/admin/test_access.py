@@ -5,7 +5,7 @@ import json
 import pytest
 from django.contrib.auth.models import Group, User
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
@@ -56,7 +56,7 @@ def test_hidden_text_cannot_be_guessed_with_a_filter(client_of, group: str, mode
 
 def test_the_audit_log_and_its_exports_hide_the_response_of_the_upstream(world: World, client_of):
     data = {"operation_id": "op-1", "answer": {"status": 201, "answer": SECRET}}
-    unit(lambda tx: audit.write(tx, SYSTEM, "operation.submitted", "operation", "7", data=data))
+    run_transaction(lambda tx: audit.write(tx, SYSTEM, "operation.submitted", "operation", "7", data=data))
     entry = AuditEntry.objects.get(action="operation.submitted")
     auditor, administrator = client_of("viewer", rights=("export_audit",)), client_of("admin")
     for path in (detail(entry), url("auditentry_export", "csv"), url("auditentry_export", "jsonl")):

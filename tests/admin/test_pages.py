@@ -18,7 +18,7 @@ from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
 from tasks_app.admin import json_viewer, start_page, time_line
 from tasks_app.admin.overview import trend
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.reports import throughput
@@ -106,7 +106,7 @@ class TestEveryPage:
 def store_a_minute_ago() -> None:
     """Only full minutes are shown."""
     throughput.store()
-    unit(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [tallies.MINUTE_US]))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [tallies.MINUTE_US]))
 
 
 class TestOverview:

@@ -37,7 +37,7 @@ def units(options: argparse.Namespace) -> list[str]:
     from django.db import OperationalError
 
     django.setup()
-    from tasks_app.databases.transactions import Tx, unit
+    from tasks_app.databases.transactions import Tx, run_transaction
 
     here = Database(options.database)
     here.rows("DROP TABLE IF EXISTS trial_rows")
@@ -52,7 +52,7 @@ def units(options: argparse.Namespace) -> list[str]:
             tx.script([(ADD, [SHARED]), *[("DO 0", [])] * 40, (ADD, [number])])
 
         try:
-            unit(run)
+            run_transaction(run)
         except OperationalError:
             refused["here"] += 1
         else:

@@ -17,7 +17,7 @@ from lifecycle_app.domain.ownership import Owner
 from lifecycle_app.models import Delivery, Favorite, LifecycleTask, OperationIntent
 from lifecycle_app.states import COMMANDS, AckResult, CommandAction, Decision, IntentState, StorageProtocol
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.errors import AlreadyExists, FailedPrecondition, UpstreamFailed
 from tests.lifecycle_app.site import ACTOR, GID, Site, alive, confirm, database_fails, failure, new_id, progress
 from tests.tasks_app.concurrency import together
@@ -152,7 +152,7 @@ class TestNoTaskWithoutMetering:
         """重复落库不重复计量."""
         intent = site.submitted(GID)
         for _ in range(3):
-            unit(lambda tx: metering.record_usage(tx, intent, site.row(GID)))
+            run_transaction(lambda tx: metering.record_usage(tx, intent, site.row(GID)))
         assert len(site.usage(GID)) == 1
         assert site.used() == 1
 

@@ -13,7 +13,7 @@ from lifecycle_app.models import LifecycleTask, OperationIntent
 from lifecycle_app.states import Decision, IntentState
 from lifecycle_app.statuses import DisplayStatus
 from tasks_app import ids
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tests.lifecycle_app.site import ACTOR, GID, Site
 
 S = IntentState
@@ -43,7 +43,7 @@ def refused(site: Site, error: type[Exception], act: Act) -> None:
         act(tx, intent)
 
     with pytest.raises(error):
-        unit(run)
+        run_transaction(run)
     assert site.everything() == before
 
 

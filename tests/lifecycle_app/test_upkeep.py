@@ -66,8 +66,8 @@ def test_notifications_go_with_the_receipts_but_not_before_they_were_received() 
 
 
 def test_orbit_check_looks_at_the_lifecycle_too() -> None:
-    assert list(checks.look("lifecycle")) == []
+    assert list(checks.run_check("lifecycle")) == []
     WeeklyUsage.objects.create(namespace_id=make_tenant().namespace_id, requester="ada", week="2026-W48", quantity=5)
-    (finding,) = checks.look("lifecycle")
+    (finding,) = checks.run_check("lifecycle")
     assert finding.object_id == "ada"
     assert "weekly sums" in finding.text and not finding.is_note

@@ -15,7 +15,7 @@ import pytest
 from django.db import connection
 
 from tasks_app import ids
-from tasks_app.databases.transactions import Tx, insert_statement, reading, unit
+from tasks_app.databases.transactions import Tx, insert_statement, reading, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import (
     attempts,
@@ -108,7 +108,7 @@ def make_tenant(
         )
         return application_id, namespace_id, first.queue_id, issued
 
-    application_id, namespace_id, queue_id, issued = unit(make)
+    application_id, namespace_id, queue_id, issued = run_transaction(make)
     made = Tenant(
         application_id, namespace_id, Policy(policy), queue_id, issued.credential_id, issued.token,
         credentials.authenticate(issued.token), ids.new_id(now()),
@@ -185,7 +185,7 @@ class Pattern:
                 ids.new_id(tx.now_us),
             )  # fmt: skip
 
-        return unit(write)
+        return run_transaction(write)
 
 
 _patterns: dict[Any, Pattern] = {}
@@ -193,22 +193,24 @@ _patterns: dict[Any, Pattern] = {}
 
 def make_queue(tenant: Tenant, name: str | None = None, **settings: Any) -> str:
     wanted = queues.QueueSettings(name or f"queue {next(_numbers)}", **settings)
-    return unit(lambda tx: queues.create_in(tx, tenant.namespace_id, wanted, actor=SYSTEM)).queue_id
+    return run_transaction(lambda tx: queues.create_in(tx, tenant.namespace_id, wanted, actor=SYSTEM)).queue_id
 
 
 def make_credential(
     tenant: Tenant, *, actions: Iterable[str] = Action.values, queue_ids: Sequence[str] | None = None
 ) -> Principal:
     wanted = {"namespace_id": tenant.namespace_id, "actions": actions, "queue_ids": queue_ids}
-    return credentials.authenticate(unit(lambda tx: credentials.issue_credential(tx, **wanted, actor=SYSTEM)).token)
+    return credentials.authenticate(
+        run_transaction(lambda tx: credentials.issue_credential(tx, **wanted, actor=SYSTEM)).token
+    )
 
 
 def revoke(tenant: Tenant) -> None:
-    unit(lambda tx: credentials.revoke_credential(tx, tenant.credential_id, actor=SYSTEM))
+    run_transaction(lambda tx: credentials.revoke_credential(tx, tenant.credential_id, actor=SYSTEM))
 
 
 def set_quotas(tenant: Tenant, **quotas: Any) -> None:
-    unit(lambda tx: applications.set_application_quotas(tx, tenant.application_id, quotas, actor=SYSTEM))
+    run_transaction(lambda tx: applications.set_application_quotas(tx, tenant.application_id, quotas, actor=SYSTEM))
 
 
 def change_queue(tenant: Tenant, queue_id: str | None = None, **changes: Any) -> None:

@@ -40,7 +40,7 @@ def books_are_broken_on_purpose(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def everything() -> list[Finding]:
-    return [finding for name in checks.names() for finding in checks.look(name)]
+    return [finding for name in checks.names() for finding in checks.run_check(name)]
 
 
 def sound_database() -> None:
@@ -81,7 +81,7 @@ def execute(sql: str, *params: Any, rows: int = 1) -> None:
 
 
 def faults(check: str) -> str:
-    return "\n".join(finding.text for finding in checks.look(check) if not finding.is_note)
+    return "\n".join(finding.text for finding in checks.run_check(check) if not finding.is_note)
 
 
 @pytest.mark.parametrize(
@@ -221,8 +221,8 @@ def test_tables_are_walked_to_their_ends_and_a_fault_names_its_row(
     for task_id in made:
         set_columns(task_id, revision=9)
         execute("DELETE FROM orbit_audit_entry WHERE object_id = %s", task_id)
-    assert sorted(f"task {task_id}" for task_id in made) == sorted(f.object_id for f in checks.look("revisions"))
-    assert len(list(checks.look("receipts"))) == 7
+    assert sorted(f"task {task_id}" for task_id in made) == sorted(f.object_id for f in checks.run_check("revisions"))
+    assert len(list(checks.run_check("receipts"))) == 7
 
 
 def test_keys_are_walked_to_their_end(tenant: Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,9 +231,9 @@ def test_keys_are_walked_to_their_end(tenant: Tenant, monkeypatch: pytest.Monkey
         submit(tenant, resource_key=f"k{number}")
     execute("UPDATE orbit_resource_key SET held = 1", rows=5)
     execute("UPDATE orbit_task SET lane = 2 WHERE lane = 1", rows=5)
-    assert len(list(checks.look("counters"))) == 5
+    assert len(list(checks.run_check("counters"))) == 5
     execute("UPDATE orbit_resource_key SET held = 0", rows=5)
-    assert len(list(checks.look("lanes"))) == 5
+    assert len(list(checks.run_check("lanes"))) == 5
 
 
 # -- what is no fault
@@ -244,7 +244,7 @@ def test_a_receipt_may_outlive_its_task(tenant: Tenant, settings: Any) -> None:
     execute("DELETE FROM orbit_task")
     age = settings.ORBIT.retain_tasks_days * 86_400_000_000 + 1
     execute("UPDATE orbit_idempotency_record SET created_at = created_at - %s", age)
-    assert list(checks.look("receipts")) == []
+    assert list(checks.run_check("receipts")) == []
 
 
 def test_events_that_retention_took_leave_no_gap(tenant: Tenant, settings: Any) -> None:
@@ -253,27 +253,27 @@ def test_events_that_retention_took_leave_no_gap(tenant: Tenant, settings: Any) 
     age = settings.ORBIT.retain_events_days * 86_400_000_000 + 1
     set_columns(task_id, created_at=factories.now() - age, available_at=factories.now() - age)
     execute("DELETE FROM orbit_event WHERE task_id = %s", task_id)
-    assert list(checks.look("revisions")) == []
+    assert list(checks.run_check("revisions")) == []
 
 
 def test_progress_and_yields_have_events_without_a_revision(tenant: Tenant) -> None:
     submit(tenant)
     factories.renew(run_one(tenant), percent=5)
-    assert list(checks.look("revisions")) == []
+    assert list(checks.run_check("revisions")) == []
 
 
 def test_a_forgotten_waiter_that_maintenance_will_look_at_is_no_fault(tenant: Tenant) -> None:
     submit(tenant)
     a_waiter_is_forgotten(tenant)
     execute("UPDATE orbit_resource_key SET recheck_at = 1")
-    assert list(checks.look("lanes")) == []
+    assert list(checks.run_check("lanes")) == []
 
 
 def test_a_waiter_that_is_open_without_a_permit_is_a_note(tenant: Tenant) -> None:
     """Its claim finds out at the key's row; a killed transaction may leave one behind."""
     submit(tenant, resource_key="k"), submit(tenant, resource_key="k")
     execute("UPDATE orbit_task SET lane = 1 WHERE lane = 2")
-    (finding,) = checks.look("lanes")
+    (finding,) = checks.run_check("lanes")
     assert finding.is_note and "2 tasks can be seen by claims for 1 free permits" in finding.text
 
 
@@ -295,13 +295,13 @@ def test_repair_sets_counters_to_what_the_tasks_say(tenant: Tenant) -> None:
     for table in ("orbit_queue", "orbit_application"):
         execute(f"UPDATE {table} SET unfinished = 7, running = 5")
     execute("UPDATE orbit_resource_key SET held = 0")
-    found = list(checks.look("counters"))
+    found = list(checks.run_check("counters"))
     assert len(found) == 3
 
     for finding in found:
         assert checks.repair(finding.drift, actor=SYSTEM)
 
-    assert list(checks.look("counters")) == []
+    assert list(checks.run_check("counters")) == []
     assert (factories.queue_row(tenant.queue_id).unfinished, factories.queue_row(tenant.queue_id).running) == (2, 1)
     assert (factories.application_row(tenant).unfinished, factories.application_row(tenant).running) == (2, 1)
     assert factories.key_row(tenant).held == 1
@@ -312,7 +312,7 @@ def test_repair_of_a_key_has_its_waiters_looked_at_again(tenant: Tenant) -> None
     submit(tenant, resource_key="k")
     execute("UPDATE orbit_resource_key SET held = 1")
     execute("UPDATE orbit_task SET lane = 2 WHERE lane = 1")
-    (finding,) = checks.look("counters")
+    (finding,) = checks.run_check("counters")
     checks.repair(finding.drift, actor=SYSTEM)
     recheck_resource_keys()
     factories.sweep()
@@ -322,7 +322,7 @@ def test_repair_of_a_key_has_its_waiters_looked_at_again(tenant: Tenant) -> None
 def test_repair_of_what_agrees_by_now_changes_nothing(tenant: Tenant) -> None:
     submit(tenant)
     execute("UPDATE orbit_queue SET unfinished = 2")
-    (finding,) = checks.look("counters")
+    (finding,) = checks.run_check("counters")
     execute("UPDATE orbit_queue SET unfinished = unfinished - 1 WHERE queue_id = %s", tenant.queue_id)
     assert not checks.repair(finding.drift, actor=SYSTEM)
     assert rows_of("orbit_audit_entry", "action = 'counter.repair'") == []
@@ -359,9 +359,9 @@ def test_repair_while_tasks_come_and_go_leaves_exact_counters(tenant: Tenant) ->
             execute("UPDATE orbit_queue SET unfinished = unfinished + 3 WHERE queue_id = %s", tenant.queue_id)
             repaired = False
             while not repaired:
-                for finding in checks.look("counters"):
+                for finding in checks.run_check("counters"):
                     repaired |= checks.repair(finding.drift, actor=SYSTEM)
-    assert list(checks.look("counters")) == []
+    assert list(checks.run_check("counters")) == []
 
 
 @pytest.mark.slow

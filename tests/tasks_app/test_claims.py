@@ -367,7 +367,7 @@ def test_a_claim_starts_what_is_safe_to_repeat_and_reserves_the_rest(tenant: Ten
     offers = f.claim(tenant, limit=2, starter=f.starter(tenant)).offers
     assert [offer.task.state for offer in offers] == [TaskState.RUNNING, TaskState.RESERVED]
     assert f.finish(offers[0]).answer is Answer.COMMITTED
-    assert [finding for name in checks.names() for finding in checks.look(name)] == []
+    assert [finding for name in checks.names() for finding in checks.run_check(name)] == []
 
 
 @SERVER

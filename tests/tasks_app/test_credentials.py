@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants import applications, credentials
 from tasks_app.errors import InvalidArgument, NotFound, Unauthenticated
@@ -28,13 +28,13 @@ def set_credential(tenant: Tenant, **columns: Any) -> None:
 
 
 def revoke(credential_id: str) -> bool:
-    return unit(lambda tx: credentials.revoke_credential(tx, credential_id, actor=SYSTEM))
+    return run_transaction(lambda tx: credentials.revoke_credential(tx, credential_id, actor=SYSTEM))
 
 
 def rotate(credential_id: str, overlap_seconds: int = 60, **more: Any) -> str:
     """The id of its successor."""
     rotation = partial(credentials.rotate_credential, overlap_seconds=overlap_seconds, actor=SYSTEM, **more)
-    return unit(lambda tx: rotation(tx, credential_id)).credential_id
+    return run_transaction(lambda tx: rotation(tx, credential_id)).credential_id
 
 
 # -- tokens
@@ -132,7 +132,9 @@ def test_a_credential_that_makes_no_sense_is_not_issued(tenant: Tenant, wanted: 
     before = f.rows_of("orbit_credential")
     given: dict[str, Any] = {"actions": ["tasks:read"], "queue_ids": None, "expires_in_seconds": None, **wanted}
     with pytest.raises(error):
-        unit(lambda tx: credentials.issue_credential(tx, namespace_id=tenant.namespace_id, actor=SYSTEM, **given))
+        run_transaction(
+            lambda tx: credentials.issue_credential(tx, namespace_id=tenant.namespace_id, actor=SYSTEM, **given)
+        )
     assert f.rows_of("orbit_credential") == before
 
 
@@ -205,7 +207,7 @@ def test_new_quotas_are_hinted_at_in_every_namespace_so_that_claims_look_again(t
 @in_turn("name", ["", " a", "a ", "a\u200bb", "a\nb", "x" * 129])
 def test_names_are_printable(database: None, name: str):
     with pytest.raises(InvalidArgument):
-        unit(lambda tx: applications.ensure_application(tx, name, actor=SYSTEM))
+        run_transaction(lambda tx: applications.ensure_application(tx, name, actor=SYSTEM))
 
 
 # -- quotas of an application

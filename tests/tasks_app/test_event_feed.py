@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tasks_app import ids
 from tasks_app.databases.columns import EVENT_COLUMNS
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import event_feed
 from tasks_app.domain.tasks.event_feed import _Unplaced, has_news, head_position, in_order, read_feed, sequence
 from tasks_app.domain.tenants.credentials import Principal
@@ -41,7 +41,7 @@ def insert_events(tx: Tx, tenant: Tenant, number: int, *, queue_id: str | None =
 
 
 def write_events(tenant: Tenant, number: int, **more: Any) -> list[str]:
-    return unit(lambda tx: insert_events(tx, tenant, number, **more))
+    return run_transaction(lambda tx: insert_events(tx, tenant, number, **more))
 
 
 def test_reads_every_event_once_oldest_first(tenant: Tenant) -> None:
@@ -91,7 +91,7 @@ def test_a_reader_does_not_pass_over_an_event_whose_transaction_commits_late(ten
         assert a < b, "A is older, which is what a naive cursor stumbles over"
         return a, end
 
-    a, end = unit(write_a)
+    a, end = run_transaction(write_a)
     assert [event.event_id for event in read_all(tenant.principal, after=end)[0]] == [a]
 
 
@@ -128,7 +128,7 @@ def test_the_end_of_a_batch_does_not_tear_a_task_apart(tenant: Tenant, monkeypat
     first, second = ids.new_id(now()), ids.new_id(now())
     for event_id, revision, at in ((first, 2, 1), (second, 1, 2)):
         row = (event_id, tenant.namespace_id, "1" * 32, tenant.queue_id, "PROGRESS", revision, "RUNNING", at, None)
-        unit(lambda tx, row=row: tx.insert("orbit_event", EVENT_COLUMNS, [row]))
+        run_transaction(lambda tx, row=row: tx.insert("orbit_event", EVENT_COLUMNS, [row]))
     monkeypatch.setattr(event_feed, "SEQUENCE_BATCH", 1)
     events, _ = read_all(tenant.principal)
     assert [event.revision for event in events] == [1, 2]
@@ -224,7 +224,7 @@ def test_looking_for_events_without_a_position_sorts_nothing(tenant: Tenant) -> 
     read_all(tenant.principal)
     write_events(tenant, 200)
     with statements() as seen:
-        unit(lambda tx: event_feed._unplaced(tx, tenant.namespace_id, 50))
+        run_transaction(lambda tx: event_feed._unplaced(tx, tenant.namespace_id, 50))
     plans = [" ".join(plan_of(sql, params)) for sql, params in seen if "orbit_event" in sql]
     seek = (
         ("event_position_unique", "const,const") if connection.vendor == "mysql" else ("namespace_id=? AND position=?",)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.main_job
 
 
 def assert_sound() -> None:
-    assert [finding for name in checks.names() for finding in checks.look(name)] == []
+    assert [finding for name in checks.names() for finding in checks.run_check(name)] == []
 
 
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "one key"])

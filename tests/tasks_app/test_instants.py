@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tasks_app import instants
 from tasks_app.databases import transactions
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.fields import IdField, InstantField
 from tasks_app.instants import format_rfc3339, from_datetime, parse_rfc3339, to_datetime
 from tests.tasks_app import factories as f
@@ -135,7 +135,7 @@ def test_an_id_field_is_always_32_long():
 
 def test_the_clock_of_a_unit_is_close_to_the_processes_and_has_its_resolution(database: None):
     before = instants.process_now_us()
-    read = [unit(lambda tx: tx.now_us) for _ in range(20)]
+    read = [run_transaction(lambda tx: tx.now_us) for _ in range(20)]
     assert before - 10_000 <= read[0] <= read[-1] <= instants.process_now_us() + 10_000
     assert read == sorted(read)
     assert any(at_us % 1_000 for at_us in read), "microseconds, not rounded milliseconds"

@@ -12,7 +12,7 @@ from django.test.utils import CaptureQueriesContext
 from prometheus_client.parser import text_string_to_metric_families
 
 from tasks_app.api.metrics import ObservationCollector
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.upkeep import observation
 from tasks_app.domain.upkeep.observation import Observation
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.usefixtures("database")
 
 def look_again() -> Observation:
     """The time of the next look has come; what it saw."""
-    unit(lambda tx: tx.execute("UPDATE orbit_observation SET due_at = 0"))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_observation SET due_at = 0"))
     assert observation.observe_if_due()
     found = observation.latest()
     assert found is not None
@@ -300,4 +300,4 @@ def test_a_database_that_is_away_takes_only_its_own_series_away(monkeypatch):
 
 
 def execute(sql: str) -> None:
-    unit(lambda tx: tx.execute(sql))
+    run_transaction(lambda tx: tx.execute(sql))

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app import limits
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget, counter_statements, spend_statement
 from tasks_app.domain.tasks.claims import Offer
@@ -79,7 +79,7 @@ def test_the_moment_told_is_the_first_at_which_a_start_is_possible(rate: tuple[i
 
 def spend(tenant: Tenant, amount: int, now_us: int) -> bool:
     statement = spend_statement("orbit_queue", "queue_id", tenant.queue_id, amount=amount, now_us=now_us)
-    return unit(lambda tx: tx.execute(*statement)) == 1
+    return run_transaction(lambda tx: tx.execute(*statement)) == 1
 
 
 def set_bucket(starts: int, per_ms: int, level: int, at: int) -> None:
@@ -128,7 +128,7 @@ def test_the_sql_spends_exactly_what_the_pure_bucket_says(
 def count(tenant: Tenant, *, queue: tuple[int, int] = (0, 0), application: tuple[int, int] = (0, 0)) -> None:
     """Adds (unfinished, running); rolled back by the caller's error or balanced by the caller."""
     statements, judge = counter_statements({tenant.queue_id: queue}, {tenant.application_id: application})
-    unit(lambda tx: judge(tx.script(statements)))
+    run_transaction(lambda tx: judge(tx.script(statements)))
 
 
 @pytest.mark.parametrize(("whose", "full"), [("queue", QueueFull), ("application", ApplicationFull)])
@@ -182,7 +182,7 @@ def test_a_counter_that_says_too_little_stops_no_end(tenant: Tenant, end: Callab
     assert f.row(offer).state in (TaskState.SUCCEEDED, TaskState.UNKNOWN)
     assert f.application_row(tenant).running == f.queue_row(tenant.queue_id).running == 0
     assert f.key_row(tenant).held == 0
-    for finding in checks.look("counters"):
+    for finding in checks.run_check("counters"):
         assert finding.drift is not None
         checks.repair(finding.drift, actor=SYSTEM)
     recheck_resource_keys()

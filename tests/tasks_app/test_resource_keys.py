@@ -10,7 +10,7 @@ import pytest
 from django.db import OperationalError
 from django.db.models import Count
 
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.limits.resource_keys import NoPermit
@@ -180,7 +180,7 @@ def test_too_few_permits_refuse_the_unit(tenant: Tenant):
     changes = resource_keys.Changes()
     changes.note(f.key_row(tenant).resource_ref, held=2, group=None)
     with f.refused(NoPermit):
-        unit(lambda tx: resource_keys.settle(tx, changes))
+        run_transaction(lambda tx: resource_keys.settle(tx, changes))
 
 
 # -- nobody is forgotten

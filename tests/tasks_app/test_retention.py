@@ -10,7 +10,7 @@ import pytest
 from django.db import transaction
 
 from tasks_app import ids
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import firing, plans
 from tasks_app.domain.tasks import replays
@@ -100,7 +100,7 @@ def test_each_sort_of_row_has_its_own_period(tenant: Tenant, in_days) -> None:
     ):
         in_days(days, prune)
         assert [count(table) for table in tables] == kept, days
-        assert [finding for name in checks.names() for finding in checks.look(name)] == []
+        assert [finding for name in checks.names() for finding in checks.run_check(name)] == []
 
 
 def test_steps_waits_and_family_ties_go_with_their_task(tenant: Tenant, in_days) -> None:
@@ -248,7 +248,7 @@ def old_tasks(tenant: Tenant, number: int, *, attempts: int = 1) -> list[str]:
             ],
         )  # fmt: skip
 
-    unit(write)
+    run_transaction(write)
     return made
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import PERIODS, Figures
 from tasks_app.domain.upkeep.retention import kinds, run
@@ -22,7 +22,9 @@ def nothing_counted() -> None:
 
 def move(minutes: int) -> None:
     """What was stored happened so many minutes earlier."""
-    unit(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [minutes * MINUTE_US]))
+    run_transaction(
+        lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [minutes * MINUTE_US])
+    )
 
 
 def test_what_happens_to_a_task_is_seen_a_minute_later(tenant: Tenant):
@@ -66,7 +68,7 @@ def test_a_period_is_compared_with_the_same_time_a_week_ago_and_tenants_see_thei
             for _ in range(number // 60 or 1):
                 moment = at - minute * MINUTE_US - weeks * throughput.WEEK_SECONDS * SECOND
                 tallies.count_in(counted, moment, EventType.ACCEPTED, owner.queue_id, 1)
-    unit(lambda tx: throughput.add(tx, counted, now_us=at))
+    run_transaction(lambda tx: throughput.add(tx, counted, now_us=at))
     found = throughput.overview(HOUR, by="application", tenants=frozenset([tenant.application_id]))
     (line,) = found.lines
     assert line.identity == tenant.application_id and line.before is not None

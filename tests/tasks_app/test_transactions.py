@@ -14,7 +14,7 @@ from django.db import InterfaceError, OperationalError, close_old_connections, c
 
 from tasks_app.databases import transactions
 from tasks_app.databases.time_limits import long_statements, notice_silence
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, give_up_at, reading, unit
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, give_up_at, reading, run_transaction
 from tasks_app.models import Queue
 from tasks_app.observability.telemetry import COMMITS_UNKNOWN, DATABASE_RETRIES
 from tests.support.mysql_proxy import How, Loss, MysqlProxy, When
@@ -86,7 +86,7 @@ def test_a_unit_that_raises_leaves_nothing_and_tells_the_error(tenant: Tenant, e
         raise error
 
     with pytest.raises(type(error)):
-        unit(run)
+        run_transaction(run)
     assert keys() == []
 
 
@@ -101,35 +101,35 @@ def test_a_broken_rule_dooms_the_whole_unit_even_if_the_body_swallows_it(tenant:
             add_key(tx, tenant, "b")
 
     with pytest.raises(Exception, match="(?i)unique|duplicate|transaction"):
-        unit(run)
+        run_transaction(run)
     assert keys() == []
 
 
 def test_a_unit_inside_a_unit_is_refused(tenant: Tenant):
     def run(tx: Tx) -> None:
         add_key(tx, tenant, "a")
-        unit(lambda inner: add_key(inner, tenant, "b"))
+        run_transaction(lambda inner: add_key(inner, tenant, "b"))
 
     with pytest.raises(RuntimeError, match="durable"):
-        unit(run)
+        run_transaction(run)
     assert keys() == []
 
 
 def test_a_script_runs_every_statement_and_counts_the_rows_of_each(tenant: Tenant):
     """A row that is matched and already has the value is counted too."""
-    unit(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in "abc"]))
+    run_transaction(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in "abc"]))
     update = "UPDATE orbit_resource_key SET recheck_at = 1 WHERE resource_key"
     script = [(f"{update} <> %s", ["a"]), (f"{update} = %s", ["none"]), (f"{update} = %s", ["c"])]
-    assert unit(lambda tx: tx.script(script)) == [2, 0, 1]
+    assert run_transaction(lambda tx: tx.script(script)) == [2, 0, 1]
 
 
 def test_a_script_that_fails_in_the_middle_leaves_nothing(tenant: Tenant):
 
     script = [(INSERT, [tenant.namespace_id, key, held]) for key, held in (("a", 0), ("b", -1), ("c", 0))]
     with pytest.raises(Exception, match="resource_key_held_not_negative"):
-        unit(lambda tx: tx.script(script))
+        run_transaction(lambda tx: tx.script(script))
     assert keys() == []
-    assert unit(lambda tx: add_key(tx, tenant, "d")) is None, "the connection is usable afterwards"
+    assert run_transaction(lambda tx: add_key(tx, tenant, "d")) is None, "the connection is usable afterwards"
 
 
 @SERVER
@@ -141,30 +141,30 @@ def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant
         raise transactions.Refused
 
     with pytest.raises(transactions.Refused):
-        unit(run)
+        run_transaction(run)
     assert keys() == []
 
 
 @SERVER
 def test_what_is_read_after_a_unit_opens_no_transaction(tenant: Tenant):
     """An open one would keep old rows and locks on tables for as long as the thread idles."""
-    assert unit(lambda tx: tx.row("SELECT @@autocommit")) == (0,)
+    assert run_transaction(lambda tx: tx.row("SELECT @@autocommit")) == (0,)
     with reading() as tx:
         assert tx.row("SELECT @@autocommit") == (1,)
-    unit(lambda tx: add_key(tx, tenant, "a"))
+    run_transaction(lambda tx: add_key(tx, tenant, "a"))
     assert rows_of("(SELECT @@autocommit AS is_on) settings")[0].is_on == 1
 
 
 def test_text_that_looks_like_sql_or_a_placeholder_is_only_text(tenant: Tenant):
     names = ["'; DROP TABLE orbit_task; --", "100%s", "%", "a;b", "\\", "\0", '"', "\u2028"]
-    unit(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in names]))
+    run_transaction(lambda tx: tx.script([(INSERT, [tenant.namespace_id, name, 0]) for name in names]))
     assert keys() == sorted(names)
 
 
 def test_reading_sees_what_is_committed_and_opens_no_transaction(tenant: Tenant):
     with reading() as tx:
         assert tx.row("SELECT COUNT(*) FROM orbit_resource_key") == (0,)
-        beside(lambda: unit(lambda inner: add_key(inner, tenant, "a"))).result()
+        beside(lambda: run_transaction(lambda inner: add_key(inner, tenant, "a"))).result()
         assert tx.row("SELECT COUNT(*) FROM orbit_resource_key") == (1,)
 
 
@@ -180,7 +180,7 @@ def test_what_is_to_happen_after_commit_happens_after_it_and_in_order(tenant: Te
         add_key(tx, tenant, "a")
         assert seen == []
 
-    unit(run)
+    run_transaction(run)
     assert seen == [["a"], "second"]
 
 
@@ -196,7 +196,7 @@ def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
         tx.after_commit(told)
 
     with pytest.raises(OperationalError):
-        unit(run)
+        run_transaction(run)
     assert keys() == ["run 0"]
 
 
@@ -206,7 +206,7 @@ def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
 @pytest.mark.parametrize("code", [1213, 1205, 1020])
 def test_what_the_server_rolled_back_is_run_again_as_a_whole_and_tells_once(tenant: Tenant, code: int):
     body, before = Body(tenant, code, code), retries(code)
-    assert unit(body) == 3
+    assert run_transaction(body) == 3
     assert (keys(), body.after_commit, retries(code) - before) == (["run 3"], [3], 2)
 
 
@@ -216,15 +216,15 @@ def test_the_tries_are_bounded_in_number_and_time_and_the_cause_is_told(tenant: 
     monkeypatch.setattr(transactions, "UNIT_SECONDS_MAX", seconds)
     body = Body(tenant, *[1213] * 100)
     with pytest.raises(OperationalError, match="1213"):
-        unit(body)
+        run_transaction(body)
     assert body.runs == runs
 
 
 def lock_wait_seconds() -> int:
     """How long a unit of this thread would wait for a lock."""
     if connection.vendor == "sqlite":
-        return int(unit(lambda tx: tx.row("PRAGMA busy_timeout"))[0]) // 1000
-    return int(unit(lambda tx: tx.row("SELECT @@innodb_lock_wait_timeout"))[0])
+        return int(run_transaction(lambda tx: tx.row("PRAGMA busy_timeout"))[0]) // 1000
+    return int(run_transaction(lambda tx: tx.row("SELECT @@innodb_lock_wait_timeout"))[0])
 
 
 def test_a_lock_is_awaited_until_the_caller_gives_up_and_the_next_one_as_usual(tenant: Tenant):
@@ -247,7 +247,7 @@ def test_the_pause_between_tries_is_short_and_bounded(attempt: int):
 def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
     """Two units take two rows in opposite order: one is the victim, both take effect."""
     for name in ("a", "b"):
-        unit(lambda tx, name=name: add_key(tx, tenant, name))
+        run_transaction(lambda tx, name=name: add_key(tx, tenant, name))
     refs = {row.resource_key: row.resource_ref for row in rows_of("orbit_resource_key")}
     both_hold_one = threading.Barrier(2)
     before = retries(1213)
@@ -263,7 +263,7 @@ def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
                 both_hold_one.wait(20)
             tx.execute(add, [refs[second]])
 
-        return lambda: unit(run)
+        return lambda: run_transaction(run)
 
     assert together([moves("a", "b"), moves("b", "a")]) == [None, None]
     assert [row.recheck_at for row in rows_of("orbit_resource_key")] == [2, 2]
@@ -273,7 +273,7 @@ def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
 @SERVER
 def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_unit_back_and_runs_it_again(tenant: Tenant, outside: Any):
     """1205 rolls back only the statement in the server; a half unit must not be committed."""
-    unit(lambda tx: add_key(tx, tenant, "locked"))
+    run_transaction(lambda tx: add_key(tx, tenant, "locked"))
     holder = hold(outside, "locked")
     runs: list[int] = []
 
@@ -286,7 +286,7 @@ def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_unit_back_and_runs_i
             holder.execute("ROLLBACK")
         touch(tx, "locked")
 
-    unit(run)
+    run_transaction(run)
     assert keys() == ["locked", "run 2"]
     connection.close()  # its time-out was changed
 
@@ -295,7 +295,7 @@ def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_unit_back_and_runs_i
 @pytest.mark.parametrize("pending", [False, True], ids=["between statements", "during a statement"])
 def test_a_connection_killed_inside_the_unit_leaves_nothing_half_done(tenant: Tenant, outside: Any, pending: bool):
     """What follows a reconnect must not commit without what came before it."""
-    unit(lambda tx: add_key(tx, tenant, "locked"))
+    run_transaction(lambda tx: add_key(tx, tenant, "locked"))
     runs: list[int] = []
 
     def run(tx: Tx) -> None:
@@ -315,7 +315,7 @@ def test_a_connection_killed_inside_the_unit_leaves_nothing_half_done(tenant: Te
                 outside.cursor().execute(f"KILL CONNECTION {number}")
         add_key(tx, tenant, f"second {len(runs)}")
 
-    unit(run)
+    run_transaction(run)
     assert keys() == ["first 2", "locked", "second 2"]
 
 
@@ -339,10 +339,10 @@ def test_a_connection_cut_anywhere_in_an_answer_never_leaves_out_what_follows(te
         return answers[-1]
 
     for packets in itertools.count():
-        unit(lambda tx: tx.row("SELECT 1"))  # so that a connection is there
+        run_transaction(lambda tx: tx.row("SELECT 1"))  # so that a connection is there
         answers.clear()
         proxy.cut_after(packets)
-        unit(run, on_unknown=list)
+        run_transaction(run, on_unknown=list)
         assert answers[-1] == [[(number, number)] for number in range(3)]
         if len(answers) == 1:
             break  # it was the answer to COMMIT that was cut
@@ -363,7 +363,7 @@ def test_a_read_through_a_model_is_run_again_wherever_its_answer_was_cut(tenant:
             tx.row("SELECT 1")  # a connection is there, and the next packet begins with a SET
         runs.clear()
         proxy.cut_after(packets)
-        found = unit(run, on_unknown=lambda: None)
+        found = run_transaction(run, on_unknown=lambda: None)
         if found is None:
             break  # it was the answer to COMMIT that was cut
         assert (found.queue_id, len(runs)) == (tenant.queue_id, 2)
@@ -392,7 +392,7 @@ def test_a_database_that_stays_away_is_told_at_once(tenant: Tenant, proxy: Mysql
 
     try:
         with pytest.raises((OperationalError, InterfaceError)) as told:
-            unit(run)
+            run_transaction(run)
     finally:
         proxy.refuse(False)
     assert transactions.is_away(told.value)
@@ -406,9 +406,9 @@ def test_a_server_that_takes_no_changes_is_left_at_once_by_units_reads_and_the_o
     tenant: Tenant, proxy: MysqlProxy, code: int
 ):
     """It answers pings: a connection that was kept would stay with it for as long as it lives."""
-    unit(lambda tx: add_key(tx, tenant, "before"))
+    run_transaction(lambda tx: add_key(tx, tenant, "before"))
     proxy.demote(code)
-    unit(lambda tx: add_key(tx, tenant, "after"))
+    run_transaction(lambda tx: add_key(tx, tenant, "after"))
     assert keys() == ["after", "before"]
 
     proxy.demote(code)
@@ -431,7 +431,7 @@ def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
     body = Body(tenant)
     proxy.lose(Loss(when, how))
     with pytest.raises(CommitOutcomeUnknown):
-        unit(body)
+        run_transaction(body)
     assert (body.runs, body.after_commit, keys()) == (1, [], ["run 1"] if when is When.AFTER else [])
     assert [commit.committed for commit in proxy.lost] == [when is When.AFTER]
 
@@ -442,7 +442,7 @@ def test_a_command_that_would_wait_for_a_day_hears_of_a_network_that_fell_silent
     with long_statements(connection):
         proxy.lose(Loss(When.AFTER, How.SILENCE))
         with pytest.raises(CommitOutcomeUnknown):
-            unit(lambda tx: add_key(tx, tenant, "a"))
+            run_transaction(lambda tx: add_key(tx, tenant, "a"))
     assert keys() == ["a"]
 
 
@@ -450,9 +450,9 @@ def test_a_command_that_would_wait_for_a_day_hears_of_a_network_that_fell_silent
 @pytest.mark.parametrize("when", When)
 def test_the_identity_is_looked_up_on_a_new_connection(tenant: Tenant, proxy: MysqlProxy, when: When):
     proxy.lose(Loss(when))
-    assert unit(lambda tx: add_key(tx, tenant, "a"), on_unknown=lambda: unit(lambda tx: keys())) == (
-        ["a"] if when is When.AFTER else []
-    )
+    assert run_transaction(
+        lambda tx: add_key(tx, tenant, "a"), on_unknown=lambda: run_transaction(lambda tx: keys())
+    ) == (["a"] if when is When.AFTER else [])
 
 
 @SERVER
@@ -469,7 +469,7 @@ def test_a_commit_that_the_server_refused_is_a_definite_rollback(tenant: Tenant,
         real()
 
     monkeypatch.setattr(connection, "_commit", commit)
-    unit(Body(tenant))
+    run_transaction(Body(tenant))
     assert keys() == ["run 2"]
 
 
@@ -489,7 +489,7 @@ def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
     before = COMMITS_UNKNOWN._value.get()
     with monkeypatch.context() as cluster:
         cluster.setattr(connection, "_commit", commit)
-        assert unit(lambda tx: add_key(tx, tenant, "a"), on_unknown=keys) == (["a"] if committed else [])
+        assert run_transaction(lambda tx: add_key(tx, tenant, "a"), on_unknown=keys) == (["a"] if committed else [])
     assert COMMITS_UNKNOWN._value.get() - before == 1
 
 
@@ -497,9 +497,9 @@ def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
 def test_a_connection_that_idled_too_long_serves_the_next_unit(tenant: Tenant, outside: Any, monkeypatch):
     """The server closes idle connections."""
     monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
-    (number,) = unit(lambda tx: tx.row("SELECT CONNECTION_ID()"))
+    (number,) = run_transaction(lambda tx: tx.row("SELECT CONNECTION_ID()"))
     outside.cursor().execute(f"KILL CONNECTION {number}")
-    unit(Body(tenant))
+    run_transaction(Body(tenant))
     assert keys() == ["run 1"]
 
 
@@ -509,7 +509,7 @@ def test_what_django_looks_at_around_every_request_needs_no_database(
 ):
     """Where it failed, every answer during an outage was 500, that of an unknown path too."""
     monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
-    unit(lambda tx: add_key(tx, tenant, "a"))
+    run_transaction(lambda tx: add_key(tx, tenant, "a"))
     proxy.refuse()
     proxy.cut()
     try:
@@ -524,7 +524,7 @@ def test_what_django_looks_at_around_every_request_needs_no_database(
 
 @pytest.mark.sqlite_only("one writer at a time is SQLite's")
 def test_many_writers_are_served_one_after_the_other_without_an_error(tenant: Tenant):
-    outcomes = together([lambda n=n: unit(lambda tx: add_key(tx, tenant, str(n))) for n in range(16)])
+    outcomes = together([lambda n=n: run_transaction(lambda tx: add_key(tx, tenant, str(n))) for n in range(16)])
     assert outcomes == [None] * 16
     assert len(keys()) == 16
 

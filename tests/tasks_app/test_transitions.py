@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.domain.tasks.rows import lock_own
@@ -114,7 +114,7 @@ def test_an_illegal_move_raises_and_changes_nothing(tenant: Tenant, before: Task
     with f.nothing_changes():
         for after in set(S) - MOVES[before]:
             with pytest.raises(IllegalMove, match=f"{before} -> {after}"):
-                unit(lambda tx, to=after: Ledger(tx).move(lock_own(tx, tenant.principal, task_id), to))
+                run_transaction(lambda tx, to=after: Ledger(tx).move(lock_own(tx, tenant.principal, task_id), to))
 
 
 @pytest.mark.parametrize("lane", [Lane.OPEN, Lane.KEYED, Lane.HELD])
@@ -125,7 +125,7 @@ def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: L
     task_id = f.submit(tenant, resource_key=key)
     assert f.row(task_id).lane == lane
     with pytest.raises(IllegalMove):
-        unit(lambda tx: Ledger(tx).enter_line(lock_own(tx, tenant.principal, task_id)))
+        run_transaction(lambda tx: Ledger(tx).enter_line(lock_own(tx, tenant.principal, task_id)))
 
 
 # -- the guard: id, expected state, fencing token
@@ -143,7 +143,7 @@ def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant
         ledger.flush()
 
     with f.refused(StaleGuard):
-        unit(move)
+        run_transaction(move)
 
 
 # -- revisions and events

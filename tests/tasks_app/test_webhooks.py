@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from examples.webhook_receiver import is_genuine
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.reports import attention
 from tasks_app.domain.tasks.reconciliation import Decision
@@ -64,7 +64,7 @@ def deliver_due() -> int:
 
 
 def time_passes(seconds: int) -> None:
-    unit(lambda tx: tx.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND]))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND]))
 
 
 def test_an_end_is_told_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):

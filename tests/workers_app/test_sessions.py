@@ -7,7 +7,7 @@ import pytest
 from django.db import IntegrityError, transaction
 
 from tasks_app import ids
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import NotFound, PermissionDenied, Unauthenticated
 from tasks_app.limits import SESSION_RESUME_SECONDS
@@ -70,13 +70,13 @@ def test_unknown_and_foreign_queues_are_not_found(tenant: Tenant) -> None:
 
 
 def test_credential_that_may_not_consume_is_refused(tenant: Tenant) -> None:
-    unit(lambda tx: tx.execute("UPDATE orbit_credential SET actions = 'workers:connect'"))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_credential SET actions = 'workers:connect'"))
     with pytest.raises(PermissionDenied):
         open_session(tenant)
 
 
 def test_credential_that_was_revoked_since_the_handshake_is_refused(tenant: Tenant) -> None:
-    unit(lambda tx: tx.execute("UPDATE orbit_credential SET revoked_at = %s", [tx.now_us]))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_credential SET revoked_at = %s", [tx.now_us]))
     with pytest.raises(Unauthenticated):
         open_session(tenant)
 
@@ -118,7 +118,7 @@ def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_told_too(t
 
 def test_reservation_that_has_run_out_is_not_held(tenant: Tenant) -> None:
     opened, _ = reserved(tenant)
-    unit(lambda tx: tx.execute("UPDATE orbit_task SET lease_until = %s", [tx.now_us - 1]))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_task SET lease_until = %s", [tx.now_us - 1]))
     assert open_session(tenant, session_id=opened.session_id).held == ()
 
 
@@ -153,13 +153,13 @@ def test_watch_finds_connections_that_no_longer_speak_for_their_session(tenant: 
 )
 def test_watch_finds_credentials_that_were_revoked_expired_or_narrowed(tenant: Tenant, statement: str) -> None:
     opened = open_session(tenant)
-    unit(lambda tx: tx.execute(statement))
+    run_transaction(lambda tx: tx.execute(statement))
     assert watch(connected(opened, tenant)).unauthorised == {"c" * 32}
 
 
 def test_watch_finds_paused_queues_among_those_held(tenant: Tenant) -> None:
     opened, _not_held = open_session(tenant), tenant.queue()
-    unit(lambda tx: tx.execute("UPDATE orbit_queue SET paused = 1"))
+    run_transaction(lambda tx: tx.execute("UPDATE orbit_queue SET paused = 1"))
     assert watch(connected(opened, tenant), queues=(tenant.queue_id,)).paused_queues == {tenant.queue_id}
 
 

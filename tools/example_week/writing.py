@@ -15,7 +15,7 @@ from django.db.models import F
 
 from lifecycle_app.models import OperationIntent
 from tasks_app import ids, models
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import read_definition
@@ -46,21 +46,21 @@ def write_week(tasks: int, *, seed: int, ends_at: int | None, on_progress: Calla
             found = f"the database holds rows already ({model._meta.db_table})"
             raise FailedPrecondition(f"{found}: an example week is written into an empty one only")
     if ends_at is None:
-        ends_at = unit(lambda tx: tx.now_us)
+        ends_at = run_transaction(lambda tx: tx.now_us)
     places = {
         (tenant.application, place.line.name): place for tenant in TENANTS for place in _make_tenant(tenant, ends_at)
     }
     maker = TaskMaker(places, seed=seed, ends_at=ends_at)
     written = 0
     for made in maker.make(tasks):
-        unit(partial(_write, made=made, ends_at=ends_at))
+        run_transaction(partial(_write, made=made, ends_at=ends_at))
         written += len(made.rows["orbit_task"])
         on_progress(written)
     _limit_and_pause(places)
-    unit(lambda tx: _write_audit_trail(tx, places, maker, ends_at))
+    run_transaction(lambda tx: _write_audit_trail(tx, places, maker, ends_at))
     _make_plans(places, ends_at)
     _make_nodes(ends_at)
-    unit(lambda tx: write_lifecycle(places["media", "video"], maker, ends_at))
+    run_transaction(lambda tx: write_lifecycle(places["media", "video"], maker, ends_at))
 
 
 def _write(tx: Tx, made: Made, ends_at: int) -> None:
@@ -97,7 +97,7 @@ def _make_tenant(tenant: Tenant, ends_at: int) -> Iterator[Place]:
         applications.set_application_quotas(tx, application_id, {"max_running": 4000}, actor=ACTOR)
         return application_id, namespace_id, issued.credential_id
 
-    application_id, namespace_id, credential_id = unit(run)
+    application_id, namespace_id, credential_id = run_transaction(run)
     for line in tenant.lines:
         settings = queues.QueueSettings(name=line.name, max_running=2000)
         queue = queues.create(operator_of(namespace_id), settings, actor=ACTOR)
@@ -212,7 +212,7 @@ def _make_plans(places: Mapping[tuple[str, str], Place], ends_at: int) -> None:
         }  # fmt: skip
         definition = read_definition(parse_document(json.dumps(document)))
         plan = plans.create(operator_of(place.namespace_id), name, definition, actor=ACTOR).plan
-        unit(partial(_write_firings, plan_id=plan.plan_id, place=place, ends_at=ends_at))
+        run_transaction(partial(_write_firings, plan_id=plan.plan_id, place=place, ends_at=ends_at))
 
 
 _OUTCOMES: Final = (

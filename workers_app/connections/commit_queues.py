@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 
 from django.db import Error, OperationalError
 
-from tasks_app.databases.transactions import UNIT_SECONDS_MAX, CommitOutcomeUnknown, is_lost
+from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks import attempts, steps
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
@@ -57,7 +57,7 @@ class CommitQueue(Generic[T]):
         Raises PoolSaturated, or what the database raised; OperationalError also where a task stays locked.
         """
         results = list(await self._gatherer.run(items, key=application_id))
-        give_up_at = time.monotonic() + UNIT_SECONDS_MAX
+        give_up_at = time.monotonic() + TRANSACTION_SECONDS_MAX
         pause = LOCKED_PAUSE_SECONDS_MIN
         while locked := [number for number, result in enumerate(results) if result.answer is Answer.LOCKED]:
             if time.monotonic() >= give_up_at:

@@ -13,7 +13,7 @@ from typing import Any
 from django.db import IntegrityError
 
 from tasks_app import errors
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import credentials
@@ -106,7 +106,7 @@ def tie(user_id: int, user_name: str, application_ids: frozenset[str], *, actor:
         data = {"user": user_name, "before": before, "after": after}
         audit.write(tx, actor, "operator.tie", "operator", str(user_id), data=data)
 
-    unit(run)
+    run_transaction(run)
 
 
 def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, Any]) -> None:
@@ -126,7 +126,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
             raise errors.RevisionConflict
         set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 
-    unit(run)
+    run_transaction(run)
 
 
 def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) -> IssuedCredential:
@@ -139,7 +139,7 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) 
         raise errors.InvalidArgument.field("key", "must be 32 lower-case hex digits")
     wanted |= {"namespace_id": namespace.pk, "credential_id": key, "actor": operator.actor}
     try:
-        return unit(lambda tx: credentials.issue_credential(tx, **wanted))
+        return run_transaction(lambda tx: credentials.issue_credential(tx, **wanted))
     except IntegrityError as error:
         if not Credential.objects.filter(credential_id=key).exists():
             raise
@@ -158,10 +158,10 @@ def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedC
             raise errors.FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
         return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def revoke(operator: Operator, credential: Credential, *, reason: str) -> None:
     allowed(operator, Right.MANAGE_CREDENTIALS, credential)
     reason = given_reason(reason)
-    unit(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))
+    run_transaction(lambda tx: credentials.revoke_credential(tx, credential.pk, actor=operator.actor, reason=reason))

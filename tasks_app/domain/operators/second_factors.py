@@ -10,7 +10,7 @@ from django_otp import verify_token
 from django_otp.plugins.otp_static.models import StaticDevice, StaticToken
 from django_otp.plugins.otp_totp.models import TOTPDevice
 
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 
@@ -41,7 +41,7 @@ def give(user: Any, *, actor: Actor) -> tuple[str, list[str]]:
         audit.write(tx, actor, "operator.second_factor", "operator", str(user.pk), data={"user": user.get_username()})
         return device.config_url, codes
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def take(user: Any, *, actor: Actor) -> bool:
@@ -54,7 +54,7 @@ def take(user: Any, *, actor: Actor) -> bool:
         audit.write(tx, actor, "operator.no_second_factor", "operator", str(user.pk), data=data)
         return True
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _delete_devices(user: Any) -> bool:

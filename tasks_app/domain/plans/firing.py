@@ -19,7 +19,7 @@ from typing import Any, Final
 from django.db import IntegrityError
 
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, insert_statement, reading, unit, violated
+from tasks_app.databases.transactions import Tx, insert_statement, reading, run_transaction, violated
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
@@ -164,7 +164,7 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
     except _Superseded:
         return
     crash_points.point("plan.fired")
-    unit(lambda tx: _advance(tx, plan, found, not_fired))
+    run_transaction(lambda tx: _advance(tx, plan, found, not_fired))
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:

@@ -14,7 +14,7 @@ from django.db.models import F, QuerySet
 
 from tasks_app import errors, ids, limits
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, unit, unit_with_insert
+from tasks_app.databases.transactions import Tx, reading, run_transaction, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition, stored_definition
@@ -110,7 +110,7 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
         _write(tx, actor, "plan.version", plan, {"versions": version}, data={"version": version})
         return plan.version_set.create(version=version, definition=definition.raw, created_at=plan.updated_at)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
@@ -137,7 +137,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
             _write(tx, actor, "plan.activate", plan, changes, data={"version": version})
         return _view(plan, definition)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def pause(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
@@ -169,7 +169,7 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
             _write(tx, actor, "plan.pause" if paused else "plan.resume", plan, changes, reason=note)
         return _view(plan, definition)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _require_queue(principal: Principal, definition: PlanDefinition) -> None:

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, unit
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, reading, run_transaction
 from tasks_app.domain.reports.attention import Tenants
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models.throughput import NUMBER_COLUMNS
@@ -52,7 +52,7 @@ def store() -> None:
     counted = iter(tallies.taken().items())
     while some := dict(islice(counted, ROWS_PER_UNIT)):
         try:
-            unit(partial(add, counted=some))
+            run_transaction(partial(add, counted=some))
         except CommitOutcomeUnknown:
             continue  # better to lose these counts than to add them twice
         except BaseException:

@@ -17,7 +17,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Query, Tx, idempotent_unit
+from tasks_app.databases.transactions import Query, Tx, run_idempotent_transaction
 from tasks_app.domain.limits.quotas import StartBudget, spend_statement
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
@@ -58,10 +58,10 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
         return []
     for _ in range(_BUDGET_RACES_MAX):
         with contextlib.suppress(_BudgetSpent):
-            results = idempotent_unit(lambda tx: _Starts(tx, items, wait=wait, use_budgets=True).run())
+            results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=True).run())
             break
     else:  # Others were faster every time, so whatever needs a budget is LIMITED.
-        results = idempotent_unit(lambda tx: _Starts(tx, items, wait=wait, use_budgets=False).run())
+        results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=False).run())
     crash_points.point("start.committed")
     return results
 
@@ -234,7 +234,7 @@ def _lease_end(row: TaskRow, now_us: int) -> int:
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
     """Extends running leases and stores the newest progress. LOST for whatever does not run under this attempt."""
-    return idempotent_unit(lambda tx: _renew_in(tx, items, wait=wait)) if items else []
+    return run_idempotent_transaction(lambda tx: _renew_in(tx, items, wait=wait)) if items else []
 
 
 def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]:
@@ -293,7 +293,7 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
         crash_points.point("finish.before_commit")
         return results
 
-    results = idempotent_unit(run)
+    results = run_idempotent_transaction(run)
     crash_points.point("finish.committed")
     return results
 
@@ -412,7 +412,7 @@ def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
     """Puts back reservations, and starts whose offer was never sent, in their old place. No attempt is counted."""
-    return idempotent_unit(lambda tx: release_in(tx, items, wait=wait)) if items else []
+    return run_idempotent_transaction(lambda tx: release_in(tx, items, wait=wait)) if items else []
 
 
 def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:

@@ -1,6 +1,6 @@
 """Cancels a task, or asks the worker that runs it to stop."""
 
-from tasks_app.databases.transactions import Tx, idempotent_unit
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
@@ -14,7 +14,7 @@ def cancel(principal: Principal, task_id: str, *, revision: int, reason: str | N
 
     Raises NotFound, PermissionDenied, FailedPrecondition (UNKNOWN or ended; checked first) and RevisionConflict.
     """
-    return idempotent_unit(
+    return run_idempotent_transaction(
         lambda tx: cancel_locked(tx, lock_own(tx, principal, task_id), revision=revision, reason=reason, actor=actor)
     )
 

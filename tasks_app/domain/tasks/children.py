@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import waits
 from tasks_app.domain.tasks.cancellation import cancel, cancel_locked
@@ -47,7 +47,7 @@ class Parents:
         failure: Exception | None = None
         for parent_id in [*self._from_hints(), *self._overdue()]:
             try:
-                unit(partial(_wake, parent_id=parent_id))
+                run_transaction(partial(_wake, parent_id=parent_id))
                 crash_points.point("children.committed")
             except Exception as error:  # the other parents must not wait for this one; the sweep finds it again
                 failure = error
@@ -127,7 +127,7 @@ def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: 
     while left := remaining():
         for first in range(0, len(left), CANCEL_BATCH):
             batch = left[first : first + CANCEL_BATCH]
-            unit(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))
+            run_transaction(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))
             canceled.update(batch)
     return len(canceled)
 

@@ -19,7 +19,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Query, Tx, reading, unit
+from tasks_app.databases.transactions import Query, Tx, reading, run_transaction
 from tasks_app.domain.limits import resource_keys as resources
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.domain.tasks.attempts import consumer_of, move_to_running
@@ -148,14 +148,16 @@ def _claim(order: ClaimOrder) -> ClaimOutcome:
 
     for _ in range(_RETRIES_MAX):
         with contextlib.suppress(RunningLimit):  # another node took the last permits between our read and our update
-            return unit(run, on_unknown=lambda: confirmed(reserved))
+            return run_transaction(run, on_unknown=lambda: confirmed(reserved))
     return ClaimOutcome((), EmptyReason.QUEUE_LIMIT)
 
 
 def confirmed(reserved: Sequence[Offer]) -> ClaimOutcome:
     """The part of a claim that took effect, after its COMMIT was not answered."""
     tasks = Task.objects.filter(task_id__in=[offer.task.task_id for offer in reserved]).select_for_update()
-    present = unit(lambda tx: set(tasks.values_list("attempt_id", flat=True)))  # waits for the lost transaction
+    present = run_transaction(
+        lambda tx: set(tasks.values_list("attempt_id", flat=True))
+    )  # waits for the lost transaction
     offers = tuple(offer for offer in reserved if offer.task.attempt_id in present)
     return ClaimOutcome(offers, EmptyReason.NO_WORK, look_again=True)
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, EventHead
@@ -87,7 +87,7 @@ def sequence(namespace_id: str) -> int:
         if not _unplaced_ids(tx, namespace_id, 1):
             return 0
     # After a lost COMMIT the caller reads and calls again, which continues behind whatever was placed.
-    return unit(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
+    return run_transaction(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
 
 
 class _Unplaced(NamedTuple):

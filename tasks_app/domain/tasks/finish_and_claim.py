@@ -7,7 +7,7 @@ separate finish and claim. If the shared transaction fails they run separately, 
 from collections.abc import Sequence
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, unit
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import attempts, claims
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
@@ -49,7 +49,7 @@ def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Resu
         crash_points.point("finish.before_commit")
         return results, outcome
 
-    both = unit(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(reserved)))
+    both = run_transaction(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(reserved)))
     crash_points.point("finish.committed")
     return both
 

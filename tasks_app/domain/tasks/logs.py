@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Final
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.limits import LOG_BYTES_MAX
@@ -35,7 +35,7 @@ def append(items: Sequence[Lines]) -> None:
             _append(tx, reduce(joined, of_attempt))
 
     if items:
-        unit(run)
+        run_transaction(run)
 
 
 def _append(tx: Tx, more: Lines) -> None:

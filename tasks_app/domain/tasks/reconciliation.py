@@ -6,7 +6,7 @@ from enum import Enum
 from typing import Any
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, idempotent_unit, unit
+from tasks_app.databases.transactions import Tx, run_idempotent_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
@@ -60,7 +60,7 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
         ledger.flush()
         return row
 
-    row = unit(run, on_unknown=lambda: unit(lambda tx: run(tx, may_be_done=True)))
+    row = run_transaction(run, on_unknown=lambda: run_transaction(lambda tx: run(tx, may_be_done=True)))
     crash_points.point("reconcile.committed")
     return row
 
@@ -147,4 +147,4 @@ def correct_step(
         ledger.flush()
         return row
 
-    return idempotent_unit(run)
+    return run_idempotent_transaction(run)

@@ -14,7 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from tasks_app import errors, ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, idempotent_unit, unit, unit_with_insert
+from tasks_app.databases.transactions import (
+    CommitOutcomeUnknown,
+    Tx,
+    run_idempotent_transaction,
+    run_transaction,
+    unit_with_insert,
+)
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
@@ -174,7 +180,7 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()
 
-    unit(run)
+    run_transaction(run)
 
 
 def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, actor: Actor) -> None:
@@ -198,7 +204,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             ledger.write_audit(actor, "task.dismiss", row, revision=revision, reason=reason)
             ledger.flush()
 
-    idempotent_unit(run)
+    run_idempotent_transaction(run)
 
 
 # -- many tasks
@@ -277,7 +283,7 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
         return selection
 
     try:
-        selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: unit(run))
+        selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     except CommitOutcomeUnknown as error:
         raise errors.Unavailable() from error
     crash_points.point("replay_many.frozen")

@@ -16,7 +16,7 @@ from typing import Any
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, idempotent_unit, insert_statement
+from tasks_app.databases.transactions import Tx, insert_statement, run_idempotent_transaction
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow, require_own
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
@@ -48,7 +48,7 @@ def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
     """RECORDED; ALREADY if this attempt recorded the same before; LOST as for a renewal; or INVALID with a code."""
     if not items:
         return []
-    results = idempotent_unit(lambda tx: _record_in(tx, items, wait=wait))
+    results = run_idempotent_transaction(lambda tx: _record_in(tx, items, wait=wait))
     crash_points.point("step.committed")
     for item, result in zip(items, results, strict=True):
         if result.answer is Answer.RECORDED:

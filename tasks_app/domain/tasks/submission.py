@@ -18,7 +18,15 @@ from django.db import IntegrityError
 from tasks_app import errors, ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Query, Refused, Tx, insert_statement, unit, violated
+from tasks_app.databases.transactions import (
+    CommitOutcomeUnknown,
+    Query,
+    Refused,
+    Tx,
+    insert_statement,
+    run_transaction,
+    violated,
+)
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
@@ -130,7 +138,7 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
         # The locking read of the keys waits for the lost transaction to end. A caller who has lost the right to see the
         # result must not be told that nothing was accepted.
         try:
-            outcomes = unit(run)
+            outcomes = run_transaction(run)
         except Refused as refused:
             outcomes = refused.args[0]
         except errors.Unauthenticated as error:
@@ -141,7 +149,7 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
 
     while True:
         try:
-            outcomes = unit(run, on_unknown=resolve)
+            outcomes = run_transaction(run, on_unknown=resolve)
         except Refused as refused:
             return list(refused.args[0])
         except _KeyTaken:
@@ -311,7 +319,7 @@ def find_receipt(
         row = tx.row(*_records_query(tx, caller.namespace_id, operation, [key]))
         return None if row is None else _receipt_of(caller, row[1:], digest)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
@@ -507,10 +515,10 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
         )
         return {(handler, version): int(ref) for handler, version, ref in rows}
 
-    found = unit(known)
+    found = run_transaction(known)
     if missing := [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]:
         _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
-        found = unit(known)
+        found = run_transaction(known)
     if not with_steps:
         if len(_handlers) > _CACHE_SIZE_MAX:
             _handlers.clear()
@@ -520,4 +528,6 @@ def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: 
 
 def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Another request may have inserted some of them meanwhile."""
-    unit(lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection))))
+    run_transaction(
+        lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection)))
+    )

@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, database_now_us, reading, unit
+from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
@@ -137,7 +137,7 @@ def _sweep(due: Sequence[_Due]) -> int:
     """Returns how many of these rows changed. Raises only errors that none of the rows caused."""
     try:
         with short_lock_timeout():
-            changed = unit(partial(_sweep_in, due=due))
+            changed = run_transaction(partial(_sweep_in, due=due))
     except Exception as error:
         if not is_row_error(error):
             raise
@@ -212,7 +212,7 @@ def recheck_resource_keys() -> int:
     for ref in refs:
         try:
             with short_lock_timeout():
-                unit(partial(resource_keys.recheck, resource_ref=ref))
+                run_transaction(partial(resource_keys.recheck, resource_ref=ref))
         except Exception as error:
             _keys.failed(ref, error, resource_ref=ref)
         else:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from django.conf import settings
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.claims import Candidate, ClaimOrder, claimable
 from tasks_app.domain.tasks.rows import TaskRow, lock
@@ -29,7 +29,7 @@ def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slo
     """
     if not reservations:
         return []
-    yielded = unit(lambda tx: _give_way_in(tx, order, reservations, free_urgent_slots))
+    yielded = run_transaction(lambda tx: _give_way_in(tx, order, reservations, free_urgent_slots))
     crash_points.point("yield.committed")
     return yielded
 

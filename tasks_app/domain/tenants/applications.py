@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 from tasks_app import ids, limits
-from tasks_app.databases.transactions import Tx, unit
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import resource_keys
@@ -132,13 +132,13 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
         if "resource_limit" in changes:
             resource_keys.mark_waiting_keys(tx, namespace_id)
 
-    unit(change)
+    run_transaction(change)
     if "resource_limit" in changes:
         # After the commit, key by key: whoever settles a key from now on reads the new limit. If this is interrupted,
         # maintenance finishes the keys that were marked above.
         marked = ResourceKey.objects.filter(namespace_id=namespace_id, recheck_at__isnull=False)
         for resource_ref in list(marked.order_by("resource_ref").values_list("resource_ref", flat=True)):
-            unit(partial(resource_keys.recheck, resource_ref=resource_ref))
+            run_transaction(partial(resource_keys.recheck, resource_ref=resource_ref))
 
 
 def limit_text(value: Any) -> str:

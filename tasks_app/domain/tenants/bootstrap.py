@@ -13,7 +13,7 @@ from django.contrib.auth.password_validation import validate_password
 from django.core.exceptions import ValidationError
 from django.db import IntegrityError
 
-from tasks_app.databases.transactions import Tx, unit, violated
+from tasks_app.databases.transactions import Tx, run_transaction, violated
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import applications, queues
@@ -79,12 +79,12 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
 
     for _ in range(_TRIES_MAX - 1):
         try:
-            return unit(run)
+            return run_transaction(run)
         except IntegrityError as error:
             # Another process inserted the same name between our read and our insert: the next try finds its row.
             if not violated(error, *_NAMES):
                 raise
-    return unit(run)
+    return run_transaction(run)
 
 
 def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor) -> Namespace:

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any, Final
 
 from tasks_app import ids
-from tasks_app.databases.transactions import AWAY, Query, Tx, give_up_at, reading, unit
+from tasks_app.databases.transactions import AWAY, Query, Tx, give_up_at, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants.applications import queues_by_name
@@ -109,7 +109,9 @@ def _record_use(credential_id: str, now_us: int) -> None:
         return
     try:
         with give_up_at(time.monotonic()):
-            unit(lambda tx: Credential.objects.filter(credential_id=credential_id).update(last_used_at=now_us))
+            run_transaction(
+                lambda tx: Credential.objects.filter(credential_id=credential_id).update(last_used_at=now_us)
+            )
     except AWAY as error:
         _record_again_at = time.monotonic() + _USE_RECORDED_EVERY_US / US_PER_SECOND
         telemetry.credential_use_not_recorded(error)

@@ -7,7 +7,7 @@ from typing import Any, Final
 from django.db.models import F
 
 from tasks_app import ids, limits
-from tasks_app.databases.transactions import Tx, unit, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits.quotas import columns_of
@@ -107,7 +107,7 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
         return _write(tx, queue, different, "queue.change", actor=actor)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Actor) -> Queue:
@@ -121,7 +121,7 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
             wanted["pause_reason"] = reason
         return _write(tx, queue, wanted, "queue.pause", actor=actor, reason=reason)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
@@ -132,7 +132,7 @@ def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
         wanted = {"paused": False, "pause_reason": None} if queue.paused else {}
         return _write(tx, queue, wanted, "queue.resume", actor=actor)
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _locked(tx: Tx, principal: Principal, queue_id: str) -> Queue:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.models import Application, AuditEntry, Queue
@@ -59,7 +59,7 @@ def names() -> tuple[str, ...]:
     return tuple(_checks)
 
 
-def look(name: str) -> Iterator[Finding]:
+def run_check(name: str) -> Iterator[Finding]:
     return _checks[name]()
 
 
@@ -159,13 +159,13 @@ def repair(drift: CounterDrift, *, actor: Actor) -> bool:
         audit.write(tx, actor, "counter.repair", drift.kind, str(drift.identity), data=data)
         return True
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def record_run(*, faults: int, notes: int, repaired: int, seconds: float, actor: Actor) -> None:
     """Leaves an audit entry with the result of a check of the whole database."""
     data = {"faults": faults, "notes": notes, "repaired": repaired, "seconds": round(seconds, 3)}
-    unit(lambda tx: audit.write(tx, actor, "check.run", "database", "database", data=data))
+    run_transaction(lambda tx: audit.write(tx, actor, "check.run", "database", "database", data=data))
 
 
 def last_run() -> dict[str, Any]:

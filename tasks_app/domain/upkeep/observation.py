@@ -17,7 +17,7 @@ from django.db.models import F, QuerySet, Sum, Window
 from django.db.models.functions import RowNumber
 
 from tasks_app import models
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.reports import attention, statistics
 from tasks_app.domain.reports.attention import Need, QueueLoad, Tier
 from tasks_app.domain.upkeep import checks
@@ -140,14 +140,14 @@ def observe_if_due() -> bool:
         is_due = from_datetime(row.due_at) <= tx.now_us
         return reschedule(tx, row.due_at, HELD_SECONDS) if is_due else None, row.data
 
-    held_until, stored = unit(begin)
+    held_until, stored = run_transaction(begin)
     if held_until is None:
         return False
     before = _NOTHING if stored is None else _parsed(stored)
     found = _observe(before)
     rest = max(INTERVAL_SECONDS, REST_FACTOR * found.seconds)
     data = json.dumps(asdict(found), separators=(",", ":"))
-    if unit(lambda tx: reschedule(tx, held_until, rest, data=data)) is None:
+    if run_transaction(lambda tx: reschedule(tx, held_until, rest, data=data)) is None:
         return False
     _log_starvation(_not_among(found.starving, before.starving), began=True)
     _log_starvation(_not_among(before.starving, found.starving), began=False)

@@ -31,7 +31,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, database_now_us, reading, unit
+from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
@@ -220,7 +220,7 @@ def run(kind: Kind, *, dry_run: bool = False) -> Iterator[Batch]:
         deleted, locked_seconds = len(expired), 0.0
         if expired and not dry_run:
             delete = partial(_delete_while_quick, kind=kind, keys=expired, cutoff=cutoff)
-            deleted, reached, locked_seconds = unit(delete)
+            deleted, reached, locked_seconds = run_transaction(delete)
             if reached < len(expired):
                 after = expired[reached - 1]  # the next batch finds the rest again
             telemetry.PRUNED.labels(kind=kind.name).inc(deleted)

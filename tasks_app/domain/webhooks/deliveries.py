@@ -26,7 +26,7 @@ from django.conf import settings
 
 from tasks_app import instants
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.event_feed import read_feed
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.instants import US_PER_MS, US_PER_SECOND
@@ -187,7 +187,7 @@ def _store(webhook_id: str, held: int, *, wait_ms: int = HELD_SECONDS * 1000, **
         mine = Webhook.objects.filter(webhook_id=webhook_id, next_at=instants.to_datetime(held), paused_at=None)
         return next_at if mine.update(next_at=next_at, **columns) else None
 
-    return unit(run)
+    return run_transaction(run)
 
 
 def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, Any]]]:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from tasks_app import ids, instants
-from tasks_app.databases.transactions import Tx, unit, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed, require_own_namespace
 from tasks_app.domain.tasks.event_feed import head_position
@@ -143,4 +143,4 @@ def _change(operator: Operator, hook: Webhook, action: str, columns: dict[str, A
             raise NotFound("no such webhook")
         audit.write(tx, operator.actor, action, "webhook", hook.webhook_id, namespace_id=hook.namespace_id, **more)
 
-    unit(run)
+    run_transaction(run)

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import applications
 from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, limit_text
@@ -32,7 +32,7 @@ class Command(BaseCommand):
         with arguments.as_command_errors():
             if options["verb"] == "set":
                 quotas = arguments.limits_given(options, APPLICATION_QUOTAS)
-                unit(
+                run_transaction(
                     lambda tx: applications.set_application_quotas(tx, applications.find(name).pk, quotas, actor=ACTOR)
                 )
             found = applications.find(name)

@@ -38,7 +38,7 @@ class Command(BaseCommand):
         repaired: list[Finding] = []
         with arguments.as_command_errors(), long_statements(connection):
             for name in options["only"] or checks.names():
-                found[name] = list(checks.look(name))
+                found[name] = list(checks.run_check(name))
                 if not options["json"]:
                     self._print(name, found[name])
             findings = [one for of_check in found.values() for one in of_check]

@@ -7,7 +7,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser
 
-from tasks_app.databases.transactions import Tx, reading, unit
+from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.tenants import credentials
 from tasks_app.domain.tenants.applications import find_namespace
@@ -93,7 +93,7 @@ def _list(options: dict[str, Any]) -> str:
 
 def _revoke(options: dict[str, Any]) -> str:
     identity = options["credential_id"]
-    done = unit(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
+    done = run_transaction(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
     return f"credential {identity} {'is revoked' if done else 'had been revoked before'}"
 
 
@@ -109,7 +109,7 @@ def _rotate(options: dict[str, Any]) -> str:
 
 
 def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:
-    members = write_credential_file(path, lambda: unit(issue), actor=ACTOR)
+    members = write_credential_file(path, lambda: run_transaction(issue), actor=ACTOR)
     return f"credential {members['credential_id']} → {path} (mode 0600)"
 
 

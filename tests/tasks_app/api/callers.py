@@ -10,7 +10,7 @@ from typing import Any
 
 from django.test import Client
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import issue_credential
 from tasks_app.states import Action
@@ -48,7 +48,7 @@ class Caller(Verbs):
     ) -> Caller:
         """A caller with a new credential of the tenant."""
         rights = {"namespace_id": tenant.namespace_id, "actions": actions, "queue_ids": queue_ids}
-        issued = unit(lambda tx: issue_credential(tx, **rights, actor=SYSTEM))
+        issued = run_transaction(lambda tx: issue_credential(tx, **rights, actor=SYSTEM))
         return cls(issued.token, tenant)
 
     def call(

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.databases.transactions import unit
+from tasks_app.databases.transactions import run_transaction
 from tasks_app.instants import parse_rfc3339
 from tasks_app.runtime.hints import Hint
 from tests.support.in_turn import in_turn
@@ -166,7 +166,7 @@ def spend(queue: dict[str, Any], level: int) -> None:
     """Starts left, as if the others had been spent just now; the rate refills next to nothing meanwhile."""
     per_us = 2_678_400_000 * 1000
     sql = "UPDATE orbit_queue SET start_level = %s, start_level_at = %s WHERE queue_id = %s"
-    unit(lambda tx: tx.execute(sql, [level * per_us, tx.now_us, queue["queue_id"]]))
+    run_transaction(lambda tx: tx.execute(sql, [level * per_us, tx.now_us, queue["queue_id"]]))
 
 
 def test_a_new_rate_starts_with_a_full_bucket(caller: Caller):

@@ -26,7 +26,7 @@ def no_room() -> Iterator[None]:
 
 def test_a_secret_that_cannot_be_written_is_taken_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     revoked: list[str] = []
-    monkeypatch.setattr(credential_files, "unit", lambda run: run(None))
+    monkeypatch.setattr(credential_files, "run_transaction", lambda run: run(None))
     monkeypatch.setattr(credential_files, "revoke_credential", lambda tx, identity, actor: revoked.append(identity))
     with no_room(), pytest.raises(CommandError, match="cannot be written: .*; the credential was revoked"):
         write_credential_file(tmp_path / "c", lambda: {"credential_id": "one"}, actor=SYSTEM)

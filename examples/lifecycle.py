@@ -4,7 +4,7 @@
 
 It needs nothing: it starts an Orbit node of its own on a database of its own, a stand-in for the upstream (which is not
 idempotent) and one for a storage node, plays the story, and leaves nothing behind. Anything unexpected ends with a
-status that is not 0. `docs/lifecycle.md` says the rules.
+status that is not 0. `docs/guides/operation-intents.md` says the rules.
 """
 
 import contextlib

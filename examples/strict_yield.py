@@ -4,7 +4,7 @@ alone.
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/shop.json
     .venv/bin/python examples/strict_yield.py
 
-The first command of docs/sdk.md makes such a namespace and var/shop.json.
+The first command of docs/start/python.md makes such a namespace and var/shop.json.
 
 A worker runs one task of priority 0 and holds three more. A task of priority 9 arrives: exactly one of the three goes
 back, the urgent one runs as soon as the slot is free, and the one that gave way runs later, in its one attempt.
@@ -25,7 +25,7 @@ HELD = 4
 def main() -> None:
     signal.alarm(SCENE_SECONDS)
     credentials = Credentials.from_env()
-    assert credentials.policy is Policy.STRICT, "this example wants a STRICT namespace: docs/sdk.md makes one"
+    assert credentials.policy is Policy.STRICT, "this example wants a STRICT namespace: docs/start/python.md makes one"
     run = secrets.token_hex(4)
     order: list[int] = []
     running, go_on = threading.Event(), threading.Event()

@@ -102,7 +102,8 @@ _Get = TypeVar("_Get")
 
 
 class Reference(models.ForeignKey[_Set, _Get]):
-    """A row of another table, not checked by the database (docs/decisions/locks.md), and indexed only if asked."""
+    """A row of another table, not checked by the database (docs/internals/decisions/locks.md), and indexed only if
+    asked."""
 
     def __init__(self, to: Any, *, db_index: bool = False, **kwargs: Any) -> None:
         kwargs.update(on_delete=models.DO_NOTHING, db_constraint=False)

@@ -45,7 +45,8 @@ assert all(not MOVES[end] for end in ENDS)
 
 
 class Lane(models.IntegerChoices):
-    """The part of the claim index that holds a READY task. Claims read OPEN and KEYED (docs/decisions/claim-index.md).
+    """The part of the claim index that holds a READY task. Claims read OPEN and KEYED
+    (docs/internals/decisions/claim-index.md).
 
     A SCHEDULED task is OPEN if it was delayed on purpose, and in BACK_OFF if it was tried before.
     """

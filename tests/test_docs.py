@@ -21,8 +21,8 @@ from workers_app.protocol.closing import CloseCode
 
 DOCS = ROOT / "docs"
 DEPLOY = DOCS / "deploy"
-HTTP_API = (DOCS / "http-api.md").read_text()
-WORKER_PROTOCOL = (DOCS / "worker-protocol.md").read_text()
+HTTP_API = (DOCS / "reference/http-api.md").read_text()
+WORKER_PROTOCOL = (DOCS / "reference/worker-protocol.md").read_text()
 
 
 def _rows(text: str, heading: str) -> list[list[str]]:
@@ -134,7 +134,9 @@ def test_the_example_of_an_environment_file_is_a_valid_configuration():
     assert load(environ).allowed_hosts == ("orbit.example.com", "127.0.0.1")
 
 
-@pytest.mark.parametrize("name", ["compose.yaml", "kubernetes.yaml", "orbit.service", "Dockerfile", "README.md"])
+@pytest.mark.parametrize(
+    "name", ["compose.yaml", "kubernetes.yaml", "orbit.service", "Dockerfile", "../production/deployment.md"]
+)
 def test_the_files_for_deployment_name_only_settings_that_there_are(name: str):
     text = (DEPLOY / name).read_text()
 
@@ -170,7 +172,7 @@ def test_every_supervisor_waits_longer_than_the_drain_takes():
 
 
 def test_each_thing_that_tenants_share_has_a_test():
-    shared = (DOCS / "isolation.md").read_text().split("\n## All of it at once\n")[0]
+    shared = (DOCS / "production/isolation.md").read_text().split("\n## All of it at once\n")[0]
     rows = [line for line in shared.splitlines() if line.startswith("| ")]
     cited = [re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", row) for row in rows if not row.startswith("| shared")]
     missing = [

@@ -26,7 +26,7 @@ RULES = [
     for group in yaml.safe_load((DEPLOY / "prometheus/orbit-alerts.yml").read_text())["groups"]
     for rule in group["rules"]
 ]
-RUNBOOK = (ROOT / "docs/operations.md").read_text()
+RUNBOOK = (ROOT / "docs/production/runbook.md").read_text()
 METRICS_TOKEN = "a-token-of-metrics-only"
 
 Series = dict[str, list[dict[str, str]]]  # name: the labels of its samples
@@ -179,7 +179,7 @@ def test_every_alert_has_words_a_severity_and_its_section_of_the_runbook():
         name = rule["alert"]
         assert rule["labels"]["severity"] in ("page", "ticket")
         assert set(rule["annotations"]) == {"summary", "description", "runbook"}
-        assert rule["annotations"]["runbook"] == f"docs/operations.md#{name.lower()}"
+        assert rule["annotations"]["runbook"] == f"docs/production/runbook.md#{name.lower()}"
         section = RUNBOOK.split(f"\n### {name}\n", 1)[1].split("\n#", 1)[0]
         for part in ("Means", "Look at", "Click", "Never"):
             assert f"**{part}.**" in section, (name, part)

@@ -27,11 +27,11 @@ def shell(orbit_server: RunningOrbit, tmp_path: Path) -> Shell:
 
 def test_the_guide_to_the_sdk_runs_from_top_to_bottom(shell: Shell) -> None:
     """All its blocks are one program."""
-    shell.python(shell.write("guide.py", "\n".join(blocks("sdk.md", "python"))))
+    shell.python(shell.write("guide.py", "\n".join(blocks("start/python.md", "python"))))
 
 
 def test_the_first_program_of_the_guide_to_steps_runs_as_it_stands(shell: Shell) -> None:
-    lines = shell.python(shell.write("order.py", blocks("steps.md", "python")[0])).splitlines()
+    lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[0])).splitlines()
 
     expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
     assert [line for line in lines if line in expected] == expected
@@ -56,8 +56,8 @@ def normal(text: str) -> list[str]:
 
 @pytest.mark.slow
 def test_the_guide_to_the_command_line_shows_what_the_commands_print(shell: Shell) -> None:
-    shell.write("shop.py", *blocks("cli.md", "python"))
-    examples = re.split(r"^\$ ", "".join(blocks("cli.md", "console")), flags=re.MULTILINE)[1:]
+    shell.write("shop.py", *blocks("reference/cli.md", "python"))
+    examples = re.split(r"^\$ ", "".join(blocks("reference/cli.md", "console")), flags=re.MULTILINE)[1:]
     with ExitStack() as background:
         for example in examples:
             command, _, expected = example.partition("\n")
@@ -76,7 +76,7 @@ def test_the_guide_to_the_command_line_shows_what_the_commands_print(shell: Shel
 
 def test_what_the_page_for_celery_users_quotes_stands_in_the_project() -> None:
     before, after = BEFORE.read_text(), AFTER.read_text()
-    quoted = blocks("from-celery.md", "python")
+    quoted = blocks("start/from-celery.md", "python")
 
     lines = [line for block in quoted for line in block.splitlines() if line]
     assert len(lines) > 10
@@ -87,13 +87,13 @@ def test_what_the_page_for_celery_users_quotes_stands_in_the_project() -> None:
 def test_what_the_page_for_django_projects_quotes_stands_in_the_shop() -> None:
     """Which another test runs."""
     shop = [line.strip() for path in (ROOT / "examples/shop").rglob("*.py") for line in path.read_text().splitlines()]
-    quoted = [line.strip() for block in blocks("django.md", "python") for line in block.splitlines() if line]
+    quoted = [line.strip() for block in blocks("start/django.md", "python") for line in block.splitlines() if line]
 
     assert len(quoted) > 30
     assert [line for line in quoted if line not in shop] == ["# …", *PRODUCTION_OPTIONS]
 
 
-@pytest.mark.parametrize("page", ["django.md", "sdk.md", "cli.md", "from-celery.md"])
+@pytest.mark.parametrize("page", ["start/django.md", "start/python.md", "reference/cli.md", "start/from-celery.md"])
 def test_the_guides_are_found_from_the_readme_and_the_list_of_documents(page: str) -> None:
     assert f"docs/{page}" in (ROOT / "README.md").read_text()
     assert f"({page})" in (DOCS / "README.md").read_text()

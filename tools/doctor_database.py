@@ -38,7 +38,7 @@ def _check_server(findings: Findings) -> None:
     """What Orbit asks of a database before it trusts it with a receipt, and that its clock agrees with ours."""
     faults = server_faults(connection)
     for fault in faults:
-        findings.line("server", False, fault, "docs/settings.md, Databases")
+        findings.line("server", False, fault, "docs/reference/settings.md, Databases")
     if connection.vendor == "sqlite":
         seen = f"SQLite {_ask('SELECT sqlite_version()')}, WAL, synchronous"
     else:

@@ -1,4 +1,5 @@
-"""`make docs`: writes the list of modules in docs/architecture.md and that of settings in docs/settings.md."""
+"""`make docs`: writes the list of modules in docs/internals/architecture.md and that of settings in
+docs/reference/settings.md."""
 
 import ast
 import re
@@ -16,7 +17,7 @@ WITHOUT_SENTENCE = {"__init__", "apps"}
 
 def pages() -> dict[Path, str]:
     """What the pages must say, as the code is now."""
-    architecture, settings = ROOT / "docs" / "architecture.md", ROOT / "docs" / "settings.md"
+    architecture, settings = ROOT / "docs" / "internals/architecture.md", ROOT / "docs" / "reference/settings.md"
     modules = "".join(f"\n### {name}\n\n" + "".join(_lines(ROOT / name, depth=0)) for name in PACKAGES)
     return {architecture: _with(architecture, "modules", modules), settings: _with(settings, "settings", _settings())}
 

@@ -5,7 +5,7 @@ it is told to, books closed every night.
     .venv/bin/python examples/from_celery/after.py
 
 A real project runs `orbit worker after:app` beside its web processes; here one process is both, so that the page
-`docs/from-celery.md` can be tried with one command.
+`docs/start/from-celery.md` can be tried with one command.
 """
 
 import secrets

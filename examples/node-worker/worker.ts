@@ -1,4 +1,4 @@
-/** An Orbit worker in TypeScript with leases, cancel and drain. docs/worker-protocol.md has the rules that it keeps. */
+/** An Orbit worker in TypeScript with leases, cancel and drain. docs/reference/worker-protocol.md has the rules that it keeps. */
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { WebSocket } from "ws";

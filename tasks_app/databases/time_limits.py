@@ -1,7 +1,7 @@
 """How long the database server and its clients wait for locks, and for each other before they give up the connection.
 
 A power cut, a paused machine or a firewall that drops a flow sends no notice, so whatever is not bounded here would be
-held for ever. `docs/decisions/silence.md` explains the numbers and how they depend on each other.
+held for ever. `docs/internals/decisions/silence.md` explains the numbers and how they depend on each other.
 """
 
 import math

@@ -60,7 +60,8 @@ class Event(models.Model):
     created_at = InstantField(db_comment="the database's clock in that transaction")
     data = LongTextField(null=True, db_comment="JSON object, by type")
     position = models.BigIntegerField(
-        null=True, db_comment="place in the namespace's feed, given after commit (docs/decisions/event-feed.md)"
+        null=True,
+        db_comment="place in the namespace's feed, given after commit (docs/internals/decisions/event-feed.md)",
     )
 
     class Meta:

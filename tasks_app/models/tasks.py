@@ -168,7 +168,8 @@ class Task(models.Model):
             only_when("task_dismissed_only_when_failed", "dismissed_at", condition=Q(state=TaskState.FAILED)),
         ]
         indexes = [
-            # Claims: one seek per (queue, lane, handler) that gives tasks in order. See docs/decisions/claim-index.md.
+            # Claims: one seek per (queue, lane, handler) that gives tasks in order. See
+            # docs/internals/decisions/claim-index.md.
             models.Index(fields=["queue", "state", "lane", "handler", *_IN_ORDER], name="task_to_claim"),
             # Sweeps: everything whose time has come, oldest first, of each application apart.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),

@@ -26,7 +26,8 @@ class StartRated:
 
 
 class Application(StartRated, models.Model):
-    """A tenant. Its quotas and their counters are in one row, which is locked last (docs/decisions/locks.md)."""
+    """A tenant. Its quotas and their counters are in one row, which is locked last
+    (docs/internals/decisions/locks.md)."""
 
     application_id = IdField(primary_key=True, db_comment="32 hex digits")
     name = ExactTextField(max_length=128, db_comment="printable, compared byte for byte")

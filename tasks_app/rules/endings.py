@@ -1,5 +1,5 @@
 """Decides what becomes of a RUNNING task when its attempt reports or its lease ends: the table of
-docs/task-lifecycle.md as one function.
+docs/reference/task-states.md as one function.
 
 Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempts.py` acts on the answer.
 """

@@ -1,7 +1,7 @@
 """Holds the state of overload that a node's throttle shares with the code below it.
 
 Thread pools report processor time here; `orbit_project/serving/admission/throttle.py` reads it and sets the rest. In a
-process without a throttle nothing is ever overloaded. docs/isolation.md says what tenants notice.
+process without a throttle nothing is ever overloaded. docs/production/isolation.md says what tenants notice.
 """
 
 from collections import deque

@@ -1,6 +1,7 @@
 """A strict JSON parser that keeps numbers exactly as they were written.
 
-`parse_document` reads a whole document once and refuses what docs/http-api.md lists. The `Node` that it returns knows
+`parse_document` reads a whole document once and refuses what docs/reference/http-api.md lists. The `Node` that it
+returns knows
 the exact text of each value, so that a payload comes back digit for digit, and opens its members only when asked.
 `json_fields.py` reads typed members; `canonical` is what digests are made of.
 

@@ -469,7 +469,7 @@ def test_every_model_of_orbit_has_a_page():
 
 def test_the_runbook_names_only_metrics_and_settings_that_exist():
     root = Path(__file__).resolve().parents[2]
-    runbook = (root / "docs/operations.md").read_text(encoding="utf-8")
+    runbook = (root / "docs/production/runbook.md").read_text(encoding="utf-8")
     sources = "".join(
         (root / app / "telemetry.py").read_text() for app in ("tasks_app", "workers_app", "lifecycle_app")
     )

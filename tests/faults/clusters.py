@@ -3,7 +3,7 @@
     python -m tests.faults.clusters units --database mysql://…server-1/orbit --other mysql://…server-2/orbit
     python -m tests.faults.clusters moves --database mysql://…writer/orbit --credentials FILE --move COMMAND
 
-Tells what it found and exits 1 on a broken promise. What came out: `docs/decisions/clusters.md`.
+Tells what it found and exits 1 on a broken promise. What came out: `docs/internals/decisions/clusters.md`.
 """
 
 import argparse

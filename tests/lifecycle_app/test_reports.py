@@ -1,4 +1,4 @@
-"""What one entry of a report does, row by row of the table in docs/lifecycle.md."""
+"""What one entry of a report does, row by row of the table in docs/guides/operation-intents.md."""
 
 import pytest
 from hypothesis import given

@@ -261,7 +261,7 @@ def metrics() -> Iterator[Entry]:
             yield f"metric {collector._name}", [collector._type, *collector._labelnames]
     # Gauges that are built for each scrape are in no registry.
     in_source = matches(r'"(orbit_[a-z_]+)"', SERVER_PACKAGES)
-    documented = set(re.findall(r"orbit_[a-z_]+", Path("docs/metrics.md").read_text()))
+    documented = set(re.findall(r"orbit_[a-z_]+", next(Path("docs").rglob("metrics.md")).read_text()))
     yield "metrics documented", documented & in_source
 
 

@@ -1,4 +1,5 @@
-"""What becomes of a RUNNING task (the table in docs/task-lifecycle.md), end to end: by `finish` and by the sweep."""
+"""What becomes of a RUNNING task (the table in docs/reference/task-states.md), end to end: by `finish` and by the
+sweep."""
 
 import json
 

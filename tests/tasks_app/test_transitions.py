@@ -18,7 +18,7 @@ from tests.tasks_app import factories as f
 from tests.tasks_app.factories import NEVER, SAFE, Tenant
 
 S = TaskState
-# Written out a second time, from the picture in docs/task-lifecycle.md: the table in the code must say the same.
+# Written out a second time, from the picture in docs/reference/task-states.md: the table in the code must say the same.
 LEGAL = {
     "SCHEDULED": "READY CANCELED EXPIRED",
     "READY": "RESERVED RUNNING CANCELED EXPIRED",

@@ -1,4 +1,4 @@
-"""A STRICT namespace as a reader of docs/which-policy.md would run it by hand, and a random driver.
+"""A STRICT namespace as a reader of docs/guides/priorities.md would run it by hand, and a random driver.
 
 The model says what a claim may bring and which reservations give way; `Driver` is what is held to it. The model shares
 no code with the product: sums of weights are counted, slots are counted, and reservations go one at a time.

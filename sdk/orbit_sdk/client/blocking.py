@@ -1,7 +1,7 @@
 """The blocking client, with one method for each operation of the API.
 
 `AsyncOrbitClient` runs these same functions on its own `call`, `_drive` and `_items`. So a method does its I/O by
-exactly one of those three, and returns that result untouched (docs/decisions/two-clients.md).
+exactly one of those three, and returns that result untouched (docs/internals/decisions/two-clients.md).
 """
 
 import enum

@@ -215,7 +215,7 @@ class Store:
             )
 
     def finish(self, task: TaskRow, report: Report) -> None:
-        """End an attempt, by the table of docs/task-lifecycle.md."""
+        """End an attempt, by the table of docs/reference/task-states.md."""
         self.end_attempt(task, report.outcome, _error_of(report))
         if report.outcome == "WAITING":
             task.wait = wait = decode(report.wait or "{}")

@@ -5,7 +5,8 @@
   round trip of its own: COMMIT.
 - A transaction is never a START TRANSACTION in a session that commits by itself. Galera may take a transaction back
   between two statements of one packet; the rest would then take effect alone, and COMMIT would say OK
-  (docs/decisions/clusters.md). With autocommit off the rest is in a transaction too, and the packet ends in an error.
+  (docs/internals/decisions/clusters.md). With autocommit off the rest is in a transaction too, and the packet ends in
+  an error.
 - A connection that was idle for a while is pinged before its next use outside a transaction. A ping at every use would
   cost a round trip, no ping at all gives the first caller after `wait_timeout` an error.
 - A plain read outside a transaction that finds its connection gone is sent again on a new one: it changed nothing, and

@@ -4,8 +4,8 @@ All conditions are checked here in one transaction: queue paused, `max_running` 
 handler, deadline, resource key. Permits are taken last and all or none.
 
 The order of tasks comes from one index: a seek for every (queue, lane, handler) that the session can serve, merged
-(docs/decisions/claim-index.md). Ids are read from the index without locks, then locked by id with SKIP LOCKED; the
-guarded update decides.
+(docs/internals/decisions/claim-index.md). Ids are read from the index without locks, then locked by id with SKIP
+LOCKED; the guarded update decides.
 """
 
 import contextlib

@@ -2,7 +2,7 @@
 
 An event gets its position after the commit that wrote it, from the next reader of the feed, under the row lock of the
 namespace's `EventHead`. A reader continues behind the last position it saw, so an event that commits late gets a later
-position and is read later, however long its transaction was open (docs/decisions/event-feed.md).
+position and is read later, however long its transaction was open (docs/internals/decisions/event-feed.md).
 """
 
 from collections import defaultdict, deque

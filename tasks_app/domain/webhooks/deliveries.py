@@ -1,6 +1,7 @@
 """Delivers the ends of tasks to webhooks: signed, at least once, in the order of the namespace's event feed.
 
-Each webhook follows the feed (docs/decisions/event-feed.md) with a position of its own, so the transaction that ends a
+Each webhook follows the feed (docs/internals/decisions/event-feed.md) with a position of its own, so the transaction
+that ends a
 task writes nothing for it. `next_at` is both the time of the next try and a lease: the delivering node keeps it in the
 future, and stops when it finds a value there that is not its own. What a dead node sent without recording it is sent
 again `HELD_SECONDS` later, by any node.

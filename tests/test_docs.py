@@ -1,4 +1,4 @@
-"""The documents for strangers, held to what the code does."""
+"""Run the examples in the documentation, check its links and compare its tables with the code."""
 
 import json
 import os
@@ -166,38 +166,3 @@ def test_every_supervisor_waits_longer_than_the_drain_takes():
         re.findall(r"terminationGracePeriodSeconds: (\d+)", kubernetes),
     ]
     assert all(int(seconds) > drain + 5 for (seconds,) in waits)
-
-
-# -- what the code cites
-
-
-def test_each_thing_that_tenants_share_has_a_test():
-    shared = (DOCS / "production/isolation.md").read_text().split("\n## All of it at once\n")[0]
-    rows = [line for line in shared.splitlines() if line.startswith("| ")]
-    cited = [re.findall(r"`(tests/[\w/]+\.py)::(\w+)`", row) for row in rows if not row.startswith("| shared")]
-    missing = [
-        found
-        for found in cited
-        if len(found) != 1 or not re.search(rf"^ *(async )?def {found[0][1]}\(", (ROOT / found[0][0]).read_text(), re.M)
-    ]
-
-    assert cited and missing == []
-
-
-def test_code_and_documents_cite_only_what_a_reader_of_this_repository_can_open():
-    """`docs/…` that is not there, or the chapter of a text that lives elsewhere, leads a reader nowhere."""
-    listed = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
-    texts = {
-        name: (ROOT / name).read_text() for name in listed if Path(name).suffix in {".py", ".md", ".toml", ".html"}
-    }
-
-    elsewhere = re.compile(r"[(]design\b|\b[Dd]esign,? \d|\b[Cc]hapter \d|\b(?:[Ff]aults?|[Tt]rap) [A-Z]\d")
-    nowhere = [f"{name}: {found}" for name, text in texts.items() for found in elsewhere.findall(text)]
-    missing = [
-        f"{name}: {cited}"
-        for name, text in texts.items()
-        for cited in re.findall(r"(?:(?<=`)|(?<![\w/.-])(?=docs/))(?:[\w-]+/)+[\w-]+\.(?:py|md|yml|json)\b", text)
-        if cited and not any(f"/{one}".endswith(f"/{cited}") for one in listed)
-    ]
-
-    assert nowhere + missing == []

@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.errors import IdempotencyConflict, OrbitError
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
 from orbit_sdk.models.tasks import SubmitTask
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
+
+
+class Outbox(NamedTuple):
+    """How to write a task to an outbox, and the error for a key that is there with other content."""
+
+    write: Callable[[App, str | None, SubmitTask], TaskHandle[Any]]
+    conflict: type[OrbitError]
+
+
+_outbox: Outbox | None = None
+
+
+def register_outbox(outbox: Outbox) -> None:
+    """Called by the Django app, so that this package does not import it."""
+    global _outbox
+    _outbox = outbox
 
 
 def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[[], SubmitTask]) -> TaskHandle[Any]:
@@ -18,12 +35,11 @@ def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
-        from orbit_sdk.contrib.django.handles import OutboxHandle
-        from orbit_sdk.contrib.django.outbox import OutboxConflict
-
-        submit, conflict = lambda one: OutboxHandle(app, key, one), OutboxConflict
+        if _outbox is None:
+            raise ConfigError('Config(outbox=True) needs a Django project with "orbit_sdk.contrib.django" installed')
+        submit, conflict = partial(_outbox.write, app, key), _outbox.conflict
     else:
-        submit, conflict = lambda one: app._submit(key, one), IdempotencyConflict
+        submit, conflict = partial(app._submit, key), IdempotencyConflict
     try:
         return submit(task)
     except conflict:

@@ -129,9 +129,9 @@ class InMemoryOrbit(OrbitClient):
         not there stay. Returns how many attempts ran.
         """
         if handlers is None:
-            from orbit_sdk.contrib.django.in_tests import run_project
+            from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
-            return run_project(self, limit=limit)
+            return run_project(self, self.run_pending, limit=limit)
         known = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         while limit is None or ran < limit:

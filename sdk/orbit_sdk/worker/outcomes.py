@@ -15,8 +15,8 @@ from orbit_sdk import limits
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text, place_of_fault
 from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.encoding.safe_text import printable, text_of
 from orbit_sdk.errors import ConfigError, WaitTimeout
-from orbit_sdk.worker.handling.logs import printable, text_of
 
 # How deep a result and the details of an error are nested in a `finish` message.
 _RESULT_LEVEL = 4

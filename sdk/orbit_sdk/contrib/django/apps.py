@@ -21,5 +21,14 @@ class OrbitConfig(AppConfig):
 
             let_other_backends_take_our_options()
 
+    def import_models(self) -> None:
+        super().import_models()
+        # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
+        from orbit_sdk.app.sending import Outbox, register_outbox
+        from orbit_sdk.contrib.django.handles import OutboxHandle
+        from orbit_sdk.contrib.django.outbox import OutboxConflict
+
+        register_outbox(Outbox(OutboxHandle, OutboxConflict))
+
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)

@@ -36,7 +36,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
-from orbit_sdk.contrib.django.destinations import MAIN, destination_of
+from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.priorities import orbit_priority
 from orbit_sdk.contrib.django.results import class_path, worker_ids
@@ -72,7 +72,7 @@ SUBMIT_SECONDS = 30.0
 _OPTIONS = ("URL", "CREDENTIALS_FILE", "POLICY", "CLIENT", "SUBMIT_SECONDS")
 
 
-class OrbitBackend(compat.BaseTaskBackend):
+class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     """Enqueues into the project's outbox or directly, and reads results from the outbox and from Orbit."""
 
     task_class = OrbitTask

@@ -11,15 +11,18 @@ from django.conf import settings
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
 
 
+class SendsToOrbit:
+    """Marks `OrbitBackend`, which imports this module and so cannot be imported here."""
+
+
 def orbit_backends() -> dict[str, Any]:
     """The project's OrbitBackends by alias, with the main one first."""
     if not getattr(settings, "TASKS", None):
         return {}  # A project that only uses the outbox needs no tasks library.
-    from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.compat import task_backends
 
     aliases = sorted(settings.TASKS, key=lambda alias: alias != "default")
-    return {alias: backend for alias in aliases if isinstance(backend := task_backends[alias], OrbitBackend)}
+    return {alias: backend for alias in aliases if isinstance(backend := task_backends[alias], SendsToOrbit)}
 
 
 def destination_of(alias: str | None) -> str:

@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict
 
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 
 if TYPE_CHECKING:
-    from orbit_sdk.app.tasks import AppTask
     from orbit_sdk.worker.handling.context import Context
+
+
+class TaskDefinition(Protocol):
+    """What is needed to submit a declared task, such as a task of an App, as a child."""
+
+    name: str
+    version: str
+    queue: str
+    retry: RetryPolicy | None
+
+    def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]: ...
 
 
 class ChildOptions(TypedDict, total=False):
@@ -30,7 +40,7 @@ class ChildOptions(TypedDict, total=False):
     resource_key: str | None
 
 
-def build_child(parent: Context, handler: str | AppTask[Any, Any], payload: Any, options: ChildOptions) -> SubmitTask:
+def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, options: ChildOptions) -> SubmitTask:
     """Raises TypeError for an argument or option that would have no effect."""
     if unknown := sorted(options.keys() - ChildOptions.__optional_keys__):
         known = ", ".join(sorted(ChildOptions.__optional_keys__))

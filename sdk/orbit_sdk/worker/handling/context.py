@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
@@ -20,15 +20,12 @@ from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.worker.handling.children import ChildOptions as ChildOptions
-from orbit_sdk.worker.handling.children import adopt, build_child
+from orbit_sdk.worker.handling.children import TaskDefinition, adopt, build_child
 from orbit_sdk.worker.handling.fingerprints import call_site, digest
 from orbit_sdk.worker.handling.logs import ContextLog
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import NO_DEFAULT, STEP_CHANGED, Gather, Steps, Work, aperform, perform
 from orbit_sdk.worker.outcomes import Cancelled, ChildFailed, Fail, clean_message
-
-if TYPE_CHECKING:
-    from orbit_sdk.app.tasks import AppTask
 
 T = TypeVar("T")
 Progress = tuple[int, str | None]  # percent and message
@@ -274,7 +271,7 @@ class Context:
 
     def publish(
         self,
-        handler: str | AppTask[Any, Any],
+        handler: str | TaskDefinition,
         payload: Any = None,
         *,
         key: str | None = None,
@@ -296,7 +293,7 @@ class Context:
 
     async def apublish(
         self,
-        handler: str | AppTask[Any, Any],
+        handler: str | TaskDefinition,
         payload: Any = None,
         *,
         key: str | None = None,
@@ -321,9 +318,7 @@ class Context:
             return Fail(STEP_CHANGED, "an earlier attempt published another child at this position: pass a key=")
         return error
 
-    def child(
-        self, handler: str | AppTask[Any, Any], payload: Any = None, **options: Unpack[ChildOptions]
-    ) -> SubmitTask:
+    def child(self, handler: str | TaskDefinition, payload: Any = None, **options: Unpack[ChildOptions]) -> SubmitTask:
         """A child for `gather`; the arguments are those of `publish`, except `key`. Nothing is submitted yet."""
         return build_child(self, handler, payload, options)
 

@@ -9,24 +9,12 @@ from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Any
 
+from orbit_sdk.encoding.safe_text import printable
 from orbit_sdk.limits import LOG_BYTES_MAX
 from orbit_sdk.worker.observers import errors_printed
 
 _OWN_LOGGER = "orbit_sdk.handler"
 writer: ContextVar[Callable[[str], None] | None] = ContextVar("orbit_task_log", default=None)  # of the running handler
-
-
-def printable(text: str) -> str:
-    """Replace what Orbit rejects: U+0000 and lone surrogates."""
-    return text.replace("\0", "\ufffd").encode("utf-8", "replace").decode("utf-8")
-
-
-def text_of(value: object) -> str:
-    """`str(value)`, or a placeholder if that raises."""
-    try:
-        return str(value)
-    except BaseException as error:
-        return f"<str() of {type(value).__name__} raised {type(error).__name__}>"
 
 
 def _line(level: int, message: str, error: BaseException | None = None) -> str:

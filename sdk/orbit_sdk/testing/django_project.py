@@ -1,15 +1,17 @@
 """Runs a Django project's tasks in its own tests, on an Orbit in memory: see `orbit_sdk.testing.orbit_in_memory`."""
 
+from collections.abc import Callable
+
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.relay import Relay
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
-from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handling.handlers import Handlers
 
 
-def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:
+def run_project(orbit: OrbitClient, run_pending: Callable[..., int], *, limit: int | None) -> int:
     """Do what `manage.py orbit` does, until nothing is left to do. Returns how many attempts ran."""
     handlers = Handlers()
     ProjectTasks().register(handlers)
@@ -18,7 +20,7 @@ def run_project(orbit: InMemoryOrbit, *, limit: int | None) -> int:
     ran = 0
     while True:
         sent = sum(relay.run_once().sent for relay in relays)
-        now = orbit.run_pending(handlers, limit=None if limit is None else limit - ran)
+        now = run_pending(handlers, limit=None if limit is None else limit - ran)
         ran += now
         if not settled.run_once() and not sent and not now:
             UnknownTasks(orbit).check()

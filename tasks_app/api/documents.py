@@ -5,8 +5,6 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import Any
 
-from django.conf import settings
-
 from tasks_app.api.envelope import RawJson
 from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.reports.statistics import QueueStatistics
@@ -203,14 +201,15 @@ def firing_document(firing: PlanFiring) -> Document:
 
 def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
     """`head` says why the first task waits; None where none does."""
-    waits, alert_ms = found.oldest_waiting_ms, settings.ORBIT.starvation_alert_ms
     budget = {"left": found.starts_left, "next_at": _instant(found.next_start_at)}
     return {
         "counts": dict(found.counts),
         "backing_off": found.backing_off,
         "backlog_by_priority": {str(priority): count for priority, count in found.backlog.items()},
-        "oldest_waiting_ms_by_priority": {str(priority): waited for priority, waited in waits.items()},
-        "starving_priorities": [priority for priority, waited in waits.items() if waited >= alert_ms],
+        "oldest_waiting_ms_by_priority": {
+            str(priority): waited for priority, waited in found.oldest_waiting_ms.items()
+        },
+        "starving_priorities": found.starving_priorities,
         "running": found.counts[TaskState.RUNNING],
         "reserved": found.counts[TaskState.RESERVED],
         "start_budget": None if found.starts_left is None else budget,

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from django.conf import settings
 from django.db.models import F, Min, Model, Q, QuerySet
 
 from tasks_app.databases import dialect
@@ -173,13 +172,14 @@ def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
 
 def tiers_of(tx: Tx, queue: QueueLoad, *, rows_max: int | None = None) -> list[Tier]:
     """Highest priority first."""
-    alert_us = settings.ORBIT.starvation_alert_ms * US_PER_MS
     names = (queue.queue_id, queue.application, queue.namespace, queue.queue)
     found = statistics.backlog(tx, queue.queue_id, tx.now_us, rows_max=rows_max)
-    return [
-        Tier(*names, priority, waiting, max(0, tx.now_us - at) / US_PER_SECOND, is_starving=tx.now_us - at >= alert_us)
-        for priority, (waiting, at) in found.items()
-    ]
+    tiers = []
+    for priority, (waiting, oldest_at) in found.items():
+        waited_us = max(0, tx.now_us - oldest_at)
+        is_starving = statistics.is_starving(waited_us / US_PER_MS)
+        tiers.append(Tier(*names, priority, waiting, waited_us / US_PER_SECOND, is_starving))
+    return tiers
 
 
 def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:

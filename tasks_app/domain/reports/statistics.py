@@ -9,6 +9,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from django.conf import settings
+
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tenants import queues
@@ -35,6 +37,15 @@ class QueueStatistics:
     next_start_at: int | None  # now, if a start is left
     head_task_id: str | None
     backing_off: int  # of counts[SCHEDULED]: tried before, and waiting for the next try
+
+    @property
+    def starving_priorities(self) -> list[int]:
+        return [priority for priority, waited_ms in self.oldest_waiting_ms.items() if is_starving(waited_ms)]
+
+
+def is_starving(waited_ms: float) -> bool:
+    """Whether a due task has waited for `ORBIT_STARVATION_ALERT_MS` or longer."""
+    return bool(waited_ms >= settings.ORBIT.starvation_alert_ms)
 
 
 def of_queue(principal: Principal, queue_id: str, *, states: Collection[str] = TaskState.values) -> QueueStatistics:

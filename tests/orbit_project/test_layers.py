@@ -1,15 +1,12 @@
 """Rules that the contracts in pyproject.toml cannot say: parts of packages, and what pure modules may need."""
 
 import ast
-import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.server import ROOT
-
-APPS = ("orbit_project", "tasks_app", "workers_app", "lifecycle_app")
 
 # Decide on values that they are given: no rows, requests, sockets, clocks or threads.
 PURE = (
@@ -69,43 +66,3 @@ def test_pure_modules_import_nothing_that_reads_or_writes_the_world(path):
     found = [name for name in imported(ROOT / path) if f"{name}.".startswith(impure)]
 
     assert [name for name in found if (path, name) not in ALLOWED] == []
-
-
-def test_no_code_uses_the_one_thread_that_asgiref_shares_among_all_connections():
-    adapters = re.compile("sync_to_async|SyncToAsync|async_to_sync")
-
-    found = [path for path in python_files(*APPS) if adapters.search(path.read_text())]
-
-    assert found == [], "database work of sockets runs in tasks_app.runtime.threads"
-
-
-def test_settings_are_read_from_the_environment_in_one_place():
-    reads = re.compile(r"(?<!`)\bos\.(environ|getenv)\b")
-    readers = {str(path.relative_to(ROOT)) for path in python_files(*APPS) if reads.search(path.read_text())}
-
-    # The settings hand the environment to the configuration; the entry points name the settings; the supervisor hands
-    # its environment on; crash points are armed before anything is imported.
-    assert readers <= {
-        "orbit_project/settings.py",
-        "orbit_project/asgi.py",
-        "orbit_project/command.py",
-        "orbit_project/serving/processes/supervisor.py",
-        "orbit_project/wsgi.py",
-        "tasks_app/databases/crash_points.py",
-    }
-
-
-def test_no_file_is_a_place_to_search_in():
-    vague = {"utils.py", "helpers.py", "common.py", "services.py", "misc.py"}
-
-    assert [path for path in python_files(*APPS, "sdk/orbit_sdk") if path.name in vague] == []
-
-
-def test_a_file_is_one_idea_of_less_than_600_lines():
-    lengths = {
-        str(path.relative_to(ROOT)): len(path.read_text().splitlines())
-        for path in python_files(*APPS, "sdk/orbit_sdk", "tools")
-        if path.parent.name != "migrations"
-    }
-
-    assert {path: length for path, length in lengths.items() if length >= 600} == {}

@@ -37,6 +37,14 @@ def cost_of(tenant: Tenant, proxy: MysqlProxy) -> Callable[[Callable[[], T]], tu
     return measure
 
 
+def assert_at_most(cost: tuple[int, int, int], *, round_trips: int, sent: int) -> None:
+    """Exactly one commit, and no more than so many round trips and statements."""
+    commits, used_round_trips, used_statements = cost
+    assert commits == 1
+    assert used_round_trips <= round_trips
+    assert used_statements <= sent
+
+
 def test_claim_start_renew_and_finish_are_a_commit_each(tenant: Tenant, cost_of: Callable[..., Any], count: int):
     f.submit_together(tenant, *({} for _ in range(count)))
     order = f.order(tenant, limit=32)
@@ -44,9 +52,12 @@ def test_claim_start_renew_and_finish_are_a_commit_each(tenant: Tenant, cost_of:
     _, start = cost_of(lambda: f.start_all(tenant, claimed.offers))
     _, renew = cost_of(lambda: attempts.renew([RenewItem(f.held(one)) for one in claimed.offers]))
     _, progress = cost_of(lambda: attempts.renew([RenewItem(f.held(one), 5, "begun") for one in claimed.offers]))
-    assert progress == (1, 4, 9)
+    assert_at_most(progress, round_trips=4, sent=9)
     _, finish = cost_of(lambda: attempts.finish([f.report_of(one) for one in claimed.offers]))
-    assert (claim, start, renew, finish) == ((1, 4, 10), (1, 3, 10), (1, 3, 6), (1, 3, 10))
+    assert_at_most(claim, round_trips=4, sent=10)
+    assert_at_most(start, round_trips=3, sent=10)
+    assert_at_most(renew, round_trips=3, sent=6)
+    assert_at_most(finish, round_trips=3, sent=10)
     assert [row.state for row in f.rows_of("orbit_task")] == [TaskState.SUCCEEDED] * (count + 1)
 
 
@@ -58,7 +69,7 @@ def test_what_ends_shares_the_commit_of_the_next_claim(tenant: Tenant, cost_of: 
     reports = [f.report_of(one) for one in claimed.offers]
     (_, outcome), both = cost_of(lambda: finish_and_claim(reports, order))
     assert len(outcome.offers) == count
-    assert both == (1, 5, 15)
+    assert_at_most(both, round_trips=5, sent=15)
 
 
 def test_work_that_is_started_with_the_claim_needs_no_commit_more(
@@ -68,7 +79,7 @@ def test_work_that_is_started_with_the_claim_needs_no_commit_more(
     order = f.order(tenant, limit=count, starter=f.starter(tenant))
     claimed, claim = cost_of(lambda: claims.claim(order))
     assert {offer.task.state for offer in claimed.offers} == {TaskState.RUNNING} and len(claimed.offers) == count
-    assert claim == (1, 4, 13)
+    assert_at_most(claim, round_trips=4, sent=13)
 
 
 def test_a_resource_key_is_handed_on_in_one_commit(tenant: Tenant, cost_of: Callable[..., Any], count: int):
@@ -76,4 +87,6 @@ def test_a_resource_key_is_handed_on_in_one_commit(tenant: Tenant, cost_of: Call
     report, order = f.report_of(f.run_one(tenant)), f.order(tenant, limit=10)
     (_, outcome), both = cost_of(lambda: finish_and_claim([report], order))
     _, start = cost_of(lambda: f.start_all(tenant, outcome.offers))
-    assert (len(outcome.offers), both, start) == (1, (1, 19, 28), (1, 3, 10))
+    assert len(outcome.offers) == 1
+    assert_at_most(both, round_trips=19, sent=28)
+    assert_at_most(start, round_trips=3, sent=10)

@@ -20,7 +20,7 @@ help:
 	@echo "make test-django  Django projects on Django 5.2, 6.0 and 6.1; needs PostgreSQL and Python 3.12"
 	@echo "make torture    kills, freezes and cuts everything under load, and audits it   (ARGS='--minutes 10 --seed 1')"
 	@echo "make check      lint, types, layers, migrations, published schemas"
-	@echo "make doctor     what is missing on this machine, and how to mend it"
+	@echo "make doctor     what is missing on this machine, and how to fix it"
 	@echo "make format     lay out the code"
 	@echo "make dist       build the packages and test installing them from wheels and from git   (ARGS=wheels or ARGS=git)"
 	@echo "make ranges     test the SDK with the lowest and the newest versions of its dependencies"

@@ -1,8 +1,8 @@
-"""Says which folders the package of the server is made of; everything else stands in pyproject.toml."""
+"""Says which folders the package of the server is made of; everything else is in pyproject.toml."""
 
 from setuptools import find_packages, setup
 
-# Templates and translations stand at the top of the checkout and inside the installed package.
+# Templates and translations are at the top of the checkout and inside the installed package.
 MOVED = {"orbit_project.templates": "templates", "orbit_project.locale": "locale"}
 
 setup(

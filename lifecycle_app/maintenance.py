@@ -96,7 +96,7 @@ class LifecycleMaintenance:
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
                 wakeups.DELIVER.set()
-        except DATABASE_ERRORS as error:  # whatever the database said: a start goes on, and nothing is dispatched
+        except DATABASE_ERRORS as error:  # whatever the database said: the start continues, and nothing is dispatched
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:

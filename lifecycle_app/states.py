@@ -29,7 +29,7 @@ MOVES: dict[IntentState, frozenset[IntentState]] = {
     S.DELETED: frozenset({S.RESERVED}),
 }
 
-# Not metered, and no storage node may hear of it. Only these can be released, which is no move: the generation is
+# Not metered, and no storage node may be sent it. Only these can be released, which is no move: the generation is
 # forgotten, because the upstream certainly does not know it.
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
 CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the owner of the one call may still bring its answer

@@ -23,6 +23,6 @@ def main() -> None:
 
 
 def _only_explains(arguments: list[str]) -> bool:
-    """Whether nothing but help is asked for; what stands behind `--` is for another program."""
+    """Whether nothing but help is asked for; arguments after `--` are for another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)

@@ -118,7 +118,7 @@ class Reference(models.ForeignKey[_Set, _Get]):
 
 
 class DigestField(models.BinaryField):
-    """A SHA-256: 32 bytes that can stand in a UNIQUE (Django's BinaryField is a BLOB and cannot)."""
+    """A SHA-256: 32 bytes that fit in a unique index (Django's BinaryField is a BLOB and cannot)."""
 
     def db_type(self, connection: Any) -> str | None:
         return "binary(32)" if connection.vendor == "mysql" else super().db_type(connection)

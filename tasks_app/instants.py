@@ -18,7 +18,8 @@ _RFC3339 = re.compile(
 
 
 def process_now_us() -> int:
-    """The process's own clock. Inside a unit use `tx.now_us` instead: nodes may be skewed, the database is one."""
+    """The process's own clock. Inside a transaction use `tx.now_us` instead: nodes may be skewed, the database is
+    one."""
     return time.time_ns() // 1_000
 
 

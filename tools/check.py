@@ -30,12 +30,12 @@ DEPLOYED = {
 }
 
 CHECKS = (
-    Check("lint", (RUFF, "check", "."), "make format, then mend what is left by hand"),
+    Check("lint", (RUFF, "check", "."), "make format, then fix what is left by hand"),
     Check("layout", (RUFF, "format", "--check", "."), "make format"),
-    Check("layers", (LINT_IMPORTS,), "mend the import, or change the contract in pyproject.toml and say why"),
-    Check("types", (MYPY,), "mend the types that the log names"),
-    Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "mend the types that the log names", folder="sdk"),
-    Check("django", (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"), "mend what Django names", DEPLOYED),
+    Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in pyproject.toml and say why"),
+    Check("types", (MYPY,), "fix the types that the log names"),
+    Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the types that the log names", folder="sdk"),
+    Check("django", (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"), "fix what Django names", DEPLOYED),
     Check(
         "migrations",
         (*CHECKOUT, "makemigrations", "--check", "--dry-run"),

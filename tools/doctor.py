@@ -52,7 +52,7 @@ def main() -> int:
         findings.to_fix += subprocess.call(command, env=_own_environ(), stdin=subprocess.DEVNULL, cwd=ROOT)
         _round_trip(findings)
     _check_tests(findings)
-    print(f" {findings.to_fix} to mend" if findings.to_fix else " All well.")
+    print(f" {findings.to_fix} to fix" if findings.to_fix else " All well.")
     return 1 if findings.to_fix else 0
 
 

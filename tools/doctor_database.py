@@ -23,7 +23,7 @@ def main() -> int:
     try:
         connection.ensure_connection()
     except DatabaseError as error:
-        findings.line("database", False, f"{url}: {error}", "start the server, or mend ORBIT_DATABASE_URL")
+        findings.line("database", False, f"{url}: {error}", "start the server, or fix ORBIT_DATABASE_URL")
         return findings.to_fix
     findings.line("database", True, url)
     _check_server(findings)

@@ -72,7 +72,7 @@ def ensure(groups: Iterable[str]) -> bool:
 
 
 def is_installed(group: str) -> bool:
-    """Whether a group stands in `.venv` as pinned."""
+    """Whether a group is installed in `.venv` as pinned."""
     return _works() and _stamp().get(group) == _fingerprint(group)
 
 
@@ -126,7 +126,7 @@ def _install(groups: list[str]) -> None:
             next_command="the same again, once the package index can be reached; the log says what pip missed",
             log=INSTALL_LOG,
         )
-    # The SDK's own folder, so that its examples and the command `orbit` run what stands in this checkout.
+    # The SDK's own folder, so that its examples and the command `orbit` run the code in this checkout.
     if "sdk" in groups and not _logged([*install, "--no-deps", "--no-build-isolation", "-e", str(SDK)]):
         raise StepFailed("pip could not install the SDK from sdk/", log=INSTALL_LOG)
 

@@ -15,7 +15,7 @@ READY_SECONDS_MAX = 120.0  # a busy machine starts a node in ten times its usual
 STOP_SECONDS_MAX = 45.0
 SECRET_KEY_FILE = ROOT / "var" / "secret-key"
 Command = tuple[str | Path, ...]
-CHECKOUT: Command = (PYTHON, ROOT / "manage.py")  # Orbit's commands as they stand in this checkout
+CHECKOUT: Command = (PYTHON, ROOT / "manage.py")  # Orbit's commands as they are in this checkout
 
 
 def free_port(wanted: int = 0) -> int:

@@ -33,7 +33,7 @@ def documents() -> dict[str, Any]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Compare the published documents with the code.")
-    parser.add_argument("--write", action="store_true", help="write them anew")
+    parser.add_argument("--write", action="store_true", help="regenerate them")
     options = parser.parse_args()
     changed = False
     for name, document in documents().items():

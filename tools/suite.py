@@ -107,7 +107,7 @@ def _set_up(engine: str, stack: ExitStack) -> dict[str, str]:
             raise StepFailed(f"the private MariaDB did not start: {reason}", next_command=next_command) from reason
         own["ORBIT_TEST_MYSQL_URL"] = server.url
         print(f"engine: mariadb ✓ {server.version} (private, port {server.port})")
-    # Dozens of processes import the same modules: without bytecode each would compile them anew.
+    # Dozens of processes import the same modules: without bytecode each would compile them again.
     return environment.clean_environ(**own, PYTHONDONTWRITEBYTECODE="")
 
 

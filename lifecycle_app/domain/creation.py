@@ -1,12 +1,13 @@
 """Creates an object at the upstream at most once: records the intent, asks once, stores what is known afterwards.
 
-    unit 1  RESERVED + placeholder row       the UNIQUE (namespace, gid) makes one winner; losers cause nothing
-            upstream.prepare                 read-only; a failure releases the reservation
-    unit 2  SUBMITTING                       only after its commit
-            upstream.submit                  the one call in the life of the generation
-    unit 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
+    transaction 1  RESERVED + placeholder row       the UNIQUE (namespace, gid) makes one winner; losers cause nothing
+                   upstream.prepare                 read-only; a failure releases the reservation
+    transaction 2  SUBMITTING                       only after its commit
+                   upstream.submit                  the one call in the life of the generation
+    transaction 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
 
-Whatever goes wrong from the commit of unit 2 on ends in UNKNOWN, here or by recovery; nothing is ever sent again.
+Whatever goes wrong from the commit of transaction 2 on ends in UNKNOWN, here or by recovery; nothing is ever sent
+again.
 """
 
 import time
@@ -84,7 +85,7 @@ class Generation:
         intent.created_at = intent.updated_at = now
         return intent
 
-    # -- Unit 1
+    # -- Transaction 1
 
     def _reserve(self) -> None:
         while True:
@@ -131,7 +132,7 @@ class Generation:
         crash_points.point("lifecycle.create.before_reserved")
         return True
 
-    # -- Unit 2 and the call
+    # -- Transaction 2 and the call
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
         """None when the call was not made, because this process stood still so long that others may have recovered
@@ -173,7 +174,7 @@ class Generation:
             logger.warning("a reservation could not be released", extra={"operation_id": self.operation_id})
         crash_points.point("lifecycle.create.released")
 
-    # -- Unit 3
+    # -- Transaction 3
 
     def _conclude(self, outcome: SubmitOutcome | None) -> IntentState:
         if outcome is None:
@@ -254,7 +255,7 @@ class Generation:
         action = "operation.late_answer"
         audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)
 
-    # -- Shared by the units
+    # -- Shared by the transactions
 
     def _release(self, *states: IntentState) -> None:
         def run(tx: Tx) -> None:

@@ -114,7 +114,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> No
             details=[{"field": "decision", "reason": "no other storage node is connected"}],
         )
     chosen = delivery.least_loaded(load)
-    # Delivery begins anew, so neither the old node's reports nor its protocol count any more.
+    # Delivery restarts, so neither the old node's reports nor its protocol count any more.
     transitions.update(tx, intent, last_revision=0, legacy=False)
     columns = {"delivery": Delivery.WAITING, "progress": 0, "storage_node_id": chosen}
     transitions.show(tx, intent, task, DisplayStatus.SUBMITTED, **columns)

@@ -1,7 +1,7 @@
 """Changes the state of an operation intent. No other module does.
 
-The caller has locked the intent in this unit. Each update is still guarded by id, generation and the state that was
-read, its row count is checked, and a change of state writes an audit entry.
+The caller has locked the intent in this transaction. Each update is still guarded by id, generation and the state that
+was read, its row count is checked, and a change of state writes an audit entry.
 """
 
 import json
@@ -35,7 +35,7 @@ class IllegalMove(Exception):
 
 
 class StaleGuard(Exception):
-    """A guarded update missed a row although it was locked. The unit is rolled back."""
+    """A guarded update missed a row although it was locked. The transaction is rolled back."""
 
 
 @dataclass(frozen=True)
@@ -49,7 +49,7 @@ class Why:
 
 
 def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
-    """The intent of a gid, locked for this unit; first of all locks."""
+    """The intent of a gid, locked for this transaction; first of all locks."""
     return OperationIntent.objects.of(namespace_id, gid).select_for_update().first()
 
 
@@ -84,8 +84,8 @@ def reserve(
         "submitted_at": tombstone.submitted_at and from_datetime(tombstone.submitted_at),
     }
     reset = {"delete_operation_id": None, "last_revision": 0, "legacy": False, "evidence": None, "submitted_at": None}
-    anew = {"task_id": task.task_id, "tombstone": json.dumps(remembered), "created_at": task.created_at}
-    move(tx, tombstone, IntentState.RESERVED, why, **columns, **reset, **anew)
+    fresh = {"task_id": task.task_id, "tombstone": json.dumps(remembered), "created_at": task.created_at}
+    move(tx, tombstone, IntentState.RESERVED, why, **columns, **reset, **fresh)
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:

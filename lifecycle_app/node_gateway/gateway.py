@@ -37,7 +37,7 @@ class NodeGateway:
     def __init__(self, owner: Owner, order: StartOrder, connections_max: int) -> None:
         self.owner = owner
         self.order = order
-        # A connection has at most one unit there at a time.
+        # A connection has at most one job there at a time.
         self.pool = BoundedPool(
             "orbit-nodes", threads=POOL_THREADS, waiting_max=2 * limits.NODE_CONNECTIONS_MAX, billed_as=Use.REQUESTS
         )
@@ -141,7 +141,7 @@ class NodeGateway:
     def _deliver_until_stopped(self) -> None:
         looked_at = 0.0
         while not self._stopping.is_set():
-            # Each look is at all connections, and each new connection asks for one: in overload they share the next.
+            # Each scan covers all connections, and each new connection asks for one: in overload they share the next.
             (self._stopping if overload.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
             if self._stopping.is_set():

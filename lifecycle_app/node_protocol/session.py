@@ -95,7 +95,7 @@ class NodeSession:
         return self._read()
 
     def accept(self, *, now: float) -> list[Event]:
-        """The identity was authenticated: reading goes on, with the frames that were held meanwhile."""
+        """The identity was authenticated: reading resumes, with the frames that were held meanwhile."""
         if self.state is not SessionState.IDENTIFYING:
             return []
         self.state, self.deadline = SessionState.NEGOTIATING, now + limits.HELLO_SECONDS

@@ -2,7 +2,7 @@
 
 Order of a drain, on SIGTERM or SIGINT:
 1. `/readyz` and every new request answer 503; requests that wait (long polls) are answered now.
-2. The parts are told: workers hear `drain`, no claim begins any more.
+2. The parts are notified: workers get `drain`, no claim begins any more.
 3. Requests in flight and running attempts may end, for at most the drain time-out.
 4. The parts stop: sockets close with 1012, what the time-out cut short is counted in one log line.
 5. Requests that are still being sent get 503 and are cut; the process exits with 0.

@@ -33,7 +33,7 @@ MAINTENANCE_STOP_SECONDS = 1.0
 
 
 class LoopsPart:
-    """Periodic work, in threads of its own. It goes on through a drain: leases and deadlines do not wait."""
+    """Periodic work, in threads of its own. It continues during a drain: leases and deadlines do not wait."""
 
     is_drained = True
     attempts_running = 0

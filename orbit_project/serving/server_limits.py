@@ -1,4 +1,4 @@
-"""Fixed limits of the server: connections, time-outs, buffers (sizes of bodies stand in `tasks_app.limits`).
+"""Fixed limits of the server: connections, time-outs, buffers (body sizes are in `tasks_app.limits`).
 
 What a stranger can hold open is bounded by these numbers alone, because it happens before anybody is authenticated.
 """

@@ -3,7 +3,7 @@
     OrbitError
     ├── ConfigError                    this program is set up wrongly; nothing was sent
     ├── InvalidRequest                 refused by the SDK before anything was sent
-    ├── WaitTimeout                    the time to wait is over; the task goes on
+    ├── WaitTimeout                    the time to wait is over; the task continues
     ├── OutcomeUnknown                 keep the identity, ask again with the same key and content
     │   ├── ConnectionLost             no answer came
     │   └── UnverifiableResponse       an answer came that cannot be what was asked for
@@ -62,7 +62,7 @@ class InvalidRequest(OrbitError, ValueError):
 
 
 class WaitTimeout(OrbitError, TimeoutError):
-    """The task did not end in the time given. It goes on; `state` is the last one seen.
+    """The task did not end in the time given. It continues; `state` is the last one seen.
 
     `held_back_by` is why it has not begun, if it has not (`NO_COMPATIBLE_WORKER`, `QUEUE_PAUSED`, …).
     """

@@ -16,7 +16,7 @@ from tasks_app.api.errors import STATUS, safe_only
 _REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."
 # code: (what it means, what to do)
 _GUIDE: Final = {
-    "INVALID_ARGUMENT": ("The request breaks a rule.", "Read `details`; mend the request; do not repeat it as it is."),
+    "INVALID_ARGUMENT": ("The request breaks a rule.", "Read `details`; fix the request; do not repeat it as it is."),
     "UNAUTHENTICATED": ("No credential, or one that is unknown, expired or revoked.", "Send a valid bearer token."),
     "PERMISSION_DENIED": (
         "The credential lacks the action, or the queue is outside its scope.",
@@ -36,7 +36,7 @@ _GUIDE: Final = {
     "QUEUE_FULL": ("The queue has as many unfinished tasks as it may.", _REPEAT_LATER),
     "APPLICATION_FULL": ("The application has as many unfinished tasks as it may.", _REPEAT_LATER),
     "QUOTA_EXCEEDED": ("The quota of this period is used up.", "Repeat after `retry_after_ms`."),
-    "RATE_LIMITED": ("Too many failing authentications from this address.", "Mend the credential; then go on at once."),
+    "RATE_LIMITED": ("Too many failing authentications from this address.", "Fix the credential, then retry at once."),
     "INTERNAL": ("A fault of Orbit's.", "Repeat the same request with the same key; report `request_id`."),
     "UPSTREAM_FAILED": ("The upstream did not do what was asked.", "Look at the operation."),
     "UNAVAILABLE": (

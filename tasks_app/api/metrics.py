@@ -42,14 +42,16 @@ class ObservationCollector(Collector):
         except Error as error:
             telemetry.look_unreadable(error)
             found, is_readable = None, False
-        yield _one("orbit_observation_readable", "1: the last look was read from the database", int(is_readable))
+        yield _one("orbit_observation_readable", "1: the last observation was read from the database", int(is_readable))
         if found is not None:
             yield from _gauges(found)
 
 
 def _gauges(found: Observation) -> Iterable[Metric]:
-    yield _one("orbit_observation_timestamp_seconds", "When the last look was taken", found.taken_at / US_PER_SECOND)
-    yield _one("orbit_observation_seconds", "How long the last look took", found.seconds)
+    yield _one(
+        "orbit_observation_timestamp_seconds", "When the last observation was made", found.taken_at / US_PER_SECOND
+    )
+    yield _one("orbit_observation_seconds", "How long the last observation took", found.seconds)
     yield _one("orbit_observation_queues_left_out", "Queues with work not looked into", found.left_out)
     yield _one("orbit_observation_tasks_left_out", "Tasks in line of long queues not counted", found.cut)
     backlog = _gauge("orbit_backlog_tasks", "Due tasks that nobody holds, by queue and priority", (*_QUEUE, "priority"))

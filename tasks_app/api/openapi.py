@@ -163,7 +163,7 @@ def add_components(components: Mapping[str, Schema]) -> None:
 def complete(result: Schema, **hook_arguments: Any) -> Schema:
     """drf-spectacular's post-processing hook: adds the schemas, the security scheme and the introduction."""
     result["info"]["description"] = (
-        "Orbit accepts tasks and gives receipts that survive any crash. Every answer stands in one envelope: "
+        "Orbit accepts tasks and gives receipts that survive any crash. Every response has the same envelope: "
         "`request_id` with `data`, or with `error` (`code`, `message`, `retry_after_ms`, `details`)."
     )
     components = result.setdefault("components", {})

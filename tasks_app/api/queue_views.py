@@ -85,7 +85,7 @@ class QueuePause(Endpoint):
         "pause_queue",
         action=Action.QUEUES_MANAGE,
         summary="Pause a queue",
-        description="It goes on accepting; nothing more is started. Repeatable.",
+        description="The queue still accepts tasks but starts none. Repeatable.",
         optional_body="PauseRequest",
         answers={200: Returns(_QUEUE, "Paused.")},
     )
@@ -112,7 +112,7 @@ class QueueStats(Endpoint):
     @operation(
         "get_queue_stats",
         action=Action.QUEUES_READ,
-        summary="Count what stands in a queue",
+        summary="Count the tasks in a queue",
         description="Counts by state, backlog by priority with the oldest wait, the start budget, why the head waits."
         f" The counts of a queue with more than {statistics.LONG_QUEUE:,} tasks may be some seconds old.",
         answers={200: Returns(shown(stats=ref("QueueStatistics")), "As of now.")},

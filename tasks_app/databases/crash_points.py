@@ -1,4 +1,4 @@
-"""Crash points for tests: `point(name)` stands before and after every commit and does nothing unless armed.
+"""Crash points for tests: `point(name)` is called before and after every commit and does nothing unless armed.
 
 Nothing happens unless ORBIT_TEST_FAULT_POINT names a point before this module is imported, as
 `name:mode:k`: at the k-th passing (1 is the first) the process is killed (`kill`), stops itself (`stop`), sleeps
@@ -34,7 +34,7 @@ class _Armed:
         if self._mode == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif self._mode == "stop":
-            # Sent to the process, another thread might receive it first, while this one goes on to its COMMIT.
+            # Sent to the process, another thread might receive it first, while this one continues to its COMMIT.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
         elif self._mode == "sleep":
             time.sleep(_SLEEP_SECONDS)

@@ -1,15 +1,16 @@
-"""Runs database transactions: `unit(fn)` commits what `fn` did, retries where that is safe, and resolves lost commits.
+"""`run_transaction(fn)` commits what `fn` did, retries where that is safe, and resolves lost commits.
 
     error inside                         what happens
-    1213 deadlock, 1205 lock wait,       the whole unit is rolled back and run again, a bounded number of times, with
+    1213 deadlock, 1205 lock wait,       the transaction is rolled back and retried, a bounded number of times, with
     1020 record changed, locked (SQLite) jitter; 1213 at COMMIT is a definite rollback too
     connection lost before COMMIT, or    rolled back by the server: run again once, on a new connection
     a server that refuses writes
     any other answer to COMMIT, or none  `CommitOutcomeUnknown`; with `on_unknown` the identity is looked up first
     any other error                      rolled back, raised
 
-`fn` must have no effect outside the database except through `tx.after_commit`. A failed statement dooms the unit even
-if `fn` goes on: a lock wait that timed out, for one, rolls back only that statement, and half a unit must never commit.
+`fn` must have no effect outside the database except through `tx.after_commit`. A failed statement dooms the transaction
+even if `fn` continues. A lock wait timeout, for example, rolls back only that statement, and half a transaction must
+never commit.
 """
 
 import logging
@@ -48,7 +49,7 @@ assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < TRA
 
 
 class CommitOutcomeUnknown(Exception):
-    """COMMIT was not answered, or not clearly: the unit may have taken effect or not. Never retried blindly."""
+    """COMMIT was not answered, or not clearly: the transaction may have taken effect or not. Never retried blindly."""
 
 
 class Refused(Exception):
@@ -56,7 +57,7 @@ class Refused(Exception):
 
 
 class Tx:
-    """A cursor inside a unit: plain SQL for the hot paths, the database's clock, and what to do after commit."""
+    """A cursor inside a transaction: plain SQL for the hot paths, the database's clock, and what to do after commit."""
 
     def __init__(self) -> None:
         self.connection: Any = connections[DATABASE]
@@ -68,7 +69,7 @@ class Tx:
 
     @property
     def now_us(self) -> int:
-        """The database's clock, read once per unit (SQLite: the process's clock)."""
+        """The database's clock, read once per transaction (SQLite: the process's clock)."""
         if self._now_us is None:
             self._now_us = int(self.rows(f"SELECT {dialect.MYSQL_NOW_US}")[0][0]) if self.is_mysql else process_now_us()
         return self._now_us
@@ -83,7 +84,7 @@ class Tx:
         return f"SELECT {self.now_sql}", ()
 
     def saw_now(self, now_us: Any, *, again: bool = False) -> None:
-        """Sets the unit's clock if it is not set. `again` advances it: rows locked since may carry later times."""
+        """Sets the clock if it is not set. `again` advances it, because rows locked since may carry later times."""
         if again or self._now_us is None:
             self._now_us = max(int(now_us), self._now_us or 0)
 
@@ -146,7 +147,7 @@ class Tx:
         if self._failure is not None:
             raise self._failure
         if self.connection.needs_rollback:
-            raise transaction.TransactionManagementError("a statement of the unit failed: nothing of it is committed")
+            raise transaction.TransactionManagementError("a statement failed, so the transaction is rolled back")
 
 
 def insert_statement(
@@ -157,8 +158,8 @@ def insert_statement(
     return sql, [value for row in rows for value in row]
 
 
-# SQLite lets one writer in and makes the others poll for it; a lock of our own keeps this process's threads in line.
-# Reentrant, so that a unit inside a unit is refused by `durable` and does not wait for itself.
+# SQLite lets one writer in and makes the others poll for it; a lock of our own serializes this process's threads.
+# Reentrant, so that a transaction inside a transaction is refused by `durable` and does not wait for itself.
 _sqlite_writer = threading.RLock()
 
 _deadline = threading.local()
@@ -166,7 +167,7 @@ _deadline = threading.local()
 
 @contextmanager
 def give_up_at(moment: float) -> Iterator[None]:
-    """Units of this thread wait for no lock and are not tried again past `moment` (of `time.monotonic()`)."""
+    """Transactions of this thread wait for no lock and are not tried again past `moment` (of `time.monotonic()`)."""
     before = getattr(_deadline, "ends_at", math.inf)
     _deadline.ends_at = min(moment, before)
     try:
@@ -176,7 +177,7 @@ def give_up_at(moment: float) -> Iterator[None]:
 
 
 def seconds_left() -> float:
-    """How long a unit that this thread begins now may take."""
+    """How long a transaction that this thread begins now may take."""
     return min(TRANSACTION_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
 
 
@@ -184,7 +185,8 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
 
     `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
-    effect (with a unit of its own, whose locking read waits for the lost transaction to end) and returns the answer.
+    effect (with a transaction of its own, whose locking read waits for the lost transaction to end) and returns the
+    answer.
 
     Raises CommitOutcomeUnknown when even that fails, OperationalError when the database cannot be reached or the tries
     or the time for them are used up, and whatever `fn` raises.
@@ -228,7 +230,8 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
 
 
 def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
-    """`unit` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not answered."""
+    """`run_transaction` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not
+    answered."""
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
@@ -257,8 +260,8 @@ _BROKEN = re.compile(
 
 
 def unit_with_insert(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
-    """`unit` for an `fn` that looks for a row and inserts it if there is none. If another transaction inserts it in
-    between, which breaks the constraint `unique`, `fn` runs again and finds it."""
+    """`run_transaction` for an `fn` that looks for a row and inserts it if there is none. If another transaction
+    inserts it in between, which breaks the constraint `unique`, `fn` runs again and finds it."""
     while True:
         try:
             return run_transaction(fn, on_unknown=on_unknown)
@@ -303,7 +306,7 @@ def is_lost(error: Exception) -> bool:
     return isinstance(error, InterfaceError) or error_code(error) in LOST_CODES
 
 
-# What units and reads raise while the database cannot answer. (InterfaceError is no DatabaseError.)
+# What transactions and reads raise while the database cannot answer. (InterfaceError is no DatabaseError.)
 AWAY: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
 
 
@@ -347,5 +350,5 @@ def reading() -> Iterator[Tx]:
 
 
 def database_now_us() -> int:
-    """The database's clock, which stamps the rows, for code outside a unit."""
+    """The database's clock, which stamps the rows, for code outside a transaction."""
     return Tx().now_us

@@ -39,7 +39,9 @@ CLAIM_SECONDS = Histogram(
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5),
 )
 API_REFUSALS = Counter("orbit_api_refusals_total", "Requests under /v1 that were refused, by error code", ["code"])
-DATABASE_RETRIES = Counter("orbit_database_retries_total", "Units run again, by the database's error code", ["code"])
+DATABASE_RETRIES = Counter(
+    "orbit_database_retries_total", "Retried transactions, by the database's error code", ["code"]
+)
 COMMITS_UNKNOWN = Counter("orbit_commit_outcomes_unknown_total", "Commits whose answer was lost")
 
 PRUNED = Counter("orbit_rows_pruned_total", "Rows deleted by retention, by kind", ["kind"])
@@ -65,8 +67,8 @@ def is_news(*failure: str) -> bool:
 
 def database_retried(code: int) -> None:
     DATABASE_RETRIES.labels(code=str(code)).inc()
-    if is_news("unit", str(code)):  # the counter has them all
-        logger.info("database unit retried", extra={"code": code})
+    if is_news("transaction", str(code)):  # the counter has them all
+        logger.info("transaction retried", extra={"code": code})
 
 
 def database_failed(what: str, error: BaseException) -> None:
@@ -85,11 +87,11 @@ def loop_failing(loop: str, error: BaseException) -> None:
 
 
 def loop_recovered(loop: str) -> None:
-    logger.info("periodic work goes on again", extra={"loop": loop})
+    logger.info("periodic work has recovered", extra={"loop": loop})
 
 
 def database_retries() -> dict[str, int]:
-    """How often this process ran a unit again, by the database's error code."""
+    """How often this process retried a transaction, by the database's error code."""
     samples = (sample for metric in DATABASE_RETRIES.collect() for sample in metric.samples)
     return {one.labels["code"]: int(one.value) for one in samples if one.name.endswith("_total") and one.value}
 
@@ -163,4 +165,4 @@ def more_tiers(*, began: bool, count: int) -> None:
 
 def look_unreadable(error: BaseException) -> None:
     """Only the class of the error: the driver's message may name hosts and users."""
-    logger.warning("the last look could not be read for /metrics", extra={"error": type(error).__name__})
+    logger.warning("the last observation could not be read for /metrics", extra={"error": type(error).__name__})

@@ -53,7 +53,7 @@ class Running:
 class Ending:
     """The task's next state and what goes with it.
 
-    `invalid` is a report that the row does not allow: nothing changes and the attempt goes on. `retry_at`
+    `invalid` is a report that the row does not allow: nothing changes and the attempt continues. `retry_at`
     (microseconds) is set exactly for a retry. `error_code` is Orbit's own reason; None leaves the worker's error as it
     was reported.
     """

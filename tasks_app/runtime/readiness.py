@@ -75,7 +75,7 @@ def _server() -> str | None:
         try:
             require_sound(connections[DATABASE])
         except ImproperlyConfigured:
-            return "the database is not as it must be: restart the node, and it says what to mend"
+            return "the database is not as it must be: restart the node, and its log says what to fix"
         _sound.set()
     return None
 

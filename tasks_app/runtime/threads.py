@@ -47,17 +47,17 @@ class PoolFigures:
 
 
 @dataclass(slots=True, eq=False)
-class _Unit:
+class _Job:
     work: Callable[[], Any]
     future: Future[Any]
 
 
 @dataclass(slots=True)
-class _Line:
-    """The waiting units of one key, and how many run."""
+class _KeyQueue:
+    """The waiting jobs of one key, and how many run."""
 
     key: Hashable
-    waiting: deque[_Unit] = field(default_factory=deque)
+    waiting: deque[_Job] = field(default_factory=deque)
     running: int = 0
 
     def may_hold(self, held: int, free: int) -> bool:
@@ -65,21 +65,20 @@ class _Line:
         return free > 0 if self.key is None else may_take(held, free)
 
 
-# A thread's next unit; None tells it to exit.
-_Inbox: TypeAlias = "SimpleQueue[tuple[_Unit, _Line] | None]"
+# A thread's next job; None tells it to exit.
+_Inbox: TypeAlias = "SimpleQueue[tuple[_Job, _KeyQueue] | None]"
 
 
 class BoundedPool:
-    """`threads` daemon threads that do database work; at most `waiting_max` units wait for one of them.
+    """`threads` daemon threads that do database work; at most `waiting_max` jobs wait for one of them.
 
-    A unit may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
-    runs the fewest units, and among equals to the one served longest ago. No key gets more than its share
-    (`tasks_app.runtime.shares`) of the threads or the queue, so neither hanging units nor a flood of one key block the
-    others.
-    A unit without a key is the node's own work: it takes turns like a key, but has no such limit. With `billed_as`, the
-    processor time of a unit counts against its key in the node's throttle.
+    A job may be submitted for a key, the application that it is done for. A free thread goes to the waiting key that
+    runs the fewest jobs, and among equals to the one served longest ago. No key gets more than its share
+    (`tasks_app.runtime.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
+    others. A job without a key is the node's own work: it takes turns like a key, but has no such limit. With
+    `billed_as`, the processor time of a job counts against its key in the node's throttle.
 
-    `close_old_connections()` runs before every unit, to replace a connection that the server dropped while the thread
+    `close_old_connections()` runs before every job, to replace a connection that the server dropped while the thread
     was idle, and after one that raised.
     """
 
@@ -91,7 +90,7 @@ class BoundedPool:
         self.waiting_max = waiting_max
         self._billed_as = billed_as
         self._lock = threading.Lock()
-        self._lines: dict[Hashable, _Line] = {}  # of keys with units, served longest ago first
+        self._queues: dict[Hashable, _KeyQueue] = {}  # of keys with jobs, served longest ago first
         self._workers: list[threading.Thread] = []
         self._free: list[_Inbox] = []  # of idle threads, the most recently used last
         self._running = 0
@@ -101,33 +100,33 @@ class BoundedPool:
     def submit(self, work: Callable[[], T], *, key: Hashable = None) -> Future[T]:
         """Queues `work` for `key`. Raises PoolSaturated instead of queueing without a bound.
 
-        Cancelling the future removes a waiting unit from the queue.
+        Cancelling the future removes a waiting job from the queue.
         """
-        unit = _Unit(work, Future())
+        job = _Job(work, Future())
         with self._lock:
-            line = self._lines.get(key) or _Line(key)
+            queue = self._queues.get(key) or _KeyQueue(key)
             free = self.threads + self.waiting_max - self._running - self._waiting
-            if self._closed or not line.may_hold(line.running + len(line.waiting), free):
+            if self._closed or not queue.may_hold(queue.running + len(queue.waiting), free):
                 raise PoolSaturated(self.name)
-            self._lines[key] = line
-            line.waiting.append(unit)
+            self._queues[key] = queue
+            queue.waiting.append(job)
             self._waiting += 1
             self._fill_threads()
-        unit.future.add_done_callback(lambda future: self._take_back(unit, line) if future.cancelled() else None)
-        return unit.future
+        job.future.add_done_callback(lambda future: self._withdraw(job, queue) if future.cancelled() else None)
+        return job.future
 
     async def run(self, work: Callable[[], T], *, key: Hashable = None) -> T:
         """Runs `work` in a thread and awaits its result. Raises PoolSaturated, or what `work` raised.
 
-        Cancelling removes a waiting unit; a running one is not interrupted, and its result is dropped.
+        Cancelling removes a waiting job; a running one is not interrupted, and its result is dropped.
         """
         return await asyncio.wrap_future(self.submit(work, key=key))
 
     def is_idle_for(self, key: Hashable = None) -> bool:
-        """Whether a thread would take a unit of that key at once."""
+        """Whether a thread would take a job of that key at once."""
         with self._lock:
-            line = self._lines.get(key) or _Line(key)
-            return line.may_hold(line.running, self.threads - self._running)
+            queue = self._queues.get(key) or _KeyQueue(key)
+            return queue.may_hold(queue.running, self.threads - self._running)
 
     def figures(self) -> PoolFigures:
         with self._lock:
@@ -138,53 +137,53 @@ class BoundedPool:
         with self._lock:
             self._closed = True
             workers = list(self._workers)
-            self._let_threads_leave()
+            self._stop_idle_threads()
         end = time.monotonic() + wait_seconds
         for worker in workers:
             worker.join(max(0.0, end - time.monotonic()))
         return not any(worker.is_alive() for worker in workers)
 
-    def _take_back(self, unit: _Unit, line: _Line) -> None:
+    def _withdraw(self, job: _Job, queue: _KeyQueue) -> None:
         with self._lock:
-            if unit in line.waiting:
-                line.waiting.remove(unit)
+            if job in queue.waiting:
+                queue.waiting.remove(job)
                 self._waiting -= 1
-                self._forget_if_empty(line)
+                self._forget_if_empty(queue)
 
     def _serve(self, inbox: _Inbox) -> None:
         while (taken := inbox.get()) is not None:
-            unit, line = taken
+            job, queue = taken
             began = time.thread_time()
-            if unit.future.set_running_or_notify_cancel():
-                _perform(unit)
-            del taken, unit  # a thread that waits must not keep the last result alive
+            if job.future.set_running_or_notify_cancel():
+                _perform(job)
+            del taken, job  # a thread that waits must not keep the last result alive
             if self._billed_as is not None:
-                overload.processor_times.append((line.key, self._billed_as, time.thread_time() - began))
+                overload.processor_times.append((queue.key, self._billed_as, time.thread_time() - began))
             with self._lock:
                 self._running -= 1
-                line.running -= 1
-                self._forget_if_empty(line)
+                queue.running -= 1
+                self._forget_if_empty(queue)
                 self._free.append(inbox)
                 self._fill_threads()
                 if self._closed:
-                    self._let_threads_leave()
+                    self._stop_idle_threads()
         connections.close_all()
 
-    def _let_threads_leave(self) -> None:
+    def _stop_idle_threads(self) -> None:
         while self._free:
             self._free.pop().put(None)
 
     def _fill_threads(self) -> None:
-        """Assigns waiting units to free threads, until none is free or every waiting key has its share."""
-        while (line := self._whose_turn()) is not None:
-            self._lines[line.key] = self._lines.pop(line.key)  # to the end
-            unit = line.waiting.popleft()
+        """Assigns waiting jobs to free threads, until none is free or every waiting key has its share."""
+        while (queue := self._next_queue()) is not None:
+            self._queues[queue.key] = self._queues.pop(queue.key)  # to the end
+            job = queue.waiting.popleft()
             self._waiting -= 1
             self._running += 1
-            line.running += 1
+            queue.running += 1
             # The thread that worked last has the warmest connection.
             inbox = self._free.pop() if self._free else self._new_thread()
-            inbox.put((unit, line))
+            inbox.put((job, queue))
 
     def _new_thread(self) -> _Inbox:
         inbox: _Inbox = SimpleQueue()
@@ -193,31 +192,35 @@ class BoundedPool:
         self._workers[-1].start()
         return inbox
 
-    def _whose_turn(self) -> _Line | None:
-        """The line that gets the next free thread. The search ends at the first that runs nothing."""
+    def _next_queue(self) -> _KeyQueue | None:
+        """The queue that gets the next free thread. The search ends at the first that runs nothing."""
         free = self.threads - self._running
-        best: _Line | None = None
-        for line in self._lines.values() if free else ():
-            if line.running >= THROTTLED_THREADS and self._billed_as is Use.REQUESTS and line.key in overload.throttled:
+        best: _KeyQueue | None = None
+        for queue in self._queues.values() if free else ():
+            if (
+                queue.running >= THROTTLED_THREADS
+                and self._billed_as is Use.REQUESTS
+                and queue.key in overload.throttled
+            ):
                 continue  # hundreds may have been queued before the overload was noticed
-            if line.waiting and (best is None or line.running < best.running) and line.may_hold(line.running, free):
-                best = line
-                if not line.running:
+            if queue.waiting and (best is None or queue.running < best.running) and queue.may_hold(queue.running, free):
+                best = queue
+                if not queue.running:
                     break
         return best
 
-    def _forget_if_empty(self, line: _Line) -> None:
-        if not line.running and not line.waiting and self._lines.get(line.key) is line:
-            del self._lines[line.key]
+    def _forget_if_empty(self, queue: _KeyQueue) -> None:
+        if not queue.running and not queue.waiting and self._queues.get(queue.key) is queue:
+            del self._queues[queue.key]
 
 
-def _perform(unit: _Unit) -> None:
+def _perform(job: _Job) -> None:
     # Whatever the work raises belongs to whoever awaits the future; the thread itself must outlive it.
     try:
         close_old_connections()
-        result = unit.work()
+        result = job.work()
     except BaseException as error:
-        unit.future.set_exception(error)
+        job.future.set_exception(error)
         close_old_connections()
     else:
-        unit.future.set_result(result)
+        job.future.set_result(result)

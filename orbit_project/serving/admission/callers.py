@@ -2,7 +2,7 @@
 
 An application is known by the bearer token, before Django runs. A token that is new to the node is looked up once, on
 its address's share and however many requests came with it; so an invented token takes nothing from anybody who has a
-real one, and the first request of a tenant does not stand behind the flood of another. A token in use is looked up
+real one, and the first request of a tenant does not wait behind the flood of another. A token in use is looked up
 again now and then, without a request waiting for it, so that a revoked one soon counts as a stranger's.
 """
 
@@ -66,7 +66,7 @@ class Callers:
         if (error := future.exception()) is None:
             application = future.result()
         else:
-            telemetry.caller_unknown(error)  # the request itself will hear what is wrong with the database
+            telemetry.caller_unknown(error)  # the request itself will get the database error
         if application is not None:
             self._known[digest] = application, time.monotonic() + server_limits.CALLER_KNOWN_SECONDS
             if len(self._known) > server_limits.CALLERS_KNOWN_MAX:

@@ -40,7 +40,7 @@ REMEMBERED_LOOKS: Final = 200  # not seconds: a node that was frozen wakes up to
 HALF: Final = 0.5
 SHARE_MIN: Final = 0.05
 SHARE_OF_REFUSALS: Final = 0.04  # about what it costs the loop to read and refuse a flood; less than SHARE_MIN
-SHARE_REGAINED: Final = 0.002  # with each look that is on time
+SHARE_REGAINED: Final = 0.002  # with each check that is on time
 FLOOD_WAITING: Final = 64  # requests, here and for a thread; a busy client with a pool of connections has fewer
 BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up, but not by a caller far beyond it
 COST_SECONDS_MIN: Final = 0.001
@@ -60,7 +60,7 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class _Account:
-    """What one caller has used lately (the figures decay with each look), and what of it waits."""
+    """What one caller has used lately (the figures decay with each check), and what of it waits."""
 
     caller: str
     is_tenant: bool
@@ -161,7 +161,7 @@ class Throttle:
             self._publish()
 
     def look(self, seconds: float, *, queued: int = 0) -> None:
-        """Books the `seconds` since the last look, and sets the share. `queued` requests wait for a thread."""
+        """Books the `seconds` since the last check, and sets the share. `queued` requests wait for a thread."""
         self._book(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
         is_late = seconds > LOOK_SECONDS + LATE_SECONDS
         is_overloaded = is_late and self._looks_on_time < LATE_AGAIN_LOOKS

@@ -57,7 +57,7 @@ class HttpFront:
         self._guarded(exchange, exchange.head.caller.address, partial(self._route, exchange))
 
     def _guarded(self, exchange: OrbitRequest, key: str, work: Callable[[], None]) -> None:
-        """Do `work`; if it raises, the client still gets an answer and the event loop goes on."""
+        """Do `work`; if it raises, the client still gets an answer and the event loop continues."""
         try:
             work()
         except PoolSaturated:

@@ -78,7 +78,7 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
     http_version = request.clientproto.partition(b"/")[2].decode("ascii", "replace")
     hosts = [pair for pair in headers if pair[0] == "host"]
     if len(hosts) > 1:
-        raise InvalidArgument("the Host header stands there more than once")
+        raise InvalidArgument("the Host header appears more than once")
     if not hosts and http_version == "1.1":
         raise InvalidArgument("the Host header is missing")
     if authority is not None:

@@ -69,7 +69,7 @@ class Supervisor:
             was_ready = was_ready or is_ready
             if self._stopping.is_set():
                 return
-            if not was_ready:  # what is wrong will be wrong again; it stands in the log
+            if not was_ready:  # what is wrong will be wrong again; it is in the log
                 self._has_failed = True
                 self._stop()
                 return

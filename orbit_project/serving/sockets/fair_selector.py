@@ -36,7 +36,7 @@ class FairSelector(selectors.DefaultSelector):
         return ready
 
     def _in_turns(self, ready: list[Ready], count: int) -> list[Ready]:
-        """`count` of the sockets, one of each caller in turn. The round goes on where the last turn left it."""
+        """`count` of the sockets, one of each caller in turn. The round resumes where the last turn left it."""
         lines: dict[str | int, deque[Ready]] = {caller: deque() for caller in self._waiting}
         for one in ready:
             lines.setdefault(self.callers.get(one[0].fd, one[0].fd), deque()).append(one)

@@ -262,7 +262,7 @@ class OrbitChannel(http.HTTPChannel):
         self._head_begun = False
         self.waiting_since = time.monotonic()
         self._deadline = self.waiting_since + server_limits.KEEP_ALIVE_SECONDS
-        super().requestDone(request)  # goes on with what was pipelined
+        super().requestDone(request)  # continues with pipelined requests
 
     # -- Refusing
 

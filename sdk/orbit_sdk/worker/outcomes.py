@@ -86,7 +86,7 @@ class ChildFailed(Exception):
 
 
 class Suspended(BaseException):
-    """The attempt ends here and the task waits; the handler begins anew when the wait is over.
+    """The attempt ends here and the task waits; the handler restarts when the wait is over.
 
     Raised by `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Not an Exception, and not to be caught.
     """

@@ -204,7 +204,7 @@ class Worker:
         return self._abandoned
 
     def pause(self) -> None:
-        """Take no new tasks; what runs goes on."""
+        """Take no new tasks. Running tasks continue."""
         self._call_soon(Runtime.pause, True)
 
     def resume(self) -> None:

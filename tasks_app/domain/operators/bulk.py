@@ -1,7 +1,7 @@
 """Runs one operation over a fixed selection of tasks, in batches, with a result for each task.
 
 The selection is what the operator was shown. It is confirmed under a key, so that a form sent twice is one operation,
-with one audit entry. A run goes on where the last one stopped: each replay has a key of its own and each dismissal
+with one audit entry. A run resumes where the last one stopped: each replay has a key of its own and each dismissal
 names the revision that was seen, so that a run that died between a task and storing its result does nothing twice.
 """
 

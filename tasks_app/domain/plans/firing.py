@@ -168,7 +168,8 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """The new task; None if it was there already. The unit that accepts it also sets the next fire time of `then`.
+    """The new task; None if it was there already. The transaction that accepts it also sets the next fire time of
+    `then`.
 
     Raises _Superseded, and Unavailable for an unknown outcome.
     """

@@ -1,4 +1,4 @@
-"""Finds what needs a person now, and where work piles up.
+"""Finds what needs an operator now, and where work piles up.
 
 Counts stop at `COUNTED_MAX`: an operator needs to know that it is many, and a page must not count millions.
 """

@@ -135,21 +135,21 @@ def operator_of(namespace_id: str) -> Principal:
 
 
 def current_query(tx: Tx, principal: Principal) -> Query:
-    """The SELECT for the same principal as it is now, inside a unit; see `principal_of`."""
+    """The SELECT for the same principal as it is now, inside a transaction; see `principal_of`."""
     if principal.credential_id == NO_CREDENTIAL:
         return _operator_query(tx, principal.namespace_id)
     return principal_query(tx, principal.credential_id)
 
 
 def authorize(tx: Tx, principal: Principal, action: Action) -> Principal:
-    """The same principal as it is now, inside a unit. Raises Unauthenticated, PermissionDenied."""
+    """The same principal as it is now, inside a transaction. Raises Unauthenticated, PermissionDenied."""
     principal = principal_of(tx, tx.rows(*current_query(tx, principal)))
     principal.require(action)
     return principal
 
 
 def principal_again(tx: Tx, credential_id: str) -> Principal:
-    """The same credential as it is now, inside a unit. Raises Unauthenticated when it is no longer valid."""
+    """The same credential as it is now, inside a transaction. Raises Unauthenticated when it is no longer valid."""
     return principal_of(tx, tx.rows(*principal_query(tx, credential_id)))
 
 

@@ -68,7 +68,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:
-    """The same inside a unit, for management commands: they need no credential, and the limit does not apply."""
+    """The same inside a transaction, for management commands: they need no credential, and the limit does not apply."""
     namespace = Namespace.objects.get(namespace_id=namespace_id)
     values = {name: getattr(settings, name) for name in QUEUE_SETTINGS}
     faults = _faults_of(values, Policy(namespace.policy))

@@ -2,7 +2,7 @@
 
 Each comparison is one statement, so it sees one consistent snapshot. Nothing is locked, tables are walked by primary
 key in chunks, and counts come from the claim index, so that a check of millions of rows disturbs nobody. Only counters
-can be repaired, from the rows that they count. Anything else is a fault of the code or the disk and needs a person.
+can be repaired, from the rows that they count. Anything else is a fault of the code or the disk and needs an operator.
 """
 
 import json

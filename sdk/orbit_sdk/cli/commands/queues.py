@@ -28,10 +28,10 @@ def status(
     watch: Annotated[bool, Option("--watch", help="Again and again, until Ctrl-C.")] = False,
     queue: Annotated[list[str] | None, Option(help="Only these; may be given more than once.")] = None,
     every: Annotated[
-        float, Option(min=0.2, callback=checked_duration, metavar="SECONDS", help="Between two looks with --watch.")
+        float, Option(min=0.2, callback=checked_duration, metavar="SECONDS", help="The refresh interval of --watch.")
     ] = 2.0,
 ) -> None:
-    """What stands in the queues."""
+    """Show how many tasks are in each queue."""
     if watch and (session.json or not session.console.is_terminal):
         raise BadParameter("--watch needs a terminal")
     found = _read_status(queue)
@@ -108,7 +108,7 @@ def create(
 
 @app.command()
 def pause(queue: QueueName, reason: Annotated[str | None, Option(help="Shown to all.")] = None) -> None:
-    """Stop starts; the queue goes on accepting."""
+    """Stop starting tasks. The queue still accepts new ones."""
     paused = session.client.pause_queue(queue, reason=reason)
     session.show(f"{paused.name} is paused")
 

@@ -216,9 +216,9 @@ class Context:
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
-        """Go on after that time (seconds or a timedelta), without holding a slot meanwhile.
+        """Resume after that time (seconds or a timedelta), without holding a slot meanwhile.
 
-        The attempt ends here and the handler begins anew later, passing its recorded steps. A sleep under a second
+        The attempt ends here and the handler restarts later, passing its recorded steps. A sleep under a second
         just sleeps. In a coroutine: `await ctx.sleep(…)`.
         """
         return self._run(self._require_steps().sleep(name, float(seconds_of(duration))))

@@ -122,7 +122,7 @@ class WorkerProtocol:
         return not was_old
 
     def disconnected(self) -> None:
-        """The connection is gone. Reservations are not trusted any more; what started goes on under its lease."""
+        """The connection is gone. Reservations are not trusted any more; started attempts keep their leases."""
         self.welcomed = False
         self.node_drains = False
         self._messages.forget()

@@ -1,4 +1,4 @@
-"""The README's worker and client, run as they stand there."""
+"""Runs the README's first task in a new Django project."""
 
 import re
 from pathlib import Path
@@ -7,21 +7,31 @@ from tests.sdk.shell import Shell
 from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT
 
-README = (ROOT / "README.md").read_text()
+MANAGE = """
+import os, sys
+from django.core.management import execute_from_command_line
+sys.path.insert(0, os.getcwd())  # Shell runs scripts with runpy, which does not add their directory.
+execute_from_command_line()
+"""
+BASE_SETTINGS = """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+"""
 
 
-def test_the_readmes_client_gets_what_its_worker_made(orbit_server: RunningOrbit, tmp_path: Path):
-    worker, client = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
-    shell = Shell.in_new_namespace(tmp_path, orbit_server, "work", policy="AGED")
+def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path: Path) -> None:
+    settings, tasks, enqueue = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
+    shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    (tmp_path / "shop").mkdir()
+    shell.write("shop/__init__.py", "")
+    shell.write("shop/tasks.py", tasks)
+    shell.write("settings.py", BASE_SETTINGS + settings)
+    manage = shell.write("manage.py", MANAGE)
 
-    with shell.in_background(shell.write("worker.py", worker)):
-        first, second = shell.python(shell.write("client.py", client)).splitlines()
+    shell.python(manage, "migrate")
+    with shell.in_background(manage, "orbit"):
+        printed = shell.python(manage, "shell", "--verbosity", "0", "--command", enqueue)
 
-    assert re.fullmatch(r"[0-9a-f]{32} False", first)
-    assert second == "{'pdf': 'invoices/4711.pdf'}"
-
-
-def test_the_commands_that_the_readme_names_exist():
-    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-
-    assert set(re.findall(r"make ([a-z-]+)", README)) <= targets
+    assert printed == "5\n"

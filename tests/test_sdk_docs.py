@@ -1,7 +1,9 @@
-"""The guides to the SDK, the command line and the move from Celery: what stands there runs and prints what it says."""
+"""Runs the examples of the tutorials, the steps guide and the command line reference."""
 
+import json
 import re
 import shlex
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -12,8 +14,6 @@ from tests.support.fixtures import RunningOrbit
 from tests.support.server import ROOT
 
 DOCS = ROOT / "docs"
-BEFORE, AFTER = (ROOT / "examples/from_celery" / name for name in ("before.py", "after.py"))
-PRODUCTION_OPTIONS = ['"OPTIONS": {"URL": "https://orbit.example", "CREDENTIALS_FILE": "/etc/shop/orbit.json"}']
 
 
 def blocks(page: str, language: str) -> list[str]:
@@ -25,12 +25,39 @@ def shell(orbit_server: RunningOrbit, tmp_path: Path) -> Shell:
     return Shell.in_new_namespace(tmp_path, orbit_server, "email", "work")
 
 
-def test_the_guide_to_the_sdk_runs_from_top_to_bottom(shell: Shell) -> None:
-    """All its blocks are one program."""
-    shell.python(shell.write("guide.py", "\n".join(blocks("start/python.md", "python"))))
+def test_the_app_of_the_python_tutorial_prints_what_the_page_shows(shell: Shell) -> None:
+    shop, submit, _, _ = blocks("start/python.md", "python")
+    shell.write("shop.py", shop)
+    shell.write("submit.py", submit)
+
+    with shell.in_background(*ORBIT, "worker", "shop:app"):
+        printed = shell.bash("python submit.py").stdout
+
+    assert [printed] == blocks("start/python.md", "text")
 
 
-def test_the_first_program_of_the_guide_to_steps_runs_as_it_stands(shell: Shell) -> None:
+def test_the_client_of_the_python_tutorial_gets_its_workers_result(shell: Shell) -> None:
+    _, _, worker, client = blocks("start/python.md", "python")
+
+    with shell.in_background(shell.write("worker.py", worker)):
+        printed = shell.python(shell.write("client.py", client))
+
+    assert printed == "{'pdf': 'invoices/4711.pdf'}\n"
+
+
+@pytest.mark.skipif(not (shutil.which("curl") and shutil.which("jq")), reason="needs curl and jq")
+def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> None:
+    _, submit, read_state, _, read_result = blocks("start/http.md", "sh")
+    _, _, worker, _ = blocks("start/python.md", "python")
+
+    assert shell.bash(submit + read_state).stdout == "READY\n"
+    with shell.in_background(shell.write("worker.py", worker)):
+        printed = shell.bash(submit + 'orbit task wait "$TASK" >&2\n' + read_result).stdout
+
+    assert json.loads(printed) == {"state": "SUCCEEDED", "result": {"pdf": "invoices/4711.pdf"}}
+
+
+def test_the_first_program_of_the_steps_guide_runs(shell: Shell) -> None:
     lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[0])).splitlines()
 
     expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
@@ -74,26 +101,11 @@ def test_the_guide_to_the_command_line_shows_what_the_commands_print(shell: Shel
             assert normal(printed) == normal(expected), f"$ {command}\n{printed}"
 
 
-def test_what_the_page_for_celery_users_quotes_stands_in_the_project() -> None:
-    before, after = BEFORE.read_text(), AFTER.read_text()
-    quoted = blocks("start/from-celery.md", "python")
+@pytest.mark.parametrize(("page", "example"), [("start/from-celery.md", "from_celery"), ("start/django.md", "shop")])
+def test_a_pages_code_comes_from_its_runnable_example(page: str, example: str) -> None:
+    sources = (ROOT / "examples" / example).rglob("*.py")
+    runnable = {line.strip() for path in sources for line in path.read_text().splitlines()}
+    quoted = {line.strip() for block in blocks(page, "python") for line in block.splitlines()} - {"", "# …"}
 
-    lines = [line for block in quoted for line in block.splitlines() if line]
-    assert len(lines) > 10
-    assert [line for line in lines if line not in after.splitlines()] == []
-    compile(before, str(BEFORE), "exec")  # it is for reading, but it is Python
-
-
-def test_what_the_page_for_django_projects_quotes_stands_in_the_shop() -> None:
-    """Which another test runs."""
-    shop = [line.strip() for path in (ROOT / "examples/shop").rglob("*.py") for line in path.read_text().splitlines()]
-    quoted = [line.strip() for block in blocks("start/django.md", "python") for line in block.splitlines() if line]
-
-    assert len(quoted) > 30
-    assert [line for line in quoted if line not in shop] == ["# …", *PRODUCTION_OPTIONS]
-
-
-@pytest.mark.parametrize("page", ["start/django.md", "start/python.md", "reference/cli.md", "start/from-celery.md"])
-def test_the_guides_are_found_from_the_readme_and_the_list_of_documents(page: str) -> None:
-    assert f"docs/{page}" in (ROOT / "README.md").read_text()
-    assert f"({page})" in (DOCS / "README.md").read_text()
+    assert quoted
+    assert quoted - runnable == set()

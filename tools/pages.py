@@ -25,15 +25,15 @@ def _settings() -> str:
     relations = "".join(f"- `{relation.name}`: {relation.expected}.\n" for relation in RELATIONS)
     others = ", ".join(f"`{name}`" for name in [*sorted(FOREIGN_NAMES), *(f"{prefix}…" for prefix in FOREIGN_PREFIXES)])
     return (
-        f"\n| variable | default | unit | values | meaning |\n|---|---|---|---|---|\n{rows}\n"
-        f"## Relations that must hold\n\n{relations}\n## Variables of others\n\n"
-        f"Known and ignored here, because clients, tests, examples and benchmarks read them: {others}.\n"
+        f"\n| Variable | Default | Unit | Values | Meaning |\n|---|---|---|---|---|\n{rows}\n"
+        f"## Constraints between settings\n\n{relations}\n## Ignored variables\n\n"
+        f"The server ignores these variables, which belong to clients, tests, examples and benchmarks: {others}.\n"
     )
 
 
 def _row(variable: Variable) -> str:
     default = variable.default_text if variable.default is None else f"`{variable.default}`"
-    secret = "; a secret, never shown" if variable.secret else ""
+    secret = " (secret: never displayed)" if variable.secret else ""
     cells = (f"`{variable.name}`", default, variable.unit, variable.kind.expected, variable.meaning + secret)
     return f"| {' | '.join(cells)} |\n"
 

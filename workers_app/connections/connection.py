@@ -13,7 +13,6 @@ A drain ends the offers. The worker may ask for it, the node at shutdown (`drain
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
@@ -24,7 +23,7 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
-from tasks_app.rules.attempt_items import Claimant, Starter
+from tasks_app.rules.attempt_items import Claimant, Result, Starter
 from tasks_app.states import Policy
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
@@ -33,6 +32,8 @@ from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.freed_slots import FreedSlots
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.offer_queue import OfferQueue
+from workers_app.connections.states import ServerDrain, State, WorkerDrain
 from workers_app.database_clock import DatabaseClock
 from workers_app.protocol import client_messages, closing, server_messages
 from workers_app.protocol.closing import CloseCode, ProtocolError
@@ -73,30 +74,44 @@ class WorkerConnection:
     def __init__(self, *, connection_id: str, principal: Principal, address: str, outlet: Outlet, node: Node) -> None:
         self.connection_id = connection_id
         self.principal = principal
-        self.claimant: Claimant | None = None
         self.held = HeldAttempts()
-        self.capacity = 0
-        self.has_ended = False
-        self.is_gone = False
         self._address = address
         self._outlet = outlet
         self._node = node
-        self._hello_timer: asyncio.TimerHandle | None = None
-        self._starts_on_offer = False
-        self._is_silent_since_lost_lease = False
+        self._background = Background()
+
+        self._state = State.OPEN
+        self._worker_drain = WorkerDrain.NONE
+        self._server_drain = ServerDrain.NONE
+
+        # The session. `hello` sets these.
+        self.claimant: Claimant | None = None
+        self.capacity = 0
         self._normal_reserved_slots = 0
+        self._starts_on_offer = False
         self._capabilities: dict[int, client_messages.Capability] = {}
-        self._slots = FreedSlots(self._update_claim_request)
-        self._undelivered: deque[Offer] = deque()
-        self._is_delivering = False
+
+        # Incoming messages.
+        self._hello_timer: asyncio.TimerHandle | None = None
         self._in_flight = asyncio.Semaphore(INBOUND_FRAMES_IN_FLIGHT_MAX)
         self._answering: set[asyncio.Task[None]] = set()
-        self._background = Background()
-        self._worker_asked_drain = False
-        self._is_drain_answered = False
-        self._is_drained_sent = False
-        self._server_asked_drain = False  # the node or an operator sent `drain`
-        self._operator_drain_pending = False
+        self._is_silent_since_lost_lease = False
+
+        # Outgoing offers.
+        self._slots = FreedSlots(self._update_claim_request)
+        self._offers = OfferQueue(
+            send=self._send_offer, may_send=lambda: self._takes_offers, on_stopped=self._slots.taken
+        )
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the server has decided to close the connection."""
+        return self._state in (State.CLOSING, State.CLOSED)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the socket has disconnected."""
+        return self._state in (State.LOST, State.CLOSED)
 
     # -- Events of the socket
 
@@ -135,7 +150,7 @@ class WorkerConnection:
 
     async def lost(self) -> None:
         """The socket is gone. Unstarted attempts go back at once, running ones go on under their leases."""
-        self.is_gone = True
+        self._state = State.CLOSED if self.has_ended else State.LOST
         self._cancel_hello_timer()
         self._stop_claiming()
         try:
@@ -175,7 +190,7 @@ class WorkerConnection:
         for task in opened.held:
             if task.cancel_requested_at is not None:
                 self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
-        if self._server_asked_drain:
+        if self._server_drain is not ServerDrain.NONE:
             await self._outlet.send(server_messages.drain())
         elif not self.has_ended:
             self._node.dispatcher.register(self, claimant)
@@ -248,7 +263,8 @@ class WorkerConnection:
             else:
                 answer = server_messages.error(code="INTERNAL", message="something went wrong", re=message.seq)
         await self._outlet.send(answer)
-        self._is_drain_answered |= isinstance(message, client_messages.Drain)
+        if isinstance(message, client_messages.Drain) and self._worker_drain is WorkerDrain.REQUESTED:
+            self._worker_drain = WorkerDrain.ANSWERED
         self._slots.changed(by_end=isinstance(message, client_messages.Finish), is_any_left=len(self.held) > 0)
         self._close_if_drained()
 
@@ -260,11 +276,7 @@ class WorkerConnection:
             case client_messages.Start():
                 return server_messages.answer("started", re=seq, items=await attempts.start(message.items))
             case client_messages.Renew():
-                results = await attempts.renew(message.items)
-                for result in results:
-                    if result.cancel_requested:
-                        self.ask_to_stop(result.attempt_id, CancelReason.REQUESTED)
-                return server_messages.answer("renewed", re=seq, items=results)
+                return server_messages.answer("renewed", re=seq, items=await self._renew(message))
             case client_messages.Step():
                 return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
             case client_messages.Finish():
@@ -272,34 +284,47 @@ class WorkerConnection:
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
             case client_messages.Log():
-                # A worker may only write to the logs of attempts that this connection holds.
-                own = [item for item in message.items if self.held.find(item.held)]
-                if own and settings.ORBIT.retain_task_logs_days:
-                    lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
-                    await self._in_db_thread(lambda: logs.append(lines))
+                await self._append_logs(message)
                 return server_messages.logged(re=seq)
             case client_messages.Resize():
-                self.capacity = message.capacity
-                self._update_claim_request()
-                await self._shrink()
-                self._store_capacity()
+                await self._resize(message.capacity)
                 return server_messages.resized(re=seq, capacity=message.capacity)
             case client_messages.Drain():
-                self._worker_asked_drain = True
-                self._update_claim_request()
-                await attempts.give_back(self.held.unstarted_newest_first())
-                self._store_capacity()
+                await self._drain_for_worker()
                 return server_messages.draining(re=seq, running=self.held.running)
+
+    async def _renew(self, message: client_messages.Renew) -> list[Result]:
+        results = await self._attempts.renew(message.items)
+        for result in results:
+            if result.cancel_requested:
+                self.ask_to_stop(result.attempt_id, CancelReason.REQUESTED)
+        return results
+
+    async def _append_logs(self, message: client_messages.Log) -> None:
+        # A worker may only write to the logs of attempts that this connection holds.
+        own = [item for item in message.items if self.held.find(item.held)]
+        if own and settings.ORBIT.retain_task_logs_days:
+            lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
+            await self._in_db_thread(lambda: logs.append(lines))
+
+    async def _resize(self, capacity: int) -> None:
+        self.capacity = capacity
+        self._update_claim_request()
+        await self._shrink()
+        self._store_capacity()
 
     async def _shrink(self) -> None:
         """Revokes unstarted reservations beyond the capacity, newest first."""
-        surplus = self.held.unstarted_newest_first()[: max(0, len(self.held) - self.capacity)]
+        excess = max(0, len(self.held) - self.capacity)
+        surplus = self.held.unstarted_newest_first()[:excess]
         for attempt_id in await self._attempts.give_back(surplus):
             await self._revoke(attempt_id, RevokeReason.CAPACITY)
 
     def _store_capacity(self) -> None:
         """Stores it in the background: only operators read it."""
-        session_id, capacity, draining = self._attempts.starter.session_id, self.capacity, self._worker_asked_drain
+        session_id = self._attempts.starter.session_id
+        capacity = self.capacity
+        draining = self._worker_drain is not WorkerDrain.NONE
         self._background.spawn(
             self._in_db_thread(
                 lambda: sessions.announce(session_id, self.connection_id, capacity=capacity, draining=draining)
@@ -314,7 +339,8 @@ class WorkerConnection:
 
     @property
     def _takes_offers(self) -> bool:
-        return not (self.has_ended or self.is_gone or self._worker_asked_drain or self._server_asked_drain)
+        is_draining = self._worker_drain is not WorkerDrain.NONE or self._server_drain is not ServerDrain.NONE
+        return self._state is State.OPEN and not is_draining
 
     @property
     def _free_slots(self) -> int:
@@ -336,17 +362,19 @@ class WorkerConnection:
     def slots_after(self, ended: int) -> int:
         """How many tasks it will want once so many of its attempts have ended; 0 also if more are about to end."""
         held = len(self.held) - ended
-        if not self._takes_offers or self._undelivered or self._normal_reserved_slots:
+        if not self._takes_offers or self._offers or self._normal_reserved_slots:
             return 0
-        return 0 if held and self._slots.more_will_end else max(0, self.capacity - held)
+        if held and self._slots.more_will_end:
+            return 0
+        return max(0, self.capacity - held)
 
     def _update_claim_request(self) -> None:
-        wanted = 0 if self._undelivered else self._free_slots
+        wanted = 0 if self._offers else self._free_slots
         self._node.dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def _stop_claiming(self) -> None:
         self._node.dispatcher.unregister(self.connection_id)
-        self._undelivered.clear()
+        self._offers.clear()
 
     def deliver(self, offers: Sequence[Offer]) -> None:
         """Offers claimed tasks to the worker as far as it has room, and gives the others back."""
@@ -357,10 +385,8 @@ class WorkerConnection:
         if surplus := attempts[room:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
             self._background.spawn(self._give_back_unsent(surplus))
-        self._undelivered.extend(offers[:room])
-        if self._undelivered and not self._is_delivering:
-            self._is_delivering = True
-            self._background.spawn(self._deliver())
+        self._offers.extend(offers[:room])
+        if self._offers.start_sending():
             # Runs after the first step of the delivery: a slow reader wants nothing until it has read these.
             asyncio.get_running_loop().call_soon(self._update_claim_request)
 
@@ -369,23 +395,17 @@ class WorkerConnection:
         self._update_claim_request()
         self._close_if_drained()
 
-    async def _deliver(self) -> None:
-        try:
-            while self._undelivered and self._takes_offers:
-                offer = self._undelivered.popleft()
-                attempt = self.held.get(offer.task.attempt_id or "")
-                if attempt is None:
-                    continue  # revoked or run out before it could be sent
-                attempt.is_delivered = True
-                telemetry.OFFERS.inc()
-                if attempt.is_running:
-                    telemetry.attempt_started(self._attempts.starter.session_id, attempt.attempt_id, attempt.task_id)
-                capability = self._capabilities[offer.task.handler_ref]
-                frame = server_messages.offer(offer, capability, self.principal.policy, self.principal.queue_scope)
-                await self._outlet.send(frame)
-        finally:
-            self._is_delivering = False
-            self._slots.taken()
+    async def _send_offer(self, offer: Offer) -> None:
+        attempt = self.held.get(offer.task.attempt_id or "")
+        if attempt is None:
+            return  # It was revoked or expired while it was queued.
+        attempt.is_delivered = True
+        telemetry.OFFERS.inc()
+        if attempt.is_running:
+            telemetry.attempt_started(self._attempts.starter.session_id, attempt.attempt_id, attempt.task_id)
+        capability = self._capabilities[offer.task.handler_ref]
+        frame = server_messages.offer(offer, capability, self.principal.policy, self.principal.queue_scope)
+        await self._outlet.send(frame)
 
     def reservations_that_could_yield(self) -> list[HeldAttempt]:
         """Unstarted reservations of a full STRICT session; with a free slot an urgent task needs nobody's place."""
@@ -434,22 +454,33 @@ class WorkerConnection:
 
     # -- Drain and close
 
+    async def _drain_for_worker(self) -> None:
+        """Handles the worker's `drain`: stops the offers and releases the unstarted attempts."""
+        if self._worker_drain is WorkerDrain.NONE:
+            self._worker_drain = WorkerDrain.REQUESTED
+        self._update_claim_request()
+        await self._attempts.give_back(self.held.unstarted_newest_first())
+        self._store_capacity()
+
     def drain_for_shutdown(self) -> None:
         """The node shuts down: no more offers. The worker finishes or releases its attempts and connects elsewhere."""
-        if not self._server_asked_drain:
-            self._server_asked_drain = True
-            self._stop_claiming()
-            if self.claimant is not None and not self.has_ended:
-                self._background.spawn(self._outlet.send(server_messages.drain()))
-                self._background.spawn(self._attempts.give_back([one for one in self.held if not one.is_delivered]))
+        if self._server_drain is not ServerDrain.NONE:
+            return
+        self._server_drain = ServerDrain.REQUESTED
+        self._stop_claiming()
+        if self.claimant is not None and not self.has_ended:
+            unsent = [attempt for attempt in self.held if not attempt.is_delivered]
+            self._background.spawn(self._outlet.send(server_messages.drain()))
+            self._background.spawn(self._attempts.give_back(unsent))
 
     def drain_for_operator(self) -> None:
         """An operator asked for a drain: no more offers, unstarted attempts go back, and the close comes when the last
         attempt has ended. To the worker it looks like a node that shuts down, so it connects again."""
-        if self.claimant is not None and not self._server_asked_drain and not self.has_ended:
-            self._server_asked_drain = True
-            self._stop_claiming()
-            self._background.spawn(self._drain_for_operator())
+        if self.claimant is None or self.has_ended or self._server_drain is not ServerDrain.NONE:
+            return
+        self._server_drain = ServerDrain.REQUESTED
+        self._stop_claiming()
+        self._background.spawn(self._drain_for_operator())
 
     async def _drain_for_operator(self) -> None:
         await self._outlet.send(server_messages.drain())
@@ -459,7 +490,7 @@ class WorkerConnection:
                 if attempt_id in delivered:
                     await self._revoke(attempt_id, RevokeReason.CAPACITY)
         finally:  # without a database they return by their leases
-            self._operator_drain_pending = True
+            self._server_drain = ServerDrain.CLOSE_WHEN_EMPTY
             self._close_if_drained()
 
     @property
@@ -470,10 +501,10 @@ class WorkerConnection:
     def _close_if_drained(self) -> None:
         if len(self.held) or self.has_ended:
             return
-        if self._operator_drain_pending and not self._worker_asked_drain:
+        if self._server_drain is ServerDrain.CLOSE_WHEN_EMPTY and self._worker_drain is WorkerDrain.NONE:
             self.end(CloseCode.NODE_RESTARTS, "an operator asked for a drain; connect again")
-        elif self._is_drain_answered and not self._is_drained_sent:
-            self._is_drained_sent = True
+        elif self._worker_drain is WorkerDrain.ANSWERED:
+            self._worker_drain = WorkerDrain.COMPLETE
             self._background.spawn(self._send_drained())
 
     async def _send_drained(self) -> None:
@@ -482,13 +513,14 @@ class WorkerConnection:
 
     def end(self, code: CloseCode, reason: str, *, re: int | None = None) -> None:
         """Closes the connection. Answers that are under way still go out, for a moment."""
-        if not self.has_ended:
-            self.has_ended = True
-            self._cancel_hello_timer()
-            self._stop_claiming()
-            session_id = None if self.claimant is None else self.claimant.session_id
-            telemetry.connection_closed(session_id=session_id, code=code, reason=reason)
-            self._background.spawn(self._close(code, reason, re))
+        if self.has_ended:
+            return
+        self._state = State.CLOSED if self.is_gone else State.CLOSING
+        self._cancel_hello_timer()
+        self._stop_claiming()
+        session_id = None if self.claimant is None else self.claimant.session_id
+        telemetry.connection_closed(session_id=session_id, code=code, reason=reason)
+        self._background.spawn(self._close(code, reason, re))
 
     async def _close(self, code: CloseCode, reason: str, re: int | None) -> None:
         if self._answering:

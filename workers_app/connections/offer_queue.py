@@ -1,0 +1,49 @@
+"""Queues the offers of one connection and sends them in order, as fast as the worker reads them."""
+
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+
+from tasks_app.domain.tasks.claims import Offer
+from workers_app.background import Background
+
+
+class OfferQueue:
+    """The offers that have not been sent yet. Use it only from the event loop.
+
+    `may_send` is checked before each offer. `on_stopped` is called when sending stops, also after an error.
+    """
+
+    def __init__(
+        self, *, send: Callable[[Offer], Awaitable[None]], may_send: Callable[[], bool], on_stopped: Callable[[], None]
+    ) -> None:
+        self._send = send
+        self._may_send = may_send
+        self._on_stopped = on_stopped
+        self._offers: deque[Offer] = deque()
+        self._is_sending = False
+        self._background = Background()
+
+    def __len__(self) -> int:
+        return len(self._offers)
+
+    def extend(self, offers: Iterable[Offer]) -> None:
+        self._offers.extend(offers)
+
+    def clear(self) -> None:
+        self._offers.clear()
+
+    def start_sending(self) -> bool:
+        """Sends the offers in the background. Returns False if there are none, or if they are already being sent."""
+        if not self._offers or self._is_sending:
+            return False
+        self._is_sending = True
+        self._background.spawn(self._send_all())
+        return True
+
+    async def _send_all(self) -> None:
+        try:
+            while self._offers and self._may_send():
+                await self._send(self._offers.popleft())
+        finally:
+            self._is_sending = False
+            self._on_stopped()

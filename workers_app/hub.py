@@ -71,7 +71,9 @@ class WorkersHub:
             database_now_us=self.clock.now_us,
             running_attempts=self._running_by_application,
         )
-        self.commit_queues = CommitQueues(threads=configuration.control_pool, claim_beside=self.dispatcher.claim_beside)
+        self.commit_queues = CommitQueues(
+            threads=configuration.control_pool, combined_claim=self.dispatcher.combined_claim
+        )
         self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool)
         self._relay = relay
         self._tail = EventTail()
@@ -232,9 +234,9 @@ class WorkersHub:
                 self._act_on(hint)
 
     async def _scan(self) -> None:
-        """Makes room for urgent tasks, and looks into queues that nobody could claim from in this cycle."""
+        """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""
         self._yields.scan(self._connections.values())
-        await self.dispatcher.look_at_queues_left_out()
+        await self.dispatcher.scan_skipped_queues()
 
     async def _watch(self) -> None:
         connections = self._connections.values()
@@ -258,7 +260,7 @@ class WorkersHub:
             elif connection.connection_id in report.sent_away:
                 connection.drain_for_operator()
             elif report.paused_queues:
-                await connection.give_back_paused(report.paused_queues)
+                await connection.release_paused(report.paused_queues)
 
 
 async def _every(seconds: float, work: Callable[[], Awaitable[None]], name: str) -> None:

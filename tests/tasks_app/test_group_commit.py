@@ -8,7 +8,7 @@ import pytest
 
 from tasks_app.runtime import overload
 from tasks_app.runtime.threads import BoundedPool
-from workers_app.connections.group_commit import Gatherer, in_thread
+from workers_app.connections.group_commit import Batcher, in_thread
 
 pytestmark = pytest.mark.usefixtures("no_database")
 
@@ -39,13 +39,13 @@ def unit() -> Iterator[Unit]:
     made.gate.set()
 
 
-def gatherer(unit: Unit, *, threads: int = 2, **options: object) -> Gatherer[int, int]:
+def gatherer(unit: Unit, *, threads: int = 2, **options: object) -> Batcher[int, int]:
     pool = BoundedPool("g", threads=threads, waiting_max=100)
     settings: dict = {"items_max": 10, "requests_max": 100, "patience_seconds": 60.0, **options}
-    return Gatherer(in_thread(unit), pools=[pool], **settings)
+    return Batcher(in_thread(unit), pools=[pool], **settings)
 
 
-async def begun(lane: Gatherer[int, int], unit: Unit, items: list[int], key: str = "a") -> asyncio.Task[Sequence[int]]:
+async def begun(lane: Batcher[int, int], unit: Unit, items: list[int], key: str = "a") -> asyncio.Task[Sequence[int]]:
     """A request whose unit has begun, and is held up until the gate opens."""
     unit.gate.clear()
     request = asyncio.create_task(lane.run(items, key=key))
@@ -53,7 +53,7 @@ async def begun(lane: Gatherer[int, int], unit: Unit, items: list[int], key: str
     return request
 
 
-async def queued_behind_one(lane: Gatherer[int, int], unit: Unit, *requests: list[int]) -> list[object]:
+async def queued_behind_one(lane: Batcher[int, int], unit: Unit, *requests: list[int]) -> list[object]:
     """The answers, or errors, of requests that arrive while the unit of item 1 runs."""
     first = await begun(lane, unit, [1])
     others = [asyncio.create_task(lane.run(items, key="a")) for items in requests]
@@ -108,7 +108,7 @@ async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(
 
 async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(unit: Unit) -> None:
     own, others = BoundedPool("own", threads=1, waiting_max=10), BoundedPool("others", threads=1, waiting_max=10)
-    lane = Gatherer(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, patience_seconds=0.02)
+    lane = Batcher(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, patience_seconds=0.02)
     stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
     assert (own.figures().running, others.figures().running) == (1, 1)
     unit.gate.set()

@@ -57,8 +57,8 @@ class Node:
         assert len(turns) == 1, turns
         return turns[0]
 
-    def finish(self, turn: ClaimTurn, claimed: int | None, *, dry: bool = False) -> None:
-        self.scheduler.finished(turn, claimed, self.now, dry=dry)
+    def finish(self, turn: ClaimTurn, claimed: int | None, *, exhausted: bool = False) -> None:
+        self.scheduler.finished(turn, claimed, self.now, exhausted=exhausted)
 
     def next_cycle(self) -> None:
         self.now += self.limits.cycle_seconds
@@ -252,7 +252,7 @@ class ModelScheduler:
             return False
         return not connection.paced or (key in self.promising and self.limits.pacing is Pacing.WORK)
 
-    def finished(self, connection_id: Hashable, claimed: int | None, now: float, dry: bool) -> None:
+    def finished(self, connection_id: Hashable, claimed: int | None, now: float, exhausted: bool) -> None:
         self.advance(now)
         number = next(n for n, (connection, _, _) in self.running.items() if connection.id == connection_id)
         connection, key, limit = self.running.pop(number)
@@ -266,7 +266,7 @@ class ModelScheduler:
             connection.capacity = max(0, connection.capacity - claimed)
             if connection.urgent is not None:
                 connection.urgent = max(0, connection.urgent - claimed)
-            if (claimed == 0 or dry) and key not in self.hinted and same_line:
+            if (claimed == 0 or exhausted) and key not in self.hinted and same_line:
                 self.empty.append(key)
                 del self.empty[: -self.limits.empty_answers_max]
         self.places.remove(connection)

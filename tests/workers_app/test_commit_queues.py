@@ -82,7 +82,7 @@ def test_the_claim_for_slots_that_get_free_is_part_of_the_transaction_that_frees
 
     async def finish() -> tuple[list[Answer], Sequence[Offer]]:
         dispatcher = Dispatcher(ClaimScheduler(), pool=BoundedPool("c", threads=1, waiting_max=1), claim=of_its_own)
-        commit_queues = CommitQueues(threads=1, claim_beside=dispatcher.claim_beside)
+        commit_queues = CommitQueues(threads=1, combined_claim=dispatcher.combined_claim)
         connection = FullConnection()
         dispatcher.register(connection, order.claimant)
         report = replace(factories.report_of(running), connection_id="c")

@@ -178,7 +178,7 @@ async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_
     connection = Connection(dispatcher, 1, *(f"q{number}" for number in range(9)))
     await claims_ended(dispatcher, database, 4)
     database.tasks = 1
-    await dispatcher.look_at_queues_left_out()
+    await dispatcher.scan_skipped_queues()
     await connection.has(1)
     assert looked == [{"q4", "q5", "q6", "q7", "q8"}]
     assert database.orders[-1].queue_ids == ("q7",)
@@ -212,7 +212,7 @@ async def test_a_resting_line_claims_beside_an_end_only_if_it_waits_for_a_permit
 ) -> None:
     database.tasks, database.free = 1, free
     await Connection(dispatcher, 3).has(1)
-    assert (dispatcher.claim_beside({"c1": 1}) is None) is (free is None)
+    assert (dispatcher.combined_claim({"c1": 1}) is None) is (free is None)
 
 
 async def test_one_claim_of_an_application_at_once_and_four_of_a_node(
@@ -275,7 +275,7 @@ async def test_an_attempt_that_went_on_after_all_leaves_the_line_open(
 ) -> None:
     """The claim beside its end brought nothing, which says nothing about the work in line."""
     connection = Connection(dispatcher, 0)
-    _, outcome = dispatcher.claim_beside({"c1": 1})
+    _, outcome = dispatcher.combined_claim({"c1": 1})
     database.tasks = 1
     outcome.set_result(ClaimOutcome((), EmptyReason.NO_WORK, look_again=True))
     await connection.has(1)

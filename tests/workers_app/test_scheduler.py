@@ -233,7 +233,7 @@ def test_queues_that_the_pace_leaves_out_are_named_and_served_once_work_is_known
     queues = [f"q{number}" for number in range(10)]
     node.connect("a", claimant("app", *queues), capacity=1)
     node.probe()
-    assert node.scheduler.left_out() == set(queues[4:])
+    assert node.scheduler.skipped_queues() == set(queues[4:])
     node.scheduler.clear(queue_id="q7")
     assert node.one().queue_ids == ("q7",)
 
@@ -242,17 +242,17 @@ def test_no_queue_is_left_out_by_a_connection_that_has_claims_left_or_wants_noth
     node = Node()
     queues = [f"q{number}" for number in range(10)]
     node.connect("a", claimant("app", *queues), capacity=1)
-    assert node.scheduler.left_out() == set()
+    assert node.scheduler.skipped_queues() == set()
     node.probe()
     node.request("a", 0)
-    assert node.scheduler.left_out() == set()
+    assert node.scheduler.skipped_queues() == set()
 
 
 def test_literal_pacing_looks_nowhere_else() -> None:
     node = Node(SchedulerLimits(pacing=Pacing.LITERAL))
     node.connect("a", claimant("app", *"abcdefgh"), capacity=1)
     node.probe()
-    assert node.scheduler.left_out() == set()
+    assert node.scheduler.skipped_queues() == set()
 
 
 def test_a_connection_whose_last_claim_was_full_and_which_has_freed_capacity_claims_again_at_once() -> None:
@@ -447,8 +447,8 @@ def test_nothing_is_kept_of_connections_that_are_gone() -> None:
     for number in range(20):
         node.scheduler.unregister(number)
     scheduler = node.scheduler
-    kept = [scheduler._connections, scheduler._lines, scheduler._lines_by_scope]
-    kept += [scheduler._empty, scheduler._places, scheduler._paced, scheduler._unqueued, scheduler._running]
+    kept = [scheduler._connections, scheduler._waitlists, scheduler._waitlists_by_scope]
+    kept += [scheduler._empty, scheduler._request_slots, scheduler._paced, scheduler._unqueued, scheduler._running]
     assert [len(one) for one in (*kept, scheduler._turns.applications)] == [0] * 9
 
 

@@ -138,15 +138,15 @@ class SchedulerAgainstModel(RuleBasedStateMachine):
     @rule(
         which=st.integers(0, 5),
         answer=st.sampled_from(["full", "some", "none", "none", "failed"]),
-        dry=st.booleans(),
+        exhausted=st.booleans(),
         seconds=st.sampled_from([0.0, 0.2, 1.0]),
     )
-    def finish(self, which: int, answer: str, dry: bool, seconds: float) -> None:
+    def finish(self, which: int, answer: str, exhausted: bool, seconds: float) -> None:
         self.now += seconds
         turn = self.turns.pop(which % len(self.turns))
         claimed = {"full": turn.limit, "some": turn.limit // 2, "none": 0, "failed": None}[answer]
-        self.scheduler.finished(turn, claimed, self.now, dry=dry)
-        self.model.finished(turn.connection_id, claimed, self.now, dry)
+        self.scheduler.finished(turn, claimed, self.now, exhausted=exhausted)
+        self.model.finished(turn.connection_id, claimed, self.now, exhausted)
 
     @rule(
         scope=st.sampled_from(SCOPES),

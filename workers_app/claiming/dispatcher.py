@@ -1,9 +1,9 @@
 """Runs the claims that the scheduler allows, and hands the claimed tasks to connections.
 
-A claim runs in a pool of threads, or shares the transaction in which attempts of its connection end (`claim_beside`).
+A claim runs in a thread pool, or in the transaction that finishes attempts of its connection (`combined_claim`).
 
-Everything here belongs to the event loop; only the claim itself runs in a thread. The control loop of a connection
-never waits for any of it: a connection asks with `want` and receives tasks with `deliver`.
+Only the claim itself runs in a thread; all other code here runs on the event loop. A connection never waits for a
+claim: it requests tasks with `want` and receives them through `deliver`.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from workers_app.background import Background
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.tier_shares import Allocation, Credits
 
-# Each task brings a start, renewals and a result, none of which may be delayed. The throttle can only space out claims,
-# so those of an application that floods the node must be small.
+# Each claimed task causes a start, renewals and a result, none of which may be delayed. The throttle can only space out
+# claims, so an application that floods the node gets small claims.
 FLOODING_CLAIM_MAX = 2
 
 # (application, then): calls `then` once the application may make another claim, usually at once.
@@ -43,17 +43,17 @@ class Claiming(Protocol):
 
     @property
     def starts_at_once(self) -> Starter | None:
-        """For whom a claim may start work; None: the connection is offered reservations."""
+        """The worker, if a claim may start attempts for it. None if the connection is offered reservations."""
 
     def slots_after(self, ended: int) -> int:
-        """How many tasks it will want once so many of its attempts have ended."""
+        """The number of tasks to claim once `ended` attempts have finished."""
 
     def deliver(self, offers: Sequence[Offer]) -> None:
-        """Committed reservations that are this connection's now, to be delivered or given back."""
+        """Receives committed reservations, which the connection must offer or release."""
 
 
 class Dispatcher:
-    """`running_attempts()` counts attempts by application, for the order of turns that coincide."""
+    """`running_attempts()` counts attempts by application, which breaks ties between their turns."""
 
     def __init__(
         self,
@@ -77,8 +77,8 @@ class Dispatcher:
         self._credits: Credits = {}
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
-        self._is_pumping = False
-        # Queues and applications whose limit cut a claim short: only there is a freed permit a reason to claim.
+        self._is_dispatch_scheduled = False
+        # Queues and applications whose limit cut a claim short: a freed permit triggers a claim only for these.
         self._limited_queues: set[str] = set()
         self._limited_applications: set[str] = set()
 
@@ -89,22 +89,22 @@ class Dispatcher:
         self._scheduler.register(connection.connection_id, claimant)
 
     def unregister(self, connection_id: str) -> None:
-        """The connection makes no claims any more. The tasks of a running claim still go to its `deliver`."""
+        """Stops claiming for the connection. The tasks of a running claim still go to its `deliver`."""
         if connection_id in self._connections:
             self._scheduler.unregister(connection_id)
             del self._connections[connection_id]
-            self._pump_soon()
+            self._dispatch_soon()
 
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
-        """The connection can hold `capacity` tasks more; called whenever that changes."""
+        """Records that the connection can take `capacity` more tasks. Call it whenever that number changes."""
         if connection_id in self._connections:
             self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
-            self._pump_soon()
+            self._dispatch_soon()
 
     # -- Hints
 
     def hint(self, hint: Hint) -> None:
-        """Clears the empty answers that a change, on this node or another, makes out of date."""
+        """Clears the cached empty results that a change, on this node or another, makes out of date."""
         if hint.kind is HintKind.WORK_ADDED:
             self._scheduler.clear(queue_id=hint.queue_id, handler_ref=hint.handler_ref or None)
         elif hint.kind is HintKind.CAME_DUE:
@@ -112,11 +112,11 @@ class Dispatcher:
         elif hint.kind is HintKind.PERMIT_FREED:
             self._permit_freed(hint)
         elif hint.kind is HintKind.LIMITS_CHANGED:
-            # Rare, and any limit may have been lifted: every line claims again, whatever made it rest.
+            # This is rare and any limit may have been raised, so every affected waitlist claims again.
             self._scheduler.clear(queue_id=hint.queue_id or None, namespace_id=hint.namespace_id)
         else:
             return
-        self._pump_soon()
+        self._dispatch_soon()
 
     def _permit_freed(self, hint: Hint) -> None:
         if hint.queue_id in self._limited_queues:
@@ -129,21 +129,21 @@ class Dispatcher:
                 self._limited_applications.discard(application_id)
                 self._scheduler.clear(application_id=application_id)
         if hint.resource_key:
-            # Its permit may have gone to a waiter in another queue: to look there is speculative.
+            # The permit may have gone to a task in another queue, so a claim there is speculative.
             self._scheduler.clear(namespace_id=hint.namespace_id, resource_key=True, work_known=False)
 
     # -- Claims
 
-    def _pump_soon(self) -> None:
-        """At most once per turn of the event loop, after the scheduler has heard all events of that turn."""
-        if not self._is_pumping:
-            self._is_pumping = True
-            asyncio.get_running_loop().call_soon(self._pump)
+    def _dispatch_soon(self) -> None:
+        """Dispatches once per event loop iteration, after the scheduler has received all its events."""
+        if not self._is_dispatch_scheduled:
+            self._is_dispatch_scheduled = True
+            asyncio.get_running_loop().call_soon(self._dispatch)
 
-    def _pump(self) -> None:
-        self._is_pumping = False
+    def _dispatch(self) -> None:
+        self._is_dispatch_scheduled = False
         now = time.monotonic()
-        # Counting walks over all connections, and most calls find that nobody may claim.
+        # Counting walks over all connections, and most calls find that no connection may claim.
         at = self._scheduler.next_wake_up(now)
         for turn in self._scheduler.next(now, self._running_attempts() if at is not None and at <= now else {}):
             self._begin(turn, self._in_pool)
@@ -152,12 +152,12 @@ class Dispatcher:
             self._wake_up = None
         at = self._scheduler.next_wake_up(now)
         if at is not None:
-            self._wake_up = asyncio.get_running_loop().call_later(max(0.0, at - now), self._pump)
+            self._wake_up = asyncio.get_running_loop().call_later(max(0.0, at - now), self._dispatch)
 
     async def _in_pool(self, order: ClaimOrder) -> ClaimOutcome:
         return await self._pool.run(lambda: self._claim(order), key=order.claimant.application_id)
 
-    def claim_beside(self, ended: Mapping[str, int]) -> tuple[ClaimOrder, asyncio.Future[ClaimOutcome | None]] | None:
+    def combined_claim(self, ended: Mapping[str, int]) -> tuple[ClaimOrder, asyncio.Future[ClaimOutcome | None]] | None:
         """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
 
         The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
@@ -190,14 +190,14 @@ class Dispatcher:
         allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
         order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, connection.starts_at_once)
         self._claims.spawn(self._run(turn, order, connection, claim(order)), "claim")
-        # The next claim waits for this one's admission: a claim that waited itself would hold a place of the node's.
+        # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
         return order
 
     def _resume(self, application_id: str) -> None:
         self._scheduler.pause(application_id, paused=False)
-        self._pump_soon()
+        self._dispatch_soon()
 
     async def _run(
         self, turn: ClaimTurn, order: ClaimOrder, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
@@ -207,29 +207,29 @@ class Dispatcher:
         try:
             outcome = await claim
         finally:
-            # Also after an error, which must not take the scheduler's place away for ever. Reservations of unknown fate
-            # return by their lease, and the next cycle claims again.
+            # Report a failed claim too, or it would occupy its slot forever. Any reservations that it made expire, and
+            # the next cycle claims again.
             if outcome is None:
                 self._scheduler.finished(turn, None, time.monotonic())
             else:
                 self._claimed(turn, connection, outcome, began_ns)
                 if isinstance(order.allocate, Allocation):
                     order.allocate.keep()
-            self._pump_soon()
+            self._dispatch_soon()
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
         offers = outcome.offers
         if outcome.look_again:
             for queue_id in turn.queue_ids:
                 self._scheduler.clear(queue_id=queue_id, work_known=False)
-        self._scheduler.finished(turn, len(offers), time.monotonic(), dry=0 < len(offers) < turn.limit)
+        self._scheduler.finished(turn, len(offers), time.monotonic(), exhausted=0 < len(offers) < turn.limit)
         self._note_limits(turn, outcome)
         if offers:
             tracing.claimed(offers, began_ns=began_ns, ended_ns=time.time_ns(), session_id=turn.claimant.session_id)
-            connection.deliver(offers)  # also if it is gone by now: it gives them back
+            connection.deliver(offers)  # A connection that has closed releases them.
 
     def _note_limits(self, turn: ClaimTurn, outcome: ClaimOutcome) -> None:
-        """Remembers which limits may have cut the claim short, so that a freed permit wakes its line at once."""
+        """Remembers which limits may have cut the claim short, so that a freed permit triggers a claim at once."""
         is_short = 0 < len(outcome.offers) < turn.limit and not outcome.is_unlimited
         # An empty claim across several queues may hide that one of them is at its limit.
         across = turn.claimant.policy is Policy.STRICT and not outcome.offers
@@ -239,21 +239,21 @@ class Dispatcher:
             self._limited_applications.add(turn.claimant.application_id)
         if outcome.retry_at is not None and outcome.reason is EmptyReason.START_RATE:
             seconds = (outcome.retry_at - self._database_now_us()) / US_PER_SECOND
-            if seconds < self._scheduler.limits.cycle_seconds:  # later the cycle's end comes first
+            if seconds < self._scheduler.limits.cycle_seconds:  # Otherwise the next cycle claims first.
                 asyncio.get_running_loop().call_later(max(0.0, seconds), self.work_found, turn.queue_ids[:1])
 
     def work_found(self, queue_ids: Iterable[str]) -> None:
-        """These queues have work to claim now: their empty answers are out of date."""
+        """Clears the cached empty results of queues that are known to have work."""
         for queue_id in queue_ids:
             self._scheduler.clear(queue_id=queue_id)
-        self._pump_soon()
+        self._dispatch_soon()
 
-    async def look_at_queues_left_out(self) -> None:
-        """Finds work in queues that connections with many queues did not get to in this cycle.
+    async def scan_skipped_queues(self) -> None:
+        """Finds work in the queues that connections with many queues skipped in this cycle.
 
-        Hints announce accepted tasks, but not those that came due or were given back on another node.
+        Hints announce accepted tasks, but not tasks that became due or were released on another node.
         """
-        if queue_ids := self._scheduler.left_out():
+        if queue_ids := self._scheduler.skipped_queues():
             self.work_found(await self._pool.run(lambda: self._with_work(queue_ids)))
 
     def measure(self) -> None:
@@ -268,7 +268,7 @@ class Dispatcher:
     # -- Shutting down
 
     def shut_down(self) -> None:
-        """Cancels waiting requests. Running claims end, and their connections give the tasks back."""
+        """Cancels waiting requests. Running claims finish, and their connections release the tasks."""
         self._scheduler.shut_down()
         if self._wake_up is not None:
             self._wake_up.cancel()

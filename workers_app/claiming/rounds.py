@@ -1,15 +1,16 @@
 """Decides whose turn it is to claim: applications in rounds, their queues in turn, connections in order of request.
 
     application   one claim per round, and one at a time
-      queue       in turn inside its application; in a STRICT namespace the queue set of its sessions
-        line      connections that any claim would answer alike, in the order of their requests
+      queue       round robin within its application; in a STRICT namespace, the queue set of a session
+        waitlist  connections for which a claim would return the same tasks, in order of request
 
-Inside a round the application with fewer running attempts goes first, then the one served longest ago. An application
-that could not be served for a while joins the current round, a new one the next: no turns are saved up, and none are
-won by leaving and coming back. So while two applications both wait, neither gets more than two turns between two turns
-of the other, however many queues and connections they have.
+Within a round, the application with fewer running attempts goes first, then the least recently served. An application
+that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
+saved up, or gained by reconnecting. While two applications are both waiting, neither gets more than two turns between
+two turns of the other, however many queues and connections they have.
 
-`scheduler.py` decides which connection stands in which line and when a line rests; this module picks among open lines.
+`scheduler.py` puts connections on waitlists and suspends waitlists that have no work. This module chooses among the
+open waitlists, which are those with a request that can be served now.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
-from enum import Enum, StrEnum
+from enum import Enum, StrEnum, auto
 from itertools import count
 from typing import NamedTuple
 
@@ -26,7 +27,7 @@ from tasks_app.rules.attempt_items import Claimant
 QueueKey = tuple[str, tuple[str, ...]]  # (namespace, queue ids)
 
 
-class LineKey(NamedTuple):
+class WaitlistKey(NamedTuple):
     namespace_id: str
     queue_ids: tuple[str, ...]
     handler_refs: frozenset[int]
@@ -35,20 +36,20 @@ class LineKey(NamedTuple):
 
 
 class Pacing(StrEnum):
-    """What the pace of a connection counts (`ORBIT_CLAIM_PACING`)."""
+    """Which claims count towards a connection's limit per cycle (`ORBIT_CLAIM_PACING`)."""
 
     WORK = "work"  # speculative claims
     LITERAL = "literal"  # every claim
 
 
-class Standing(Enum):
-    """Where a connection is with its request."""
+class RequestState(Enum):
+    """The state of a connection's request for tasks."""
 
-    IDLE = "wants nothing"
-    WAITING = "in its lines, with claims left in this cycle"
-    PACED = "in its lines, without: only a promising line serves it"
-    UNQUEUED = "without a place"
-    RUNNING = "its claim is running"
+    IDLE = auto()  # It has no request.
+    WAITING = auto()  # It is on its waitlists and has claims left in this cycle.
+    PACED = auto()  # It has no claims left in this cycle, so only a waitlist that expects work serves it.
+    UNQUEUED = auto()  # The scheduler has no free slot for its request.
+    RUNNING = auto()  # Its claim is running.
 
 
 @dataclass(eq=False, slots=True)
@@ -58,47 +59,47 @@ class Connection:
     id: Hashable
     claimant: Claimant
     application: Application
-    line_sets: tuple[tuple[Line, ...], ...]  # its lines if it could take an urgent task; if it could not
-    lines: tuple[Line, ...] = ()  # where it stands now
-    standing: Standing = Standing.IDLE
+    waitlist_sets: tuple[tuple[Waitlist, ...], ...]  # with a free urgent slot, then without one
+    waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
+    state: RequestState = RequestState.IDLE
     capacity: int = 0
     urgent_capacity: int | None = None
-    claims: int = 0  # counted ones, in the cycle `claims_cycle`
+    claims: int = 0  # counted claims in the cycle `claims_cycle`
     claims_cycle: int = -1
     last_full: bool = False  # its last claim got all that it asked for
     freed: bool = False  # it has freed capacity since its last claim began
 
     @property
-    def lines_to_stand_in(self) -> tuple[Line, ...]:
-        return self.line_sets[-1 if self.urgent_capacity == 0 else 0]
+    def eligible_waitlists(self) -> tuple[Waitlist, ...]:
+        return self.waitlist_sets[-1 if self.urgent_capacity == 0 else 0]
 
     @property
     def has_work(self) -> bool:
-        """There was more than it could take, and now it can take more."""
+        """Whether its last claim was full and it has freed capacity since."""
         return self.last_full and self.freed
 
 
 @dataclass(eq=False, slots=True)
-class Line:
-    """Connections that any claim would answer alike."""
+class Waitlist:
+    """A queue of connections for which a claim would return the same tasks."""
 
-    key: LineKey
+    key: WaitlistKey
     queue: Queue
     pacing: Pacing
     members: int = 0  # registered connections, waiting or not
     waiting: dict[Connection, int] = field(default_factory=dict)  # -> ticket; tickets rise, so the first is the oldest
     paced: dict[Connection, int] = field(default_factory=dict)
-    empty: bool = False  # its last claim found nothing, so it rests
-    promising: bool = False  # there was a hint of work that no claim has used up
-    hinted: bool = False  # a hint came since its last claim began, whose answer may be out of date
-    promised: bool = False  # one of those hints was of known work
+    empty: bool = False  # its last claim found nothing, so it is suspended
+    expects_work: bool = False  # a hint announced work, and no claim has exhausted it
+    hinted: bool = False  # a hint arrived after its last claim began, so that result may be out of date
+    hinted_known_work: bool = False  # one of those hints announced known work
 
     def serves(self, *, paced: bool) -> bool:
-        """True if a claim may be made here for a connection that has, or has not, spent its claims of this cycle."""
-        return not self.empty and (not paced or (self.promising and self.pacing is Pacing.WORK))
+        """Whether a claim may run here. `paced`: the connection has no claims left in this cycle."""
+        return not self.empty and (not paced or (self.expects_work and self.pacing is Pacing.WORK))
 
     def first(self) -> tuple[Connection, int] | None:
-        """The oldest request that a claim in this line may serve now, with its ticket."""
+        """The oldest request that a claim for this waitlist may serve now, with its ticket."""
         if self.empty or not (self.waiting or self.paced):
             return None
         oldest = next(iter(self.waiting.items()), None)
@@ -114,8 +115,8 @@ class Queue:
     application: Application
     number: int
     last_turn: int
-    lines: int = 0
-    open_lines: dict[Line, None] = field(default_factory=dict)
+    waitlists: int = 0
+    open_waitlists: dict[Waitlist, None] = field(default_factory=dict)
     listed: bool = False  # in its application's heap
 
 
@@ -141,12 +142,12 @@ class Application:
 
     def next_queue(self) -> Queue:
         """The open queue whose turn was longest ago."""
-        while not self.due[0][2].open_lines:
+        while not self.due[0][2].open_waitlists:
             heapq.heappop(self.due)[2].listed = False
         return self.due[0][2]
 
     def take_turn(self) -> None:
-        """The next queue takes its turn and goes behind all others."""
+        """Moves the next queue to the end of the rotation."""
         queue = heapq.heappop(self.due)[2]
         self.turns += 1
         queue.last_turn = self.turns
@@ -177,18 +178,20 @@ class Turns:
             application.queues[key] = Queue(key, application, next(self._numbers), last_turn=application.turns)
         return application.queues[key]
 
-    def first(self, running_attempts: Mapping[str, int]) -> tuple[Line, Connection]:
-        """The line and connection whose turn it is. Requires `any_open`."""
+    def first(self, running_attempts: Mapping[str, int]) -> tuple[Waitlist, Connection]:
+        """The waitlist and connection whose turn it is. Requires `any_open`."""
         application = min(
             self._open, key=lambda each: (each.round, running_attempts.get(each.name, 0), each.last_served)
         )
-        requests = ((request, line) for line in application.next_queue().open_lines if (request := line.first()))
-        (connection, _), line = min(requests, key=lambda pair: pair[0][1])
-        return line, connection
+        requests = (
+            (request, waitlist) for waitlist in application.next_queue().open_waitlists if (request := waitlist.first())
+        )
+        (connection, _), waitlist = min(requests, key=lambda pair: pair[0][1])
+        return waitlist, connection
 
-    def take(self, line: Line) -> None:
-        """Uses up the turn that `first` returned. The caller takes the connection out of its lines."""
-        application = line.queue.application
+    def take(self, waitlist: Waitlist) -> None:
+        """Uses up the turn that `first` returned. The caller removes the connection from its waitlists."""
+        application = waitlist.queue.application
         application.take_turn()
         self._round = application.round
         application.round += 1
@@ -202,20 +205,20 @@ class Turns:
         self.refresh_application(application)
         self.drop_if_unused(application)
 
-    def refresh(self, lines: Iterable[Line]) -> None:
-        """Opens or closes these lines, their queues and their applications, by what they can serve now."""
-        for line in lines:
-            queue, application = line.queue, line.queue.application
-            opens = line.first() is not None
-            if opens == (line in queue.open_lines):
+    def refresh(self, waitlists: Iterable[Waitlist]) -> None:
+        """Opens or closes these waitlists, their queues and their applications, by whether they can be served now."""
+        for waitlist in waitlists:
+            queue, application = waitlist.queue, waitlist.queue.application
+            opens = waitlist.first() is not None
+            if opens == (waitlist in queue.open_waitlists):
                 continue
-            was_open = bool(queue.open_lines)
+            was_open = bool(queue.open_waitlists)
             if opens:
-                queue.open_lines[line] = None
+                queue.open_waitlists[waitlist] = None
                 application.list_queue(queue)
             else:
-                del queue.open_lines[line]
-            if was_open != bool(queue.open_lines):
+                del queue.open_waitlists[waitlist]
+            if was_open != bool(queue.open_waitlists):
                 application.open_queues += 1 if opens else -1
                 self.refresh_application(application)
 
@@ -227,6 +230,6 @@ class Turns:
             self._open[application] = None
 
     def drop_if_unused(self, application: Application) -> None:
-        # A claim that is running keeps it, so that "one at a time" holds for connections that come before it ends.
+        # Keep it while a claim is running, so that a connection that registers meanwhile cannot start a second one.
         if application.connections == 0 and not application.running:
             del self.applications[application.name]

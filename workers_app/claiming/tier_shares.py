@@ -5,16 +5,16 @@ tier. Inside a tier the queues that have such work share the limit by weight, in
 
 1. one each, while the limit allows;
 2. up to `limit × weight / Σ weight`, rounded down;
-3. the rest, one by one, which is also how what a queue cannot use reaches the others.
+3. the rest, one by one, which also passes a queue's unused share to the others.
 
-Every single task handed out is one *pick* of a smooth weighted round robin: each competing queue gains its weight, the
-winner pays the sum. The stage says who may win, the largest credit who does, the smaller queue id on a tie. Because the
-picks of all stages are paid for, what the rounding of one claim withholds from a queue comes back to it in the next:
-over time the shares are the weights, with a limit of 1 and with a limit of 6 alike. Only "one each" can hold a share
-away from its weight for good (two queues weighted 3:1 under a limit of 2), so no credit passes one sum of weights.
+Each task is one *pick* of a smooth weighted round robin: every competing queue gains its weight as credit, and the
+winner loses the sum of the weights. The stage decides which queues are eligible. The largest credit wins, and the
+smaller queue id breaks a tie. Picks in all stages cost credit, so a queue that loses to rounding in one claim catches
+up in the next, and over time the shares match the weights for any limit. Only stage 1 can skew the shares permanently
+(two queues weighted 3:1 with a limit of 2), so a credit is capped at the sum of the weights.
 
-The node keeps the credits. An application has at most one running claim on a node (`scheduler.py`), so nobody else
-changes the credits of its namespaces in between.
+The node keeps the credits. An application has at most one running claim on a node (`scheduler.py`), so the credits of
+its namespaces cannot change during a claim.
 """
 
 from __future__ import annotations
@@ -45,25 +45,25 @@ class Allocation:
         credits = ChainMap(self._changed, self._credits)
         picked: list[Candidate] = []
         for priority, tier in groupby(sorted(candidates), key=lambda one: -one.tier):
-            room = (min(limit, urgent_limit) if priority > 0 else limit) - len(picked)
-            if room <= 0:
+            remaining = (min(limit, urgent_limit) if priority > 0 else limit) - len(picked)
+            if remaining <= 0:
                 continue
-            lines: dict[str, list[Candidate]] = defaultdict(list)
+            by_queue: dict[str, list[Candidate]] = defaultdict(list)
             for candidate in tier:
-                lines[candidate.queue_id].append(candidate)
+                by_queue[candidate.queue_id].append(candidate)
             counts, after = _share_tier(
-                limit=room,
-                available={queue: len(lines[queue]) for queue in weights},
+                limit=remaining,
+                available={queue: len(by_queue[queue]) for queue in weights},
                 weights=weights,
                 credits={queue: credits.get((self._namespace_id, priority, queue), 0) for queue in weights},
             )
             self._changed.update({(self._namespace_id, priority, queue): credit for queue, credit in after.items()})
             for queue, count in counts.items():
-                picked += lines[queue][:count]
+                picked += by_queue[queue][:count]
         return picked
 
     def keep(self) -> None:
-        """The claim has committed. One that was rolled back leaves the credits as they were."""
+        """Saves the credits after the claim has committed. A claim that was rolled back leaves them unchanged."""
         for key, credit in self._changed.items():
             if credit:
                 self._credits[key] = credit

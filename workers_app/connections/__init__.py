@@ -1,1 +1,1 @@
-"""Serves one worker's connection: its messages, the attempts it holds, and its way to the database."""
+"""Serves a worker's connection: its messages, the attempts that it holds and their database transactions."""

@@ -33,8 +33,8 @@ from workers_app.database_clock import DatabaseClock
 
 AnyItem = TypeVar("AnyItem", bound=Item)
 
-# Early renewals of one attempt, less the timely ones. A worker renews once in a third of a lease, and now and then once
-# more to report progress.
+# The limit on an attempt's early renewals minus its on-time renewals. A worker normally renews after a third of the
+# lease, and occasionally earlier to report progress.
 EARLY_RENEWALS_MAX = 5
 
 
@@ -63,7 +63,7 @@ class AttemptMessages:
     def _started(self, held: Held, lease_until: int) -> None:
         attempt = self.held.get(held.attempt_id)
         if attempt is None:
-            # Another connection started it before, or it was revoked here while the start was under way and won.
+            # Another connection started it before, or the start committed while the attempt was being revoked here.
             task_id = attempt_items.UNKNOWN_TASK
             attempt = HeldAttempt(held.attempt_id, task_id, held.fencing_token, "", 0, True, lease_until)
             self.held.add(attempt)
@@ -74,7 +74,7 @@ class AttemptMessages:
         for item in items:
             item.with_event = self.principal.application_id not in overload.flooding
         results = await self._commit(self.queues.renew, items)
-        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # more than any answer is delayed
+        early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
         is_flood = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
             if result.lease_until is None:
@@ -92,10 +92,11 @@ class AttemptMessages:
         return results
 
     async def _delay_answer(self) -> None:
-        """Delays the answer to a needless renewal: a worker that is answered at once asks again at once.
+        """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next renewal.
 
-        Only one answer waits longer: many would take the connection's room for other messages. A worker counts its
-        lease from when it asked, so two delays in a row must fit into one lease with time to spare.
+        Only one answer at a time gets the longer delay; more would use up the connection's limit on unanswered
+        messages. A worker measures its lease from the time of its request, so two consecutive delays must be well
+        below one lease.
         """
         is_longer = self.principal.application_id in overload.flooding and not self._delayed_answers
         self._delayed_answers += 1
@@ -134,12 +135,12 @@ class AttemptMessages:
                 self._forget(item.held, running=False)
         return results
 
-    async def give_back(self, attempts: Sequence[HeldAttempt]) -> list[str]:
-        """Releases unstarted attempts without the worker asking for it. Returns the ids of those that went back."""
+    async def release_unstarted(self, attempts: Sequence[HeldAttempt]) -> list[str]:
+        """Releases unstarted attempts on the server's initiative. Returns the ids of the released attempts."""
         items = [Item(attempt.as_held(self.principal.namespace_id)) for attempt in attempts]
         for attempt in attempts:
             if attempt.is_running:
-                self.held.drop(attempt.attempt_id)  # at once: from here on its offer must not be sent
+                self.held.drop(attempt.attempt_id)  # Before the commit, so that its offer is not sent.
         return [result.attempt_id for result in await self.release(items) if result.answer is Answer.RELEASED]
 
     async def _commit(

@@ -1,10 +1,10 @@
-"""Commits the starts, renewals, steps, finishes and releases of all connections in groups, apart from claims.
+"""Commits the starts, renewals, steps, finishes and releases of all connections in batches, separately from claims.
 
-What an application's workers send while its last transaction runs makes up the next one. No thread waits for a locked
-task, and each application has its fair share of the threads, so a long lock on the rows of one costs the others
-nothing. Renewals have a thread of their own, which waits for no lock at all, and may borrow the other threads.
+The items that an application's workers send during one transaction form the next one. No thread waits for a locked
+task, and each application has a fair share of the threads, so a long lock on one application's rows does not delay the
+others. Renewals have a dedicated thread, which never waits for a lock, and may borrow the other threads.
 
-A finish frees slots: if the next claim is for one of the finishing workers, it shares their transaction.
+A finish frees slots. If the next claim is for one of the finishing workers, it runs in the same transaction.
 """
 
 import asyncio
@@ -33,30 +33,30 @@ from tasks_app.rules.attempt_items import (
 )
 from tasks_app.runtime.overload import Use
 from tasks_app.runtime.threads import BoundedPool
-from workers_app.connections.group_commit import Gatherer, Unit, in_thread
+from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
 T = TypeVar("T", bound=Item)
 
-UNIT_ITEMS_MAX = 128
+BATCH_ITEMS_MAX = 128
 REQUESTS_MAX = 8192
 WAITING_MAX = 1024
 LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 
 
 class CommitQueue(Generic[T]):
-    """One operation for all connections. `unit` answers each item, with LOCKED if its task is locked."""
+    """One kind of message for all connections. `transaction` answers each item, with LOCKED if its task is locked."""
 
-    def __init__(self, unit: Unit[T, Result], *pools: BoundedPool) -> None:
-        self._gatherer: Gatherer[T, Result] = Gatherer(
-            unit, pools=pools, items_max=UNIT_ITEMS_MAX, requests_max=REQUESTS_MAX, splits=_is_about_one_request
+    def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool) -> None:
+        self._batcher: Batcher[T, Result] = Batcher(
+            transaction, pools=pools, items_max=BATCH_ITEMS_MAX, requests_max=REQUESTS_MAX, splits=_may_retry_in_parts
         )
 
     async def run(self, items: Sequence[T], *, application_id: str) -> Sequence[Result]:
-        """The answers, after their commits. An item that met a lock is tried again a moment later.
+        """Returns the results after they are committed. Items whose task is locked are retried with backoff.
 
-        Raises PoolSaturated, or what the database raised; OperationalError also where a task stays locked.
+        Raises PoolSaturated or the database's error, and OperationalError if a task stays locked.
         """
-        results = list(await self._gatherer.run(items, key=application_id))
+        results = list(await self._batcher.run(items, key=application_id))
         give_up_at = time.monotonic() + TRANSACTION_SECONDS_MAX
         pause = LOCKED_PAUSE_SECONDS_MIN
         while locked := [number for number, result in enumerate(results) if result.answer is Answer.LOCKED]:
@@ -64,21 +64,22 @@ class CommitQueue(Generic[T]):
                 raise OperationalError("a task is held by another transaction")
             await asyncio.sleep(pause)
             pause = min(2 * pause, LOCKED_PAUSE_SECONDS_MAX)
-            again = await self._gatherer.run([items[number] for number in locked], key=application_id)
-            for number, result in zip(locked, again, strict=True):
+            retried = await self._batcher.run([items[number] for number in locked], key=application_id)
+            for number, result in zip(locked, retried, strict=True):
                 results[number] = result
         return results
 
 
-# How many attempts of each connection end -> the claim that may share their transaction, and a future for its outcome.
-ClaimBeside = Callable[[Mapping[str, int]], tuple[ClaimOrder, "asyncio.Future[ClaimOutcome | None]"] | None]
+# Takes the number of finishing attempts by connection. Returns the claim that may share their transaction, if any, and
+# a future for its outcome.
+CombinedClaim = Callable[[Mapping[str, int]], tuple[ClaimOrder, "asyncio.Future[ClaimOutcome | None]"] | None]
 
 
 class CommitQueues:
     """`threads` database threads for control work, and one more that only renewals use."""
 
-    def __init__(self, *, threads: int, claim_beside: ClaimBeside = lambda ended: None) -> None:
-        self._claim_beside = claim_beside
+    def __init__(self, *, threads: int, combined_claim: CombinedClaim = lambda ended: None) -> None:
+        self._combined_claim = combined_claim
         self.pool = BoundedPool("orbit-control", threads=threads, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS)
         self.renewal_pool = BoundedPool(
             "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS
@@ -94,10 +95,10 @@ class CommitQueues:
         )
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
-        beside = self._claim_beside(Counter(item.connection_id for item in items))
-        if beside is None:
+        combined = self._combined_claim(Counter(item.connection_id for item in items))
+        if combined is None:
             return await pool.run(lambda: attempts.finish(_with_tasks(items), wait=False), key=key)
-        order, claimed = beside
+        order, claimed = combined
         outcome: ClaimOutcome | None = None
         try:
             results, outcome = await pool.run(lambda: finish_and_claim(_with_tasks(items), order), key=key)
@@ -111,17 +112,17 @@ class CommitQueues:
         self.renewal_pool.close(wait_seconds=wait_seconds)
 
 
-def _is_about_one_request(error: BaseException) -> bool:
-    """A unit that failed may be tried in parts, unless the database is gone, which concerns every part."""
+def _may_retry_in_parts(error: BaseException) -> bool:
+    """Whether a failed batch may be retried in parts. A lost database connection would fail every part."""
     return not isinstance(error, CommitOutcomeUnknown) and not (isinstance(error, Error) and is_lost(error))
 
 
-def _located(verb: Callable[[Sequence[T]], list[Result]]) -> Unit[T, Result]:
-    return in_thread(lambda items: verb(_with_tasks(items)))
+def _located(action: Callable[[Sequence[T]], list[Result]]) -> Transaction[T, Result]:
+    return in_thread(lambda items: action(_with_tasks(items)))
 
 
 def _with_tasks(items: Sequence[T]) -> Sequence[T]:
-    """Looks up the tasks of attempts that their connection does not hold. One that is not found is answered LOST."""
+    """Looks up the tasks of attempts that their connection does not hold. Unknown attempts are answered LOST."""
     unknown: dict[tuple[str, frozenset[str] | None], list[Held]] = defaultdict(list)
     for item in items:
         if item.held.task_id == UNKNOWN_TASK:

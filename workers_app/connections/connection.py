@@ -1,13 +1,13 @@
 """Serves one worker's connection, from `hello` to close: messages, offers, notices and drain.
 
-    hello -> open -> (drain) -> ended -> gone
+    opened() -> received(hello) -> received(...) and deliver(...) -> end() -> lost()
 
-The socket's reader never waits for a claim: each message is answered once, by a task of its own, and offers come from
-the dispatcher. A connection has *ended* when its close was decided and is *gone* when the socket is; only then do its
-unstarted reservations go back. Everything here belongs to the event loop.
+Reading from the socket never waits for a claim. Each message is answered in its own asyncio task, and offers come from
+the dispatcher. `end` starts the close. `lost` reports that the socket has disconnected, with or without `end`, and
+releases the unstarted attempts. All code here runs on the event loop.
 
-A drain ends the offers. The worker may ask for it, the node at shutdown (`drain_for_shutdown`), or an operator
-(`drain_for_operator`: the connection is then closed once it holds nothing).
+A drain stops the offers. It is requested by the worker, by the node at shutdown (`drain_for_shutdown`) or by an
+operator (`drain_for_operator`). `states.py` lists the states.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ from workers_app.protocol.server_messages import CancelReason, RevokeReason
 
 T = TypeVar("T")
 
-ENDING_SECONDS = 1.0  # for answers that are under way when the close is decided
+CLOSE_WAIT_SECONDS = 1.0  # How long a close waits for pending answers.
 
 
 class Outlet(Protocol):
-    """The socket. Both methods wait while the peer does not read, and are harmless after the end."""
+    """The socket. Both methods wait while the peer is not reading, and are safe to call after the close."""
 
     async def send(self, text: str) -> None: ...
 
@@ -53,7 +53,7 @@ class Outlet(Protocol):
 
 
 class Node(Protocol):
-    """What a connection needs of its node."""
+    """The parts of the node that a connection uses."""
 
     node_id: str
     commit_queues: CommitQueues
@@ -67,9 +67,9 @@ class Node(Protocol):
 
 
 class WorkerConnection:
-    """One socket of a worker. `principal` is the credential of its handshake."""
+    """One WebSocket connection of a worker. `principal` is the credential that authenticated the handshake."""
 
-    _attempts: AttemptMessages  # from `hello` on, like `claimant`
+    _attempts: AttemptMessages  # Set by `hello`.
 
     def __init__(self, *, connection_id: str, principal: Principal, address: str, outlet: Outlet, node: Node) -> None:
         self.connection_id = connection_id
@@ -113,17 +113,17 @@ class WorkerConnection:
         """Whether the socket has disconnected."""
         return self._state in (State.LOST, State.CLOSED)
 
-    # -- Events of the socket
+    # -- Socket events
 
     def opened(self) -> None:
-        """The handshake is done: the worker has some seconds for its hello."""
+        """Starts the timeout for `hello`, after the handshake."""
         seconds = settings.ORBIT.hello_timeout_ms / 1000
         self._hello_timer = asyncio.get_running_loop().call_later(
             seconds, self.end, CloseCode.SILENT, f"no hello within {seconds:g} s"
         )
 
     async def received(self, text: str | None) -> None:
-        """Takes a frame (None: a binary one). Waits while 64 messages are being answered."""
+        """Handles a frame (None for a binary frame). Waits while too many messages are still unanswered."""
         if self.has_ended:
             return
         self._is_silent_since_lost_lease = False
@@ -136,8 +136,8 @@ class WorkerConnection:
                 return
             if self.claimant is None:
                 raise ProtocolError("the first message must be hello", seq=message.seq)
-        except ProtocolError as fault:
-            self.end(CloseCode.PROTOCOL, fault.message, re=fault.seq)
+        except ProtocolError as error:
+            self.end(CloseCode.PROTOCOL, error.message, re=error.seq)
             return
         await self._in_flight.acquire()
         task = asyncio.create_task(self._answer(message))
@@ -149,14 +149,14 @@ class WorkerConnection:
         self._in_flight.release()
 
     async def lost(self) -> None:
-        """The socket is gone. Unstarted attempts go back at once, running ones go on under their leases."""
+        """Handles the disconnect. Unstarted attempts are released; running attempts keep their leases."""
         self._state = State.CLOSED if self.has_ended else State.LOST
         self._cancel_hello_timer()
         self._stop_claiming()
         try:
             if self.claimant is not None:
                 session_id, namespace_id = self.claimant.session_id, self.claimant.namespace_id
-                unstarted = [one.as_held(namespace_id) for one in self.held.unstarted_newest_first()]
+                unstarted = [attempt.as_held(namespace_id) for attempt in self.held.unstarted_newest_first()]
                 telemetry.connection_lost(session_id=session_id, reserved=len(unstarted), running=self.held.running)
                 close = self._in_db_thread(
                     lambda: sessions.close_session(session_id, self.connection_id, unstarted=unstarted)
@@ -168,7 +168,7 @@ class WorkerConnection:
     # -- Hello
 
     async def _hello(self, hello: client_messages.Hello) -> None:
-        if self._hello_timer is None:  # the first hello has canceled it
+        if self._hello_timer is None:  # The first hello canceled the timer.
             raise ProtocolError("hello was said already")
         self._cancel_hello_timer()
         hello.check_policy(self.principal.policy)
@@ -181,7 +181,7 @@ class WorkerConnection:
         except OrbitError as error:
             self.end(closing.CLOSE_CODES.get(error.code, CloseCode.PROTOCOL), error.message)
             return
-        except Exception as error:  # nothing was promised yet: the worker connects again
+        except Exception as error:  # The worker has received nothing yet, so it can simply reconnect.
             telemetry.failed("hello", error)
             self.end(CloseCode.NODE_RESTARTS, "the session could not be opened now; connect again")
             return
@@ -317,11 +317,11 @@ class WorkerConnection:
         """Revokes unstarted reservations beyond the capacity, newest first."""
         excess = max(0, len(self.held) - self.capacity)
         surplus = self.held.unstarted_newest_first()[:excess]
-        for attempt_id in await self._attempts.give_back(surplus):
+        for attempt_id in await self._attempts.release_unstarted(surplus):
             await self._revoke(attempt_id, RevokeReason.CAPACITY)
 
     def _store_capacity(self) -> None:
-        """Stores it in the background: only operators read it."""
+        """Stores the capacity in the background, because only operators read it."""
         session_id = self._attempts.starter.session_id
         capacity = self.capacity
         draining = self._worker_drain is not WorkerDrain.NONE
@@ -348,19 +348,22 @@ class WorkerConnection:
 
     @property
     def free_urgent_slots(self) -> int | None:
-        """What `normal_reserved_slots` leaves for priorities above 0; None where it reserves nothing."""
+        """The free slots for priorities above 0, or None if `normal_reserved_slots` reserves no slots."""
         if not self._normal_reserved_slots:
             return None
         return max(0, self.capacity - self._normal_reserved_slots - self.held.urgent)
 
     @property
     def starts_at_once(self) -> Starter | None:
-        """The worker, if it runs at once what it is offered. Not while it has been silent since it lost a lease: offers
-        to a machine that is gone would use up attempts."""
+        """The worker, if a claim may start attempts for it instead of reserving them.
+
+        After a lost lease this is None until the worker sends a message. Its machine may be down, and each offer would
+        use up an attempt.
+        """
         return self._attempts.starter if self._starts_on_offer and not self._is_silent_since_lost_lease else None
 
     def slots_after(self, ended: int) -> int:
-        """How many tasks it will want once so many of its attempts have ended; 0 also if more are about to end."""
+        """The number of tasks to claim once `ended` attempts have finished; 0 if more are about to finish."""
         held = len(self.held) - ended
         if not self._takes_offers or self._offers or self._normal_reserved_slots:
             return 0
@@ -377,21 +380,21 @@ class WorkerConnection:
         self._offers.clear()
 
     def deliver(self, offers: Sequence[Offer]) -> None:
-        """Offers claimed tasks to the worker as far as it has room, and gives the others back."""
-        room = self._free_slots
+        """Offers as many claimed tasks as the worker has free slots for, and releases the rest."""
+        free_slots = self._free_slots
         attempts = [HeldAttempt.of(offer.task, is_delivered=False) for offer in offers]
         for attempt in attempts:
             self.held.add(attempt)
-        if surplus := attempts[room:]:
+        if surplus := attempts[free_slots:]:
             telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
-            self._background.spawn(self._give_back_unsent(surplus))
-        self._offers.extend(offers[:room])
+            self._background.spawn(self._release_unsent(surplus))
+        self._offers.extend(offers[:free_slots])
         if self._offers.start_sending():
-            # Runs after the first step of the delivery: a slow reader wants nothing until it has read these.
+            # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
             asyncio.get_running_loop().call_soon(self._update_claim_request)
 
-    async def _give_back_unsent(self, unsent: Sequence[HeldAttempt]) -> None:
-        await self._attempts.give_back(unsent)
+    async def _release_unsent(self, unsent: Sequence[HeldAttempt]) -> None:
+        await self._attempts.release_unstarted(unsent)
         self._update_claim_request()
         self._close_if_drained()
 
@@ -408,7 +411,7 @@ class WorkerConnection:
         await self._outlet.send(frame)
 
     def reservations_that_could_yield(self) -> list[HeldAttempt]:
-        """Unstarted reservations of a full STRICT session; with a free slot an urgent task needs nobody's place."""
+        """The unstarted reservations of a full STRICT session. If a slot is free, an urgent task can use that."""
         if self.principal.policy is not Policy.STRICT or not self._takes_offers or self._free_slots:
             return []
         return self.held.unstarted_newest_first()
@@ -416,7 +419,7 @@ class WorkerConnection:
     # -- Notices
 
     def tick(self, now_us: int) -> None:
-        """Acts on leases, deadlines and time-outs that have passed by the database's clock."""
+        """Handles the leases, deadlines and timeouts that have expired by the database's clock."""
         for attempt_id, reason in self.held.due(now_us):
             if isinstance(reason, RevokeReason):
                 self.on_attempt_revoked(attempt_id, reason)
@@ -424,7 +427,7 @@ class WorkerConnection:
                 self.ask_to_stop(attempt_id, reason)
 
     def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
-        """The database took an attempt away: its reservation is no longer the worker's, or its lease was lost."""
+        """Handles an attempt whose reservation was revoked or whose lease expired."""
         attempt = self.held.drop(attempt_id)
         if attempt is not None and attempt.is_running:
             self._is_silent_since_lost_lease = True
@@ -445,10 +448,11 @@ class WorkerConnection:
             telemetry.CANCEL_NOTICES.labels(reason=reason.value).inc()
             self._background.spawn(self._outlet.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))
 
-    async def give_back_paused(self, queue_ids: frozenset[str]) -> None:
-        """Revokes the reservations in paused queues: they could not start."""
-        if unstarted := [attempt for attempt in self.held.unstarted_newest_first() if attempt.queue_id in queue_ids]:
-            for attempt_id in await self._attempts.give_back(unstarted):
+    async def release_paused(self, queue_ids: frozenset[str]) -> None:
+        """Revokes the reservations in paused queues, because they cannot start."""
+        unstarted = [attempt for attempt in self.held.unstarted_newest_first() if attempt.queue_id in queue_ids]
+        if unstarted:
+            for attempt_id in await self._attempts.release_unstarted(unstarted):
                 await self._revoke(attempt_id, RevokeReason.QUEUE_PAUSED)
             self._update_claim_request()
 
@@ -459,11 +463,11 @@ class WorkerConnection:
         if self._worker_drain is WorkerDrain.NONE:
             self._worker_drain = WorkerDrain.REQUESTED
         self._update_claim_request()
-        await self._attempts.give_back(self.held.unstarted_newest_first())
+        await self._attempts.release_unstarted(self.held.unstarted_newest_first())
         self._store_capacity()
 
     def drain_for_shutdown(self) -> None:
-        """The node shuts down: no more offers. The worker finishes or releases its attempts and connects elsewhere."""
+        """Stops the offers at shutdown. The worker finishes or releases its attempts and connects to another node."""
         if self._server_drain is not ServerDrain.NONE:
             return
         self._server_drain = ServerDrain.REQUESTED
@@ -471,11 +475,13 @@ class WorkerConnection:
         if self.claimant is not None and not self.has_ended:
             unsent = [attempt for attempt in self.held if not attempt.is_delivered]
             self._background.spawn(self._outlet.send(server_messages.drain()))
-            self._background.spawn(self._attempts.give_back(unsent))
+            self._background.spawn(self._attempts.release_unstarted(unsent))
 
     def drain_for_operator(self) -> None:
-        """An operator asked for a drain: no more offers, unstarted attempts go back, and the close comes when the last
-        attempt has ended. To the worker it looks like a node that shuts down, so it connects again."""
+        """Stops the offers, releases the unstarted attempts, and closes after the last attempt has finished.
+
+        The worker sees the same messages as at a node's shutdown, so it reconnects.
+        """
         if self.claimant is None or self.has_ended or self._server_drain is not ServerDrain.NONE:
             return
         self._server_drain = ServerDrain.REQUESTED
@@ -484,18 +490,18 @@ class WorkerConnection:
 
     async def _drain_for_operator(self) -> None:
         await self._outlet.send(server_messages.drain())
-        delivered = {one.attempt_id for one in self.held if one.is_delivered}
+        delivered = {attempt.attempt_id for attempt in self.held if attempt.is_delivered}
         try:
-            for attempt_id in await self._attempts.give_back(self.held.unstarted_newest_first()):
+            for attempt_id in await self._attempts.release_unstarted(self.held.unstarted_newest_first()):
                 if attempt_id in delivered:
                     await self._revoke(attempt_id, RevokeReason.CAPACITY)
-        finally:  # without a database they return by their leases
+        finally:  # If the database is unavailable, the reservations expire instead.
             self._server_drain = ServerDrain.CLOSE_WHEN_EMPTY
             self._close_if_drained()
 
     @property
     def is_idle(self) -> bool:
-        """Nothing runs and no message is being answered."""
+        """Whether no attempt is running and no message is being answered."""
         return not self.held.running and not self._answering
 
     def _close_if_drained(self) -> None:
@@ -512,7 +518,7 @@ class WorkerConnection:
         self.end(CloseCode.NORMAL, "drained")
 
     def end(self, code: CloseCode, reason: str, *, re: int | None = None) -> None:
-        """Closes the connection. Answers that are under way still go out, for a moment."""
+        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers."""
         if self.has_ended:
             return
         self._state = State.CLOSED if self.is_gone else State.CLOSING
@@ -524,7 +530,7 @@ class WorkerConnection:
 
     async def _close(self, code: CloseCode, reason: str, re: int | None) -> None:
         if self._answering:
-            await asyncio.wait(self._answering, timeout=ENDING_SECONDS)
+            await asyncio.wait(self._answering, timeout=CLOSE_WAIT_SECONDS)
         if code in closing.ERROR_CODES:
             await self._outlet.send(server_messages.error(code=closing.ERROR_CODES[code], message=reason, re=re))
         await self._outlet.close(code, reason)

@@ -1,7 +1,7 @@
-"""Decides when a connection asks for more tasks: as soon as a slot is free, or a moment later if more are about to be.
+"""Decides when a connection requests more tasks: as soon as a slot is free, or after a short batching delay.
 
-Tasks that were offered together and take next to no time end one after the other within milliseconds. One claim for all
-their slots costs as much as one for the first of them, and the tasks that it brings end together again.
+Very short tasks that were offered together finish within milliseconds of each other. One claim for all their slots
+costs as much as a claim for one slot, and the tasks of that claim finish together again.
 """
 
 import asyncio
@@ -9,13 +9,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-# A task that ended so soon after it was offered suggests that those offered with it will too.
+# If a task finishes this soon after its offer, the tasks offered with it probably will too.
 BRIEF_SECONDS: Final = 0.02
 MOMENT_SECONDS: Final = 0.005
 
 
 class FreedSlots:
-    """Calls `request` when the connection should ask the dispatcher. Belongs to the event loop."""
+    """Calls `request` when the connection should ask the dispatcher for tasks. Use it only from the event loop."""
 
     def __init__(self, request: Callable[[], None]) -> None:
         self._request = request
@@ -23,17 +23,17 @@ class FreedSlots:
         self._timer: asyncio.TimerHandle | None = None
 
     def taken(self) -> None:
-        """Tasks were offered."""
+        """Records that tasks were offered."""
         self._brief_until = time.monotonic() + BRIEF_SECONDS
         self._request_now()
 
     @property
     def more_will_end(self) -> bool:
-        """Whether what is still held was offered a moment ago, together with something that has ended already."""
+        """Whether the last offers are so recent that, if one has finished, the others probably will soon."""
         return time.monotonic() < self._brief_until
 
     def changed(self, *, by_end: bool, is_any_left: bool) -> None:
-        """Something happened to the slots: `by_end`, tasks ended; `is_any_left`, the connection holds others."""
+        """Handles a change in the slots. `by_end`: tasks finished. `is_any_left`: the connection holds others."""
         if not (by_end and is_any_left and self.more_will_end):
             self._request_now()
         elif self._timer is None:

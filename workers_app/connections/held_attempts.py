@@ -1,6 +1,7 @@
-"""Tracks the attempts that one connection holds, and when each lease, deadline or time-out ends.
+"""Tracks the attempts that one connection holds, and when each lease, deadline or timeout expires.
 
-Pure bookkeeping by the database's clock (microseconds since the epoch); it decides no right to run anything.
+Times are microseconds since the epoch, by the database's clock. This is only bookkeeping: the database decides who may
+run a task.
 """
 
 import heapq
@@ -19,7 +20,7 @@ Due = RevokeReason | CancelReason
 
 @dataclass(slots=True)
 class HeldAttempt:
-    """One reservation (`is_running` False) or running attempt. Instants are of the database's clock."""
+    """One reservation (`is_running` False) or running attempt. Times use the database's clock."""
 
     attempt_id: str
     task_id: str
@@ -32,7 +33,7 @@ class HeldAttempt:
     attempt_timeout_ms: int | None = None
     timeout_at: int | None = None
     is_delivered: bool = True  # its offer was sent, or is being sent
-    early_renewals: int = 0  # less those that came in time
+    early_renewals: int = 0  # minus the on-time renewals
     cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod
@@ -52,7 +53,7 @@ class HeldAttempt:
         )
 
     def as_held(self, namespace_id: str) -> Held:
-        """For giving it back. That is done to a running attempt only if its offer was never sent."""
+        """Identifies the attempt for a release. A running attempt is released only if its offer was never sent."""
         return Held(self.task_id, self.attempt_id, self.fencing_token, namespace_id, unsent=self.is_running)
 
 
@@ -75,7 +76,7 @@ class HeldAttempts:
         return self._attempts.get(attempt_id)
 
     def find(self, held: Held) -> HeldAttempt | None:
-        """The attempt, if it is held under that very token."""
+        """The attempt, if it is held with the same fencing token."""
         attempt = self._attempts.get(held.attempt_id)
         return attempt if attempt is not None and attempt.fencing_token == held.fencing_token else None
 
@@ -114,17 +115,17 @@ class HeldAttempts:
             self._watch_limits(attempt)
 
     def extended(self, attempt: HeldAttempt, *, lease_until: int) -> None:
-        """A longer lease needs no new timer: `due` finds it at the old end, and sets one then."""
+        """Updates the lease. A longer lease needs no new timer: `due` sets one when the old timer expires."""
         if lease_until < attempt.lease_until:
             self._watch(lease_until, attempt, RevokeReason.LEASE_LOST)
         attempt.lease_until = lease_until
 
     def unstarted_newest_first(self) -> list[HeldAttempt]:
-        """What can go back: reservations, and running attempts whose offer was never sent."""
+        """The attempts that can be released: reservations, and running attempts whose offer was never sent."""
         return [one for one in reversed(self._attempts.values()) if not (one.is_running and one.is_delivered)]
 
     def due(self, now_us: int) -> list[tuple[str, Due]]:
-        """The attempts whose lease, deadline or time-out has passed, each once, with the reason to tell the worker."""
+        """Returns each expired lease, deadline or timeout once, as the attempt id and the reason for the worker."""
         found = []
         while self._dues and self._dues[0][0] <= now_us:
             _, _, attempt_id, due = heapq.heappop(self._dues)

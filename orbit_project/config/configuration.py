@@ -103,89 +103,115 @@ class Configuration:
     database_url: DatabaseUrl = _setting(
         values.DATABASE_URL,
         None,
-        "the one database; a relative SQLite path starts at the project's folder",
+        "The database. A relative SQLite path is relative to the project directory",
         default_note=f"`{DEFAULT_DATABASE_URL}` if that file exists or in debug, else required",
     )
     accept_relaxed_durability: bool = _setting(
-        values.BOOLEAN, "0", "1: start on a MySQL or MariaDB server that may lose its last commits in a crash"
+        values.BOOLEAN, "0", "Allows a MySQL or MariaDB server that can lose recent commits in a crash"
     )
     secret_key: str = _setting(
         values.text(32, 512),
         None,
-        "signs cursors, sessions and one-time logins; the same on every node",
+        "Signs cursors, sessions and login links. Must be the same on every node",
         secret=True,
         default_note="none; a fixed one in debug",
     )
-    debug: bool = _setting(values.BOOLEAN, "0", "1: development on loopback, never in production")
-    http_addr: Address = _setting(values.ADDRESS, "127.0.0.1:8080", "where HTTP and WebSockets are served")
+    debug: bool = _setting(
+        values.BOOLEAN, "0", "Development mode. Needs a loopback address. Never use it in production"
+    )
+    http_addr: Address = _setting(
+        values.ADDRESS, "127.0.0.1:8080", "The address on which the node serves HTTP and WebSockets"
+    )
     allowed_hosts: tuple[str, ...] = _setting(
         values.HOST_LIST,
         None,
-        "the Host names that are answered",
+        "The accepted values of the Host header, like Django's ALLOWED_HOSTS",
         default_note="loopback names when bound to loopback, else required",
     )
     trusted_proxies: tuple[Network, ...] = _setting(
-        values.NETWORK_LIST, None, "the proxies whose X-Forwarded-For and -Proto are believed"
+        values.NETWORK_LIST, None, "Proxies whose X-Forwarded-For and X-Forwarded-Proto headers are trusted"
     )
-    ws_origins: tuple[str, ...] = _setting(values.ORIGIN_LIST, None, "browser origins that may open WebSockets")
+    ws_origins: tuple[str, ...] = _setting(values.ORIGIN_LIST, None, "Browser origins that may open WebSockets")
     node_id: str = _setting(
         values.printable(NODE_ID_LENGTH_MAX),
         None,
-        "this node's name in sessions, intents and logs; unique and stable",
+        "The node's name in worker sessions, operation intents and logs. Must be unique and stable across restarts",
         default_note="host name + bind address",
     )
-    node_addr: Address | None = _setting(values.ADDRESS, None, "where storage nodes connect over TCP")
-    upstream_url: str | None = _setting(values.WEB_URL, None, "the upstream that operations are submitted to")
-    upstream_token: str | None = _setting(values.text(1, 4096), None, "bearer token for the upstream", secret=True)
-    upstream_timeout_ms: int = _ms(10_000, 100, 300_000, "longest wait for one answer of the upstream")
-    notify_url: str | None = _setting(values.WEBHOOK_URL, None, "the webhook that receives lifecycle changes")
+    node_addr: Address | None = _setting(values.ADDRESS, None, "The TCP address on which storage nodes connect")
+    upstream_url: str | None = _setting(values.WEB_URL, None, "The service that operations are submitted to")
+    upstream_token: str | None = _setting(
+        values.text(1, 4096), None, "Bearer token for ORBIT_UPSTREAM_URL", secret=True
+    )
+    upstream_timeout_ms: int = _ms(10_000, 100, 300_000, "Timeout of one request to ORBIT_UPSTREAM_URL")
+    notify_url: str | None = _setting(
+        values.WEBHOOK_URL, None, "The webhook that is notified when an operation changes"
+    )
     webhook_networks: tuple[Network, ...] = _setting(
-        values.NETWORK_LIST, None, "private networks that webhooks of tasks may reach; public addresses they always may"
+        values.NETWORK_LIST, None, "Private networks that task webhooks may call. Public addresses are always allowed"
     )
     outboxes: tuple[OutboxPlace, ...] = _setting(
-        values.OUTBOX_LIST, None, "outboxes of Django projects that this node's maintenance sends by itself"
+        values.OUTBOX_LIST, None, "Django project databases whose outboxes this node relays (maintenance role)"
     )
-    channel_layer_url: str | None = _setting(values.IGNORED, None, "accepted and ignored; Orbit uses no channel layer")
-    reservation_ms: int = _ms(10_000, 100, HOUR_MS, "how long an offer stands before it returns")
-    lease_ms: int = _ms(30_000, 300, 24 * HOUR_MS, "how long a running attempt holds without a renewal")
-    scan_cycle_ms: int = _ms(1_000, 10, 60_000, "the claim scheduler's cycle")
-    finish_grace_ms: int = _ms(5_000, 0, 600_000, "grace for a report past deadline or attempt time-out")
-    max_losses: int = _count(3, 1, 100, "lost leases after which a safe task fails with WORKER_LOST")
-    claim_pool: int = _count(4, 1, 64, "claims of one node in the database at once")
-    claims_per_cycle: int = _count(4, 1, 1_000, "speculative claims of one connection in one cycle")
-    claim_batch: int = _count(32, 1, 1_000, "most tasks that one claim takes")
-    claim_pending: int = _count(128, 1, 10_000, "waiting and running claim requests of one node")
+    channel_layer_url: str | None = _setting(values.IGNORED, None, "Ignored. Orbit does not use a channel layer")
+    reservation_ms: int = _ms(
+        10_000, 100, HOUR_MS, "Time for a worker to start a reserved task before it is queued again"
+    )
+    lease_ms: int = _ms(30_000, 300, 24 * HOUR_MS, "How long a running task's lease lasts unless its worker renews it")
+    scan_cycle_ms: int = _ms(1_000, 10, 60_000, "Interval at which the node polls for tasks for its idle workers")
+    finish_grace_ms: int = _ms(5_000, 0, 600_000, "Time to report a result after the deadline or attempt timeout")
+    max_losses: int = _count(3, 1, 100, "Number of expired leases after which a retryable task fails with WORKER_LOST")
+    claim_pool: int = _count(4, 1, 64, "Maximum concurrent claims (transactions that reserve tasks) per node")
+    claims_per_cycle: int = _count(
+        4, 1, 1_000, "Maximum claims per worker connection and scan cycle (see ORBIT_CLAIM_PACING)"
+    )
+    claim_batch: int = _count(32, 1, 1_000, "Maximum number of tasks that one claim reserves")
+    claim_pending: int = _count(128, 1, 10_000, "Maximum number of waiting and running claim requests per node")
     claim_pacing: str = _setting(
-        values.choice("work", "literal"), "work", "literal: every claim counts against the pace"
+        values.choice("work", "literal"),
+        "work",
+        "Which claims count toward ORBIT_CLAIMS_PER_CYCLE. work: only speculative claims, made with no sign of a "
+        "ready task. literal: all claims",
     )
-    max_connections: int = _count(128, 1, 10_000, "worker connections of one node")
-    hello_timeout_ms: int = _ms(5_000, 100, 60_000, "a new worker connection must say hello within this time")
-    silence_timeout_ms: int = _ms(30_000, 1_000, HOUR_MS, "a worker connection without a sign of life is closed")
-    yield_min_delta: int = _count(1, 1, 18, "how much more urgent a task must be for a reservation to give way")
-    yield_delay_ms: int = _ms(100, 0, 60_000, "how long a yielded task is not a candidate")
-    max_yields: int = _count(100, 1, 1_000_000, "yields after which a task gives way no more")
-    starvation_alert_ms: int = _ms(600_000, 1_000, 31 * 24 * HOUR_MS, "oldest wait of a priority that is reported")
-    api_pool: int = _count(8, 1, 256, "threads, each with a database connection, for HTTP requests")
-    control_pool: int = _count(4, 1, 64, "threads, each with a database connection, for start, renew and finish")
-    batch_budget_ms: int = _ms(8_000, 100, 25_000, "longest work on one batch submission")
-    auth_failures_per_minute: int = _count(20, 1, 100_000, "failed authentications of one address before 429")
-    retain_tasks_days: int = _days(30, 1, "finished tasks and their attempts are kept")
-    retain_dead_letters_days: int = _days(90, 1, "failed tasks that nobody replayed or dismissed are kept")
-    retain_events_days: int = _days(30, 1, "events are kept")
-    retain_task_logs_days: int = _days(7, 0, "logs of tasks are kept; 0: workers send none")
-    retain_receipts_days: int = _days(90, limits.IDEMPOTENCY_DAYS, "idempotency records are kept after acceptance")
-    retain_audit_days: int = _days(400, 1, "audit entries are kept")
-    retain_reports_days: int = _days(30, 1, "report receipts of storage nodes are kept")
+    max_connections: int = _count(128, 1, 10_000, "Maximum number of worker connections per node")
+    hello_timeout_ms: int = _ms(5_000, 100, 60_000, "Time for a new worker connection to send its hello message")
+    silence_timeout_ms: int = _ms(
+        30_000, 1_000, HOUR_MS, "Time without incoming data after which a worker connection is closed"
+    )
+    yield_min_delta: int = _count(1, 1, 18, "Priority difference at which a reserved task yields to a more urgent one")
+    yield_delay_ms: int = _ms(100, 0, 60_000, "Delay before a task that yielded can be reserved again")
+    max_yields: int = _count(100, 1, 1_000_000, "Maximum number of times that one task yields")
+    starvation_alert_ms: int = _ms(
+        600_000, 1_000, 31 * 24 * HOUR_MS, "Queue wait above which a priority is reported as starving"
+    )
+    api_pool: int = _count(8, 1, 256, "Threads for HTTP requests. Each has a database connection")
+    control_pool: int = _count(
+        4, 1, 64, "Threads for workers' start, renew and finish messages. Each has a database connection"
+    )
+    batch_budget_ms: int = _ms(8_000, 100, 25_000, "Time limit for processing one batch submission")
+    auth_failures_per_minute: int = _count(
+        20, 1, 100_000, "Failed authentications per address and minute before 429 responses"
+    )
+    retain_tasks_days: int = _days(30, 1, "How long finished tasks and their attempts are kept")
+    retain_dead_letters_days: int = _days(90, 1, "How long failed tasks are kept unless replayed or dismissed")
+    retain_events_days: int = _days(30, 1, "How long events are kept")
+    retain_task_logs_days: int = _days(7, 0, "How long task logs are kept. With 0, workers send no logs")
+    retain_receipts_days: int = _days(90, limits.IDEMPOTENCY_DAYS, "How long idempotency keys are kept")
+    retain_audit_days: int = _days(400, 1, "How long audit log entries are kept")
+    retain_reports_days: int = _days(30, 1, "How long receipts for storage node reports are kept")
     log_format: str = _setting(
-        values.choice("console", "json"), None, "how log lines are written", default_note="console in debug, else json"
+        values.choice("console", "json"), None, "The format of log lines", default_note="console in debug, else json"
     )
     log_level: str = _setting(
         values.choice("DEBUG", "INFO", "WARNING", "ERROR", aliases={"warn": "WARNING"}),
         "INFO",
-        "the least grave lines written",
+        "The lowest level that is logged",
     )
     metrics_token: str | None = _setting(
-        values.text(16, 512), None, "bearer token for /metrics from elsewhere than loopback", secret=True
+        values.text(16, 512),
+        None,
+        "Bearer token for /metrics, required except for direct loopback requests",
+        secret=True,
     )
     # What the environment set, by attribute.
     given: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)

@@ -14,7 +14,7 @@ import pytest
 from django.apps import apps
 from django.db import connection, transaction
 
-from tasks_app.domain.tasks import submission
+from tasks_app.domain.tasks import registry
 from tests.support.api import Api
 from tests.support.databases import ROOT, Copy, once_for, once_in_this_run, private_database, server_version
 from tests.support.server import Credentials, ServerProcess, bootstrap, command, manage
@@ -143,7 +143,7 @@ def empty_tables() -> None:
         for name, has_rows in zip(names, cursor.fetchone(), strict=True):
             if has_rows:
                 cursor.execute(f"DELETE FROM {name}")
-    submission._handlers.clear()  # ids of an earlier test's rows may come again
+    registry._cache.clear()  # ids of an earlier test's rows may come again
 
 
 @pytest.fixture

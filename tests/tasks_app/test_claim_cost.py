@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks import claims, submission, sweeps
+from tasks_app.domain.tasks import claims, registry, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
@@ -126,7 +126,7 @@ def test_many_handlers_cost_a_claim_no_row_of_theirs(tenant: Tenant):
 @pytest.mark.parametrize("with_work", ["", "a", "e", "x", "cx", "ae", "bd", "axe", "abcde", "abxcyde"])
 def test_a_worker_of_many_handlers_seeks_only_those_of_its_own_that_have_work(tenant: Tenant, with_work: str):
     # x and y are foreign, and stand between the worker's own in the index.
-    submission.handler_refs(tenant.namespace_id, [(name, "1") for name in "abxcyde"])
+    registry.handler_refs(tenant.namespace_id, [(name, "1") for name in "abxcyde"])
     tasks = {name: f.submit(tenant, handler=name) for name in with_work}
     if "x" in tasks:
         f.backlog(tasks["x"], BACKLOG)

@@ -333,7 +333,7 @@ def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(tenan
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
     first, second = f.submit_many(tenant, 2)
-    other = race_after(monkeypatch, "_in_line", lambda: f.claim_ids(tenant))
+    other = race_after(monkeypatch, "_eligible", lambda: f.claim_ids(tenant))
     assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks import attempts, claims, submission, sweeps
+from tasks_app.domain.tasks import attempts, claims, registry, sweeps
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report
@@ -29,7 +29,7 @@ def deadlocks() -> float:
 def test_submitters_workers_and_sweepers_at_once_do_every_task(database: None, policy: str):
     tenant = make_tenant(policy=policy, resource_limit=2)
     queues = [tenant.queue_id, tenant.queue(max_running=5)]
-    submission.handler_refs(tenant.namespace_id, [("h", "1")])
+    registry.handler_refs(tenant.namespace_id, [("h", "1")])
     orders = [f.order(tenant, queue_ids=[queue], limit=4) for queue in queues]
     task_ids: list[str] = []
     answers: list[Answer] = []

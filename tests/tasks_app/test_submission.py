@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import submission
+from tasks_app.domain.tasks import registry, submission
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import (
     ApplicationFull,
@@ -306,7 +306,7 @@ def test_the_parents_token_is_judged_after_the_receipt_and_is_no_part_of_the_con
 
 def test_handlers_and_keys_are_made_once(tenant: Tenant):
     f.submit_many(tenant, 3, resource_key="k")
-    submission._handlers.clear()
+    registry._cache.clear()
     f.submit(tenant, resource_key="k")
     assert len(f.rows_of("orbit_handler")) == len(f.rows_of("orbit_resource_key")) == 1
 

@@ -125,7 +125,7 @@ def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: L
     task_id = f.submit(tenant, resource_key=key)
     assert f.row(task_id).lane == lane
     with pytest.raises(IllegalMove):
-        run_transaction(lambda tx: Ledger(tx).enter_line(lock_own(tx, tenant.principal, task_id)))
+        run_transaction(lambda tx: Ledger(tx).requeue_yielded(lock_own(tx, tenant.principal, task_id)))
 
 
 # -- the guard: id, expected state, fencing token

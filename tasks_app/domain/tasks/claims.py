@@ -1,4 +1,4 @@
-"""Claims tasks: reserves the next ones in line for a worker session, or starts them at once.
+"""Claims tasks: reserves the next ones for a worker session, or starts them at once.
 
 All conditions are checked here in one transaction: queue paused, `max_running` of application and queue, start budgets,
 handler, deadline, resource key. Permits are taken last and all or none.
@@ -68,10 +68,10 @@ def in_order(
     candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
 ) -> list[Candidate]:
     """The order of one queue. STRICT namespaces pass an allocation that shares a tier among queues by their weights."""
-    return _within(sorted(candidates), urgent_limit)[:limit]
+    return _cap_urgent(sorted(candidates), urgent_limit)[:limit]
 
 
-def _within(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
+def _cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
     """Sorted candidates, without the urgent ones beyond `urgent_limit`."""
     urgent = [candidate for candidate in candidates if candidate.tier < 0]
     beyond = {candidate.task_id for candidate in urgent[urgent_limit:]}
@@ -137,18 +137,20 @@ def count(outcome: ClaimOutcome) -> None:
 def _claim(order: ClaimOrder) -> ClaimOutcome:
     if not order.claimant.handler_refs or not order.queue_ids or order.limit < 1:
         return ClaimOutcome((), EmptyReason.NO_WORK)
-    reserved: list[Offer] = []
+    unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
 
     def run(tx: Tx) -> ClaimOutcome:
+        nonlocal unconfirmed
         ledger = Ledger(tx)
-        outcome = claim_in(ledger, order, reserved)
+        outcome = claim_in(ledger, order)
+        unconfirmed = outcome.offers
         ledger.flush()
         crash_points.point("claim.before_commit")
         return outcome
 
     for _ in range(_RETRIES_MAX):
         with contextlib.suppress(RunningLimit):  # another node took the last permits between our read and our update
-            return run_transaction(run, on_unknown=lambda: confirmed(reserved))
+            return run_transaction(run, on_unknown=lambda: confirmed(unconfirmed))
     return ClaimOutcome((), EmptyReason.QUEUE_LIMIT)
 
 
@@ -163,7 +165,7 @@ def confirmed(reserved: Sequence[Offer]) -> ClaimOutcome:
 
 
 @dataclass(slots=True)
-class _Room:
+class _Capacity:
     """How many tasks may be reserved now, in all and in each open queue, and why the other queues are closed."""
 
     limit: int = 0
@@ -181,11 +183,13 @@ class _Room:
 
 def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int]]:
     """What `order` could claim now, in order, and how many tasks each queue may reserve. Locks and changes nothing."""
-    room = _room(Ledger(tx), order, tx.rows(*_gates_query(tx, order)))
-    if room.limit < 1:
+    capacity = _capacity(Ledger(tx), order, tx.rows(*_gates_query(tx, order)))
+    if capacity.limit < 1:
         return [], {}
     urgent_limit = order.limit if order.urgent_limit is None else order.urgent_limit
-    return _within(_candidates(tx, order, room, room.limit, urgent_limit, set()), urgent_limit), room.by_queue
+    return _cap_urgent(
+        _candidates(tx, order, capacity, capacity.limit, urgent_limit, set()), urgent_limit
+    ), capacity.by_queue
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
@@ -195,8 +199,8 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
         return []
     with reading() as tx:
         index = dialect.force_index(tx.connection, "task_to_claim")
-        # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole line.
-        in_line = " OR ".join(
+        # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole queue.
+        has_work = " OR ".join(
             f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"
             for _ in (Lane.OPEN, Lane.KEYED)
         )
@@ -204,55 +208,57 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
             f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND NOT q.paused"
             " AND (q.max_running IS NULL OR q.running < q.max_running)"
-            f" AND (a.max_running IS NULL OR a.running < a.max_running) AND ({in_line})",
+            f" AND (a.max_running IS NULL OR a.running < a.max_running) AND ({has_work})",
             [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
         )
     return [queue_id for (queue_id,) in rows]
 
 
-def claim_in(ledger: Ledger, order: ClaimOrder, reserved: list[Offer], *, wait: bool = True) -> ClaimOutcome:
-    """Like `claim`, in a unit whose ledger the caller flushes. `reserved` is filled with what is claimed. With
-    `wait=False` a task is skipped if another transaction has locked its resource key."""
+def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOutcome:
+    """Like `claim`, inside a transaction whose ledger the caller flushes.
+
+    With `wait=False`, a task is skipped if another transaction has locked its resource key.
+    """
     tx = ledger.tx
-    reserved.clear()
     urgent_left = order.limit if order.urgent_limit is None else order.urgent_limit
-    room, line = _first_read(ledger, order, urgent_left)
-    if room.limit < 1:
-        return ClaimOutcome((), room.reason or EmptyReason.NO_WORK, room.retry_at)
+    capacity, index_rows = _first_read(ledger, order, urgent_left)
+    if capacity.limit < 1:
+        return ClaimOutcome((), capacity.reason or EmptyReason.NO_WORK, capacity.retry_at)
     permits: dict[int, int | None] = {}  # free ones by resource key; None: locked by another transaction
-    passed: set[str] = set()
+    tried: set[str] = set()  # the tasks that earlier rounds tried to lock
+    reserved: list[Offer] = []
     for _ in range(_ROUNDS_MAX):
-        wanted = room.limit - len(reserved)
-        if passed:
-            candidates = _candidates(tx, order, room, wanted, urgent_left, passed)
+        wanted = capacity.limit - len(reserved)
+        if tried:
+            candidates = _candidates(tx, order, capacity, wanted, urgent_left, tried)
         else:
-            candidates = _in_line(line, room.open_queues, wanted, urgent_left, passed)
-        chosen = order.allocate(candidates, wanted, room.weights, urgent_left)
+            candidates = _eligible(index_rows, capacity.open_queues, wanted, urgent_left, tried)
+        chosen = order.allocate(candidates, wanted, capacity.weights, urgent_left)
         if not chosen:
             break
-        passed.update(candidate.task_id for candidate in chosen)
+        tried.update(candidate.task_id for candidate in chosen)
         locked, consumer = _lock(tx, order, chosen)
         _lock_resource_keys(tx, locked, permits, wait=wait)
         for offer in locked:
             task = offer.task
             if task.is_past_deadline(tx.now_us):
                 ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
-            elif room.by_queue.get(task.queue_id, 0) > 0 and _take_permit(tx, task, permits):
-                may_start = consumer is not None and consumer.in_scope(task.queue_id) and not room.has_budgets
+            elif capacity.by_queue.get(task.queue_id, 0) > 0 and _take_permit(tx, task, permits):
+                may_start = consumer is not None and consumer.in_scope(task.queue_id) and not capacity.has_budgets
                 # Recorded steps are delivered with the answer to `start`.
                 at_once = may_start and task.retry_mode == RetryMode.SAFE and not task.steps
                 _take(ledger, order, task, starter=order.starter if at_once else None)
-                room.by_queue[task.queue_id] -= 1
+                capacity.by_queue[task.queue_id] -= 1
                 urgent_left -= task.priority > 0
                 reserved.append(offer)
-        # Fewer than wanted means that the line is empty, unless some were skipped: those may have hidden others.
-        if len(reserved) >= room.limit or len(reserved) == len(passed) == len(candidates):
+        # Fewer than wanted means that the queues are empty, unless some were skipped: those may have hidden others.
+        if len(reserved) >= capacity.limit or len(reserved) == len(tried) == len(candidates):
             break
     return ClaimOutcome(
         tuple(reserved),
         None if reserved else EmptyReason.NO_WORK,
         look_again=None in permits.values(),
-        is_unlimited=not (room.has_limits or room.has_budgets or permits),
+        is_unlimited=not (capacity.has_limits or capacity.has_budgets or permits),
     )
 
 
@@ -267,44 +273,44 @@ def _gates_query(tx: Tx, order: ClaimOrder) -> Query:
     return sql, [*order.queue_ids, order.claimant.namespace_id]
 
 
-def _room(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Room:
+def _capacity(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Capacity:
     """The limits of queues and application, after the unit's changes so far. The guarded counters decide at its end."""
     tx, limit = ledger.tx, order.limit
-    room = _Room(has_budgets=any(row[5] is not None or row[11] is not None for row in rows))
-    reserved = _reserved(tx, order) if room.has_budgets else {}
+    capacity = _Capacity(has_budgets=any(row[5] is not None or row[11] is not None for row in rows))
+    reserved = _count_reservations(tx, order) if capacity.has_budgets else {}
     for row in rows:
         queue_id, weight, paused, max_running, running, *queue_rate = row[:9]
         app_max, app_running, *app_rate, now = row[9:]
         tx.saw_now(now)
         running += ledger.running_change(queue_id)
-        room.has_limits |= max_running is not None or app_max is not None
+        capacity.has_limits |= max_running is not None or app_max is not None
         if paused:
-            room.reason = room.reason or EmptyReason.QUEUE_PAUSED
+            capacity.reason = capacity.reason or EmptyReason.QUEUE_PAUSED
             continue
         if app_max is not None:
             limit = min(limit, app_max - app_running - ledger.running_change(order.claimant.application_id))
             if limit < 1:
-                return _Room(reason=EmptyReason.APPLICATION_LIMIT)
+                return _Capacity(reason=EmptyReason.APPLICATION_LIMIT)
         if max_running is not None and running >= max_running:
-            room.reason = room.reason or EmptyReason.QUEUE_LIMIT
+            capacity.reason = capacity.reason or EmptyReason.QUEUE_LIMIT
             continue
         free = order.limit if max_running is None else max_running - running
         if budget := StartBudget.of(*app_rate):
             wanting = sum(reserved.values())
             limit = min(limit, budget.left(tx.now_us) - wanting)
             if limit < 1:
-                return _Room(reason=EmptyReason.START_RATE, retry_at=_frees_at(tx, budget, wanting))
+                return _Capacity(reason=EmptyReason.START_RATE, retry_at=_frees_at(tx, budget, wanting))
         if budget := StartBudget.of(*queue_rate):
             wanting = reserved.get(queue_id, 0)
             free = min(free, budget.left(tx.now_us) - wanting)
             if free < 1:
-                room.reason = room.reason or EmptyReason.START_RATE
-                room.retry_at = _frees_at(tx, budget, wanting)
+                capacity.reason = capacity.reason or EmptyReason.START_RATE
+                capacity.retry_at = _frees_at(tx, budget, wanting)
                 continue
-        room.weights[queue_id] = weight
-        room.by_queue[queue_id] = free
-    room.limit = limit if room.by_queue else 0
-    return room
+        capacity.weights[queue_id] = weight
+        capacity.by_queue[queue_id] = free
+    capacity.limit = limit if capacity.by_queue else 0
+    return capacity
 
 
 def _frees_at(tx: Tx, budget: StartBudget, wanting: int) -> int | None:
@@ -312,7 +318,7 @@ def _frees_at(tx: Tx, budget: StartBudget, wanting: int) -> int | None:
     return budget.next_at(tx.now_us, wanting + 1) if wanting < budget.starts else None
 
 
-def _reserved(tx: Tx, order: ClaimOrder) -> dict[str, int]:
+def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:
     """The number of reservations in each queue of the application. Each will need a start."""
     sql = (
         "SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t ON t.queue_id = q.queue_id"
@@ -321,28 +327,28 @@ def _reserved(tx: Tx, order: ClaimOrder) -> dict[str, int]:
     return dict(tx.rows(sql, [order.claimant.application_id]))
 
 
-def _first_read(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Room, _Rows]:
-    """The gates and the head of the line. The index is read in the same round trip, as if all queues were open."""
+def _first_read(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Capacity, _Rows]:
+    """Reads the limits and, in the same round trip, the first index rows, as if all queues were open."""
     tx, ranges = ledger.tx, _ranges(order, order.queue_ids)
     if seeks := _direct_seeks(ranges):
-        gates, line = tx.queries(_gates_query(tx, order), _line_query(tx, seeks, order.limit, urgent_left, 0))
-        return _room(ledger, order, gates), line
+        gates, index_rows = tx.queries(_gates_query(tx, order), _index_query(tx, seeks, order.limit, urgent_left, 0))
+        return _capacity(ledger, order, gates), index_rows
     gates, *bounds = tx.queries(_gates_query(tx, order), *_bounds_queries(tx, ranges))
-    room = _room(ledger, order, gates)
-    seeks = _seeks_with_work(tx, room, ranges, bounds)
-    return room, tx.rows(*_line_query(tx, seeks, room.limit, urgent_left, 0)) if seeks else []
+    capacity = _capacity(ledger, order, gates)
+    seeks = _seeks_with_work(tx, capacity, ranges, bounds)
+    return capacity, tx.rows(*_index_query(tx, seeks, capacity.limit, urgent_left, 0)) if seeks else []
 
 
 def _candidates(
-    tx: Tx, order: ClaimOrder, room: _Room, wanted: int, urgent_left: int, passed: set[str]
+    tx: Tx, order: ClaimOrder, capacity: _Capacity, wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
-    """The first `wanted` claimable tasks of every open queue, behind those that this claim has `passed`."""
-    ranges = _ranges(order, room.open_queues)
+    """The first `wanted` claimable tasks of every open queue, behind those that this claim has `tried`."""
+    ranges = _ranges(order, capacity.open_queues)
     if not ranges:
         return []
-    seeks = _direct_seeks(ranges) or _seeks_with_work(tx, room, ranges, tx.queries(*_bounds_queries(tx, ranges)))
-    line = tx.rows(*_line_query(tx, seeks, wanted, urgent_left, len(passed))) if seeks else []
-    return _in_line(line, room.open_queues, wanted, urgent_left, passed)
+    seeks = _direct_seeks(ranges) or _seeks_with_work(tx, capacity, ranges, tx.queries(*_bounds_queries(tx, ranges)))
+    index_rows = tx.rows(*_index_query(tx, seeks, wanted, urgent_left, len(tried))) if seeks else []
+    return _eligible(index_rows, capacity.open_queues, wanted, urgent_left, tried)
 
 
 def _ranges(order: ClaimOrder, queue_ids: Sequence[str]) -> _Ranges:
@@ -358,8 +364,8 @@ def _direct_seeks(ranges: _Ranges) -> list[_Seek]:
     return [(*place, handler_ref) for place, handler_refs in ranges.items() for handler_ref in handler_refs]
 
 
-def _line_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, passed: int) -> Query:
-    """The first rows of each seek, as many as can matter, for `_in_line`."""
+def _index_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, tried: int) -> Query:
+    """The first rows of each seek, as many as can matter, for `_eligible`."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
@@ -374,19 +380,19 @@ def _line_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, p
         for urgency, limit in kinds:
             if limit > 0:
                 selects.append(select.format(urgency=urgency))
-                params += [*seek, limit + passed]
+                params += [*seek, limit + tried]
     return dialect.union_all(tx.connection, selects) if len(selects) > 1 else selects[0], params
 
 
-def _in_line(
-    line: _Rows, open_queues: Sequence[str], wanted: int, urgent_left: int, passed: set[str]
+def _eligible(
+    index_rows: _Rows, open_queues: Sequence[str], wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
-    """The rows of `_line_query` that may be claimed now, in order: of every queue as many as it could get alone."""
+    """The rows of `_index_query` that may be claimed now, in order: of every queue as many as it could get alone."""
     found: list[Candidate] = []
     seen = {(queue_id, urgent): 0 for queue_id in open_queues for urgent in (True, False)}
-    for candidate in map(Candidate._make, sorted(line)):
+    for candidate in map(Candidate._make, sorted(index_rows)):
         kind = (candidate.queue_id, candidate.tier < 0)
-        if candidate.task_id in passed or kind not in seen:
+        if candidate.task_id in tried or kind not in seen:
             continue
         seen[kind] += 1
         if seen[kind] <= (min(wanted, urgent_left) if candidate.tier < 0 else wanted):
@@ -403,7 +409,7 @@ def _bounds_queries(tx: Tx, ranges: _Ranges) -> list[Query]:
     ]
 
 
-def _seeks_with_work(tx: Tx, room: _Room, ranges: _Ranges, bounds: Sequence[_Rows]) -> list[_Seek]:
+def _seeks_with_work(tx: Tx, capacity: _Capacity, ranges: _Ranges, bounds: Sequence[_Rows]) -> list[_Seek]:
     """The seeks in open queues that have READY rows. `bounds` are the results of `_bounds_queries(ranges)`.
 
     It narrows all ranges from both ends, one round trip a step, however many rows there are. If at most one handler
@@ -413,7 +419,7 @@ def _seeks_with_work(tx: Tx, room: _Room, ranges: _Ranges, bounds: Sequence[_Row
     while True:
         left: _Ranges = {}
         for (place, handler_refs), ((lowest, highest),) in zip(ranges.items(), bounds, strict=True):
-            if lowest is not None and place[0] in room.by_queue:
+            if lowest is not None and place[0] in capacity.by_queue:
                 found = handler_refs[bisect_left(handler_refs, lowest) : bisect_right(handler_refs, highest)]
                 seeks += [(*place, ref) for ref in sorted({*found[:1], *found[-1:]}) if ref in (lowest, highest)]
                 if between := found[bisect_right(found, lowest) : bisect_left(found, highest)]:
@@ -436,7 +442,7 @@ def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[
         f"{dialect.for_update(tx.connection, skip_locked=True)}"
     )
     credential = [] if order.starter is None else [principal_query(tx, order.starter.credential_id)]
-    # The clock again: since the gates were read, another attempt may have ended, or a deadline have passed.
+    # The clock again: since the gates were read, another attempt may have ended, or a deadline may have passed.
     rows, now, *found = tx.queries((sql, sorted(place)), tx.now_query(), *credential)
     tx.saw_now(now[0][0], again=True)
     offers = [Offer(from_columns(row[:-5]), *row[-5:]) for row in rows]

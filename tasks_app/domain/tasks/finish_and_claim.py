@@ -33,9 +33,10 @@ def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[li
 
 
 def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome]:
-    reserved: list[Offer] = []
+    unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
 
     def run(tx: Tx) -> tuple[list[Result], ClaimOutcome]:
+        nonlocal unconfirmed
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
         if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in results):
@@ -43,13 +44,14 @@ def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Resu
             outcome = ClaimOutcome((), EmptyReason.NO_WORK, look_again=True)
         else:
             if ledger.changes_resource_keys:
-                ledger.flush(is_last=False)  # puts the next waiters of those keys into the line
-            outcome = claims.claim_in(ledger, order, reserved, wait=False)
+                ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
+            outcome = claims.claim_in(ledger, order, wait=False)
+        unconfirmed = outcome.offers
         ledger.flush()
         crash_points.point("finish.before_commit")
         return results, outcome
 
-    both = run_transaction(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(reserved)))
+    both = run_transaction(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(unconfirmed)))
     crash_points.point("finish.committed")
     return both
 

@@ -26,9 +26,10 @@ from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.cancellation import cancel_locked
 from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.steps import mark_of_done, take_over
-from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_receipt, handler_refs
+from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_receipt
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal, authorize

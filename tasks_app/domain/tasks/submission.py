@@ -11,6 +11,7 @@ import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError
@@ -30,8 +31,11 @@ from tasks_app.databases.transactions import (
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
+from tasks_app.domain.tasks import registry
 from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.registry import Handler
+from tasks_app.domain.tasks.registry import handler_refs as handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
 from tasks_app.errors import OrbitError
@@ -83,7 +87,13 @@ class Accepted:
 
 
 Outcome = Accepted | OrbitError
-_Checked = tuple[Submission, OrbitError | None]  # with its semantic fault
+
+
+class _Checked(NamedTuple):
+    """A submission, with the validation error that was found before the transaction began, if any."""
+
+    submission: Submission
+    fault: OrbitError | None
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -105,9 +115,9 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     comes twice, the last places under a quota): call it again with the rest. All must be of one operation, and one with
     `before_rows` must come alone. A database error is raised, and says nothing about any single submission.
     """
-    checked = [(one, semantic_fault(one.request, principal.policy)) for one in _fitting(submissions)]
+    checked = [_Checked(one, semantic_fault(one.request, principal.policy)) for one in _prefix_that_fits(submissions)]
     try:
-        outcomes = _accept_until_definite(principal, checked)
+        outcomes = _accept_with_retries(principal, checked)
     except CommitOutcomeUnknown:
         return [errors.Unavailable() for _ in checked]
     for outcome in outcomes:
@@ -118,7 +128,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     return outcomes
 
 
-def _fitting(submissions: Sequence[Submission]) -> Sequence[Submission]:
+def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
     """The first ones, with no more payload together than a single one may have, which every server must take."""
     size = 0
     for count, submission in enumerate(submissions):
@@ -128,38 +138,36 @@ def _fitting(submissions: Sequence[Submission]) -> Sequence[Submission]:
     return submissions
 
 
-def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
-    """Runs the unit again after each lost race or missing reference, until every outcome is known."""
+class _AllRefused(Refused):
+    """Rolls back a transaction in which every submission was refused."""
 
-    def run(tx: Tx) -> list[Outcome]:
-        return _accept_in(tx, principal, checked)
+    def __init__(self, outcomes: list[Outcome]) -> None:
+        super().__init__()
+        self.outcomes = outcomes
 
-    def resolve() -> list[Outcome]:
-        # The locking read of the keys waits for the lost transaction to end. A caller who has lost the right to see the
-        # result must not be told that nothing was accepted.
-        try:
-            outcomes = run_transaction(run)
-        except Refused as refused:
-            outcomes = refused.args[0]
-        except errors.Unauthenticated as error:
-            raise CommitOutcomeUnknown from error
-        return [
-            errors.Unavailable() if isinstance(outcome, errors.PermissionDenied) else outcome for outcome in outcomes
-        ]
 
+class _KeyTaken(Exception):
+    """Another request committed one of the keys after this transaction had read them. It must run again."""
+
+
+class _ReferencesMissing(Exception):
+    """These handlers and resource keys must be registered before the transaction runs again."""
+
+    def __init__(self, handlers: Sequence[Handler], keys: Sequence[str]) -> None:
+        super().__init__()
+        self.handlers = handlers
+        self.keys = keys
+
+
+def _accept_with_retries(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
+    """Runs the transaction again after each lost race or missing reference, until every outcome is known."""
     while True:
         try:
-            outcomes = run_transaction(run, on_unknown=resolve)
-        except Refused as refused:
-            return list(refused.args[0])
+            outcomes = _try_accept(principal, checked, on_unknown=partial(_resolve_unknown_commit, principal, checked))
         except _KeyTaken:
             continue
         except _ReferencesMissing as missing:
-            handlers, keys = missing.args
-            if handlers:
-                handler_refs(principal.namespace_id, handlers)
-            if rows := [(principal.namespace_id, key, 0) for key in keys]:
-                _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
+            registry.register(principal.namespace_id, missing.handlers, missing.keys)
         except IntegrityError as error:
             # Another request with the same key committed while this one waited: its receipt answers this one too.
             if not violated(error, "idempotency_key_unique"):
@@ -170,13 +178,36 @@ def _accept_until_definite(principal: Principal, checked: Sequence[_Checked]) ->
                 return [refusal]
             checked = checked[:1]
         else:
-            crash_points.point("accept.committed")
+            if any(isinstance(outcome, Accepted) for outcome in outcomes):
+                crash_points.point("accept.committed")
             return outcomes
 
 
+def _try_accept(
+    principal: Principal, checked: Sequence[_Checked], on_unknown: Callable[[], list[Outcome]] | None = None
+) -> list[Outcome]:
+    """Runs one transaction and returns the outcomes. It is rolled back if every submission is refused."""
+    try:
+        return run_transaction(lambda tx: _accept_in(tx, principal, checked), on_unknown=on_unknown)
+    except _AllRefused as refused:
+        return refused.outcomes
+
+
+def _resolve_unknown_commit(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
+    """Submits again after a COMMIT got no reply. The locking read of the keys waits for the lost transaction to end.
+
+    The tasks may exist, so a caller who has lost access since then must not be told that they were refused.
+    """
+    try:
+        outcomes = _try_accept(principal, checked)
+    except errors.Unauthenticated as error:
+        raise CommitOutcomeUnknown from error
+    return [errors.Unavailable() if isinstance(outcome, errors.PermissionDenied) else outcome for outcome in outcomes]
+
+
 def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
-    """Raises Refused with the outcomes if there is nothing to commit."""
-    seen = _read(tx, principal, checked)
+    """Checks each submission and inserts the new tasks. Raises _AllRefused if there is nothing to commit."""
+    snapshot = _read_snapshot(tx, principal, checked)
     outcomes: list[Outcome] = []
     new: dict[str, tuple[Submission, TaskView]] = {}  # by key
     taken: Counter[str] = Counter()  # by queue
@@ -184,21 +215,21 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
         if submission.key in new:
             break
         try:
-            accepted = _judge(tx, seen, submission, fault)
+            accepted = _check_submission(tx, snapshot, submission, fault)
         except OrbitError as refusal:
             outcomes.append(refusal)
             continue
         if (task := accepted.task) is not None:
-            if seen.queues[task.queue_id].refusal(taken[task.queue_id], len(new)) is not None:
+            if snapshot.queues[task.queue_id].refusal(taken[task.queue_id], len(new)) is not None:
                 break
             taken[task.queue_id] += 1
             new[submission.key] = (submission, task)
         outcomes.append(accepted)
-    _recheck_refused_keys(tx, seen, checked, outcomes)
+    _recheck_refused_keys(tx, snapshot, checked, outcomes)
     if all(isinstance(outcome, OrbitError) for outcome in outcomes):
-        raise Refused(outcomes)
+        raise _AllRefused(outcomes)
     if new:
-        _insert(tx, seen, list(new.values()), taken)
+        _insert(tx, snapshot, list(new.values()), taken)
         for submission, task in new.values():
             if submission.after_rows is not None:
                 submission.after_rows(tx, task)
@@ -206,18 +237,16 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
     return outcomes
 
 
-class _KeyTaken(Exception):
-    """Another request committed one of the keys after this transaction had read them. It must run again."""
-
-
-def _recheck_refused_keys(tx: Tx, seen: "_Seen", checked: Sequence[_Checked], outcomes: Sequence[Outcome]) -> None:
+def _recheck_refused_keys(
+    tx: Tx, snapshot: "_Snapshot", checked: Sequence[_Checked], outcomes: Sequence[Outcome]
+) -> None:
     """Raises _KeyTaken. A locking read of an absent key locks nothing, so a concurrent request with the same key may
     have committed since, and may be the very reason for the refusal: it took the last place in the queue, say."""
     if not tx.is_mysql:
         return  # SQLite has one writer at a time
     refused = [one for (one, _), outcome in zip(checked, outcomes, strict=False) if isinstance(outcome, OrbitError)]
-    if keys := [one.key for one in refused if one.key not in seen.records]:
-        records = IdempotencyRecord.objects.filter(namespace_id=seen.principal.namespace_id)
+    if keys := [one.key for one in refused if one.key not in snapshot.records]:
+        records = IdempotencyRecord.objects.filter(namespace_id=snapshot.principal.namespace_id)
         if records.filter(operation=refused[0].operation, idempotency_key__in=keys).exists():
             raise _KeyTaken
 
@@ -241,7 +270,7 @@ class _Queue(NamedTuple):
         return None
 
 
-class _Seen(NamedTuple):
+class _Snapshot(NamedTuple):
     """What a unit has read in order to check its submissions."""
 
     principal: Principal
@@ -251,7 +280,7 @@ class _Seen(NamedTuple):
     parents: Mapping[str, TaskRow]  # locked
 
 
-def _read(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Seen:
+def _read_snapshot(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Snapshot:
     """One round trip, and another one if there are parents. Raises Unauthenticated."""
     namespace_id, submissions = principal.namespace_id, [submission for submission, _ in checked]
     queue_ids = {one.request.queue_id for one in submissions}
@@ -271,7 +300,7 @@ def _read(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Seen:
     credentials, records, queues, *resources = tx.queries(*queries)
     by_key = {row[0]: row[1:] for row in records}
     parent_ids = {one.request.parent_task_id for one, fault in checked if fault is None and one.key not in by_key}
-    return _Seen(
+    return _Snapshot(
         principal_of(tx, credentials),
         by_key,
         {row[0]: _Queue(*row[1:]) for row in queues},
@@ -280,17 +309,17 @@ def _read(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Seen:
     )
 
 
-def _judge(tx: Tx, seen: _Seen, submission: Submission, fault: OrbitError | None) -> Accepted:
+def _check_submission(tx: Tx, snapshot: _Snapshot, submission: Submission, fault: OrbitError | None) -> Accepted:
     """The receipt of the key, or the task as it is to be written. Raises the error that refuses the submission."""
-    request, principal = submission.request, seen.principal
+    request, principal = submission.request, snapshot.principal
     principal.require(submission.action)
-    record = seen.records.get(submission.key)
+    record = snapshot.records.get(submission.key)
     if record is not None and (receipt := _receipt_of(principal, record, submission.digest)) is not None:
         return Accepted(receipt, None)
     # The order of refusals: what is wrong with the request, then its queue, then the conflict.
     if fault is not None:
         raise fault
-    queue = seen.queues.get(request.queue_id)
+    queue = snapshot.queues.get(request.queue_id)
     if queue is None:
         raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     principal.require_queue(request.queue_id)
@@ -300,8 +329,8 @@ def _judge(tx: Tx, seen: _Seen, submission: Submission, fault: OrbitError | None
         raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", **holder)
     if (fault := time_fault(request, tx.now_us)) is not None:
         raise fault
-    _require_parent_in_scope(seen, request)
-    task = _new_task(tx, submission, _priority(tx, seen, request))
+    _require_parent_in_scope(snapshot, request)
+    task = _new_task(tx, submission, _priority(tx, snapshot, request))
     if submission.before_rows is not None:
         submission.before_rows(tx, task)
     if (fault := queue.refusal()) is not None:
@@ -343,21 +372,21 @@ def _receipt_of(principal: Principal, record: Sequence[Any], wanted: bytes) -> R
     return Receipt(task_id, queue_id, created_at, deduplicated=True)
 
 
-def _require_parent_in_scope(seen: _Seen, request: SubmitRequest) -> None:
+def _require_parent_in_scope(snapshot: _Snapshot, request: SubmitRequest) -> None:
     """A parent waits for its children, so adding one is a change to the parent. Raises PermissionDenied."""
-    parent, principal = seen.parents.get(request.parent_task_id or ""), seen.principal
+    parent, principal = snapshot.parents.get(request.parent_task_id or ""), snapshot.principal
     if parent is not None and parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
         message = "the parent's queue is outside the credential's scope"
         raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
 
 
-def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:
+def _priority(tx: Tx, snapshot: _Snapshot, request: SubmitRequest) -> int:
     """As given, else the parent's, the queue's or the namespace's. Raises FailedPrecondition for a stale parent."""
     if request.parent_task_id is not None:
-        parent = seen.parents.get(request.parent_task_id)
+        parent = snapshot.parents.get(request.parent_task_id)
         if (
             parent is None
-            or parent.namespace_id != seen.principal.namespace_id
+            or parent.namespace_id != snapshot.principal.namespace_id
             or parent.state is not TaskState.RUNNING
             or str(parent.fencing_token) != request.parent_fencing_token
             or not parent.has_lease(tx.now_us)
@@ -369,11 +398,11 @@ def _priority(tx: Tx, seen: _Seen, request: SubmitRequest) -> int:
             message = "the parent is a flow that is being canceled"
             raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
         default = parent.priority
-    elif seen.principal.policy is Policy.AGED:
+    elif snapshot.principal.policy is Policy.AGED:
         default = 0
     else:
-        of_queue = seen.queues[request.queue_id].default_priority
-        default = seen.principal.default_priority if of_queue is None else of_queue
+        of_queue = snapshot.queues[request.queue_id].default_priority
+        default = snapshot.principal.default_priority if of_queue is None else of_queue
     return default if request.priority is None else request.priority
 
 
@@ -401,16 +430,18 @@ def _new_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
     )
 
 
-def _insert(tx: Tx, seen: _Seen, new: Sequence[tuple[Submission, TaskView]], by_queue: Mapping[str, int]) -> None:
+def _insert(
+    tx: Tx, snapshot: _Snapshot, new: Sequence[tuple[Submission, TaskView]], by_queue: Mapping[str, int]
+) -> None:
     """One statement for each table. Raises _ReferencesMissing before anything is written."""
-    principal, tasks = seen.principal, [task for _, task in new]
-    handlers = _cached_handlers(seen, tasks)
+    principal, tasks = snapshot.principal, [task for _, task in new]
+    handlers = _handler_refs_of(snapshot, tasks)
     waiting = resource_keys.Changes()
     hints: list[Hint] = []
     rows = []
     for submission, task in new:
         handler_ref = submission.handler_ref or handlers[task.handler, task.handler_version]
-        resource_ref = None if task.resource_key is None else seen.resources[task.resource_key]
+        resource_ref = None if task.resource_key is None else snapshot.resources[task.resource_key]
         rows.append(_rows_of(tx, principal, submission, task, handler_ref, resource_ref))
         if task.state is TaskState.READY:
             if resource_ref is not None:
@@ -478,56 +509,12 @@ def _rows_of(
     )
 
 
-# -- handlers and resource keys: created on demand in a transaction of their own, never in the unit that needs them
-
-Handler = tuple[str, str]  # name, version
-
-_CACHE_SIZE_MAX = 10_000
-_handlers: dict[tuple[str, str, str], int] = {}  # a handler's row never changes and is never deleted
-
-
-class _ReferencesMissing(Exception):
-    """The handlers `args[0]` and the resource keys `args[1]` must be created before the unit runs again."""
-
-
-def _cached_handlers(seen: _Seen, tasks: Sequence[TaskView]) -> dict[Handler, int]:
+def _handler_refs_of(snapshot: _Snapshot, tasks: Sequence[TaskView]) -> dict[Handler, int]:
     """Raises _ReferencesMissing for handlers that are not cached and resource keys that are not in the database."""
-    namespace_id, wanted = seen.principal.namespace_id, {(task.handler, task.handler_version) for task in tasks}
-    found = {handler: ref for handler in wanted if (ref := _handlers.get((namespace_id, *handler))) is not None}
-    keys = {key for task in tasks if (key := task.resource_key) is not None and key not in seen.resources}
-    if keys or len(found) < len(wanted):
-        raise _ReferencesMissing(sorted(wanted - found.keys()), sorted(keys))
+    wanted = {(task.handler, task.handler_version) for task in tasks}
+    found = registry.cached_handler_refs(snapshot.principal.namespace_id, wanted)
+    missing_handlers = wanted - found.keys()
+    missing_keys = {task.resource_key for task in tasks if task.resource_key is not None} - snapshot.resources.keys()
+    if missing_handlers or missing_keys:
+        raise _ReferencesMissing(sorted(missing_handlers), sorted(missing_keys))
     return found
-
-
-def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: bool = False) -> dict[Handler, int]:
-    """The small integers of handlers; those that are new to the namespace are created.
-
-    A handler has a twin `with_steps` for its tasks that have recorded steps, which only some workers may claim.
-    """
-
-    def known(tx: Tx) -> dict[Handler, int]:
-        pairs = ", ".join(["(%s, %s)"] * len(handlers))
-        rows = tx.rows(
-            "SELECT handler, handler_version, handler_ref FROM orbit_handler WHERE namespace_id = %s"
-            f" AND with_steps = %s AND (handler, handler_version) IN ({'' if tx.is_mysql else 'VALUES '}{pairs})",
-            [namespace_id, with_steps, *(part for handler in handlers for part in handler)],
-        )
-        return {(handler, version): int(ref) for handler, version, ref in rows}
-
-    found = run_transaction(known)
-    if missing := [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]:
-        _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
-        found = run_transaction(known)
-    if not with_steps:
-        if len(_handlers) > _CACHE_SIZE_MAX:
-            _handlers.clear()
-        _handlers.update({(namespace_id, *handler): ref for handler, ref in found.items()})
-    return found
-
-
-def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Another request may have inserted some of them meanwhile."""
-    run_transaction(
-        lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection)))
-    )

@@ -189,7 +189,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
     elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
-        ledger.enter_line(row)
+        ledger.requeue_yielded(row)
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)

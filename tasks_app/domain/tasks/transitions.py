@@ -110,7 +110,7 @@ class Ledger:
         """Changes other columns of a locked task and keeps its state (a cancel request, a dismissal, a new lease)."""
         self._write(task, dict(changes or {}), event, data)
 
-    def enter_line(self, task: TaskRow) -> None:
+    def requeue_yielded(self, task: TaskRow) -> None:
         """Makes a yielded task claimable again, at its old place in the queue."""
         if task.state is not TaskState.READY or task.lane != Lane.YIELDED:
             raise IllegalMove(f"{task.state} in lane {task.lane} is not yielded")

@@ -1,0 +1,64 @@
+"""Registers handlers and resource keys, which tasks refer to by integer.
+
+Their rows are created on first use, in a transaction of their own, never in the transaction that needs them.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, insert_statement, run_transaction
+
+Handler = tuple[str, str]  # name, version
+
+_CACHE_SIZE_MAX = 10_000
+# (namespace, name, version) -> reference. A handler's row never changes and is never deleted.
+_cache: dict[tuple[str, str, str], int] = {}
+
+
+def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:
+    """Creates the handlers and resource keys that do not exist yet, and caches the references of the handlers."""
+    if handlers:
+        handler_refs(namespace_id, handlers)
+    if resource_keys:
+        rows = [(namespace_id, key, 0) for key in resource_keys]
+        _insert_absent("orbit_resource_key", ("namespace_id", "resource_key", "held"), rows)
+
+
+def cached_handler_refs(namespace_id: str, handlers: Iterable[Handler]) -> dict[Handler, int]:
+    """Returns the references that this process has cached, without a query."""
+    refs = {handler: _cache.get((namespace_id, *handler)) for handler in handlers}
+    return {handler: ref for handler, ref in refs.items() if ref is not None}
+
+
+def handler_refs(namespace_id: str, handlers: Sequence[Handler], *, with_steps: bool = False) -> dict[Handler, int]:
+    """Returns the integer reference of each handler, and registers those that are new to the namespace.
+
+    A handler has a second row, `with_steps`, for tasks that have recorded steps. Only some workers may claim those.
+    """
+
+    def read(tx: Tx) -> dict[Handler, int]:
+        pairs = ", ".join(["(%s, %s)"] * len(handlers))
+        rows = tx.rows(
+            "SELECT handler, handler_version, handler_ref FROM orbit_handler WHERE namespace_id = %s"
+            f" AND with_steps = %s AND (handler, handler_version) IN ({'' if tx.is_mysql else 'VALUES '}{pairs})",
+            [namespace_id, with_steps, *(part for handler in handlers for part in handler)],
+        )
+        return {(handler, version): int(ref) for handler, version, ref in rows}
+
+    found = run_transaction(read)
+    if missing := [(namespace_id, *handler, with_steps) for handler in handlers if handler not in found]:
+        _insert_absent("orbit_handler", ("namespace_id", "handler", "handler_version", "with_steps"), missing)
+        found = run_transaction(read)
+    if not with_steps:
+        if len(_cache) > _CACHE_SIZE_MAX:
+            _cache.clear()
+        _cache.update({(namespace_id, *handler): ref for handler, ref in found.items()})
+    return found
+
+
+def _insert_absent(table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
+    """Inserts the rows, except those that another request has inserted in the meantime."""
+    run_transaction(
+        lambda tx: tx.execute(*insert_statement(table, columns, rows, verb=dialect.insert_ignore(tx.connection)))
+    )

@@ -167,9 +167,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column} + 1)",
                 (
                     f"{TASKS}/claims.py",
-                    "        if max_running is not None and running >= max_running:\n",
-                    "        max_running = None if max_running is None else max_running + 1\n"
-                    "        if max_running is not None and running >= max_running:\n",
+                    "row.queue.after(ledger.running_change(row.queue_id))",
+                    "row.queue.after(ledger.running_change(row.queue_id) - 1)",
                 ),
             ),
             Bug(

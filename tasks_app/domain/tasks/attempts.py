@@ -18,7 +18,8 @@ from django.conf import settings
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Query, Tx, run_idempotent_transaction
-from tasks_app.domain.limits.quotas import StartBudget, spend_statement
+from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits.quotas import spend_statement
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
@@ -90,16 +91,20 @@ class _Starts:
         starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
         credentials = [principal_query(tx, starter.credential_id) for starter in starters]
         self._tasks = LockedTasks(tx, task_ids, wait=wait, also=[_limits_query(task_ids), *credentials])
-        owners, *principals = self._tasks.also_read
+        limit_rows, *principals = self._tasks.also_read
         self._consumers = {starter: consumer_of(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
-        self._queues = {queue_id: self._limits(*columns[:6], paused=paused) for queue_id, _, paused, *columns in owners}
-        self._applications = {application_id: self._limits(*columns[6:]) for _, application_id, _, *columns in owners}
+        self._queues: dict[str, _StartLimits] = {}
+        self._applications: dict[str, _StartLimits] = {}
+        for queue_id, application_id, paused, *gate_columns in limit_rows:
+            queue, application = gates_from(gate_columns)
+            self._queues[queue_id] = self._limits(queue, paused=paused)
+            self._applications[application_id] = self._limits(application)
 
-    def _limits(self, max_running: int | None, running: int, *rate: Any, paused: bool = False) -> _StartLimits:
-        left = None
-        if (budget := StartBudget.of(*rate)) is not None:
-            left = budget.left(self._tx.now_us) if self._use_budgets else 0
-        return _StartLimits(0 if max_running is None else running - max_running, left, paused)
+    def _limits(self, gate: Gate, *, paused: bool = False) -> _StartLimits:
+        starts_left = None
+        if gate.budget is not None:
+            starts_left = gate.budget.left(self._tx.now_us) if self._use_budgets else 0
+        return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
     def run(self) -> list[Result]:
         tx, items = self._tx, self._items
@@ -176,11 +181,9 @@ class _Starts:
 
 
 def _limits_query(task_ids: Sequence[str]) -> Query:
-    """Queue, application, whether the queue is paused, and the same six columns of limits for each of the two."""
+    """Selects the gates of the queues and applications of these tasks."""
     sql = (
-        "SELECT DISTINCT q.queue_id, a.application_id, q.paused, q.max_running, q.running, q.start_rate_starts,"
-        " q.start_rate_per_ms, q.start_level, q.start_level_at, a.max_running, a.running, a.start_rate_starts,"
-        " a.start_rate_per_ms, a.start_level, a.start_level_at FROM orbit_task JOIN orbit_queue q"
+        f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {GATE_COLUMNS} FROM orbit_task JOIN orbit_queue q"
         " ON q.queue_id = orbit_task.queue_id JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
     )

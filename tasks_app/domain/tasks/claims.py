@@ -21,6 +21,7 @@ from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Query, Tx, reading, run_transaction
 from tasks_app.domain.limits import resource_keys as resources
+from tasks_app.domain.limits.gates import GATE_COLUMNS, HAS_FREE_PERMIT_SQL, Gate, gates_from
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
 from tasks_app.domain.tasks.attempts import consumer_of, move_to_running
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
@@ -206,9 +207,7 @@ def queues_with_work(queue_ids: Collection[str]) -> list[str]:
         )
         rows = tx.rows(
             "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND NOT q.paused"
-            " AND (q.max_running IS NULL OR q.running < q.max_running)"
-            f" AND (a.max_running IS NULL OR a.running < a.max_running) AND ({has_work})",
+            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL} AND ({has_work})",
             [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
         )
     return [queue_id for (queue_id,) in rows]
@@ -262,60 +261,78 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
     )
 
 
+class _QueueRow(NamedTuple):
+    """A row of `_gates_query`."""
+
+    queue_id: str
+    weight: int
+    paused: bool
+    queue: Gate
+    application: Gate
+    now_us: int
+
+
 def _gates_query(tx: Tx, order: ClaimOrder) -> Query:
     sql = (
-        "SELECT q.queue_id, q.weight, q.paused, q.max_running, q.running, q.start_rate_starts, q.start_rate_per_ms,"
-        " q.start_level, q.start_level_at, a.max_running, a.running, a.start_rate_starts, a.start_rate_per_ms,"
-        f" a.start_level, a.start_level_at, {tx.now_sql} FROM orbit_queue q JOIN orbit_application a"
-        f" ON a.application_id = q.application_id WHERE q.queue_id IN ({dialect.placeholders(order.queue_ids)})"
-        " AND q.namespace_id = %s"
+        f"SELECT q.queue_id, q.weight, q.paused, {GATE_COLUMNS}, {tx.now_sql} FROM orbit_queue q"
+        " JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(order.queue_ids)}) AND q.namespace_id = %s"
     )
     return sql, [*order.queue_ids, order.claimant.namespace_id]
 
 
-def _capacity(ledger: Ledger, order: ClaimOrder, rows: _Rows) -> _Capacity:
-    """The limits of queues and application, after the unit's changes so far. The guarded counters decide at its end."""
+def _queue_row(row: Sequence[Any]) -> _QueueRow:
+    queue_id, weight, paused, *gate_columns, now_us = row
+    queue, application = gates_from(gate_columns)
+    return _QueueRow(queue_id, weight, paused, queue, application, now_us)
+
+
+def _capacity(ledger: Ledger, order: ClaimOrder, gate_rows: _Rows) -> _Capacity:
+    """Works out how many tasks the gates admit, including the changes that this transaction has made so far."""
     tx, limit = ledger.tx, order.limit
-    capacity = _Capacity(has_budgets=any(row[5] is not None or row[11] is not None for row in rows))
-    reserved = _count_reservations(tx, order) if capacity.has_budgets else {}
+    rows = [_queue_row(row) for row in gate_rows]
+    gates = [gate for row in rows for gate in (row.queue, row.application)]
+    capacity = _Capacity(
+        has_budgets=any(gate.budget is not None for gate in gates),
+        has_limits=any(gate.max_running is not None for gate in gates),
+    )
+    reservations = _count_reservations(tx, order) if capacity.has_budgets else {}
     for row in rows:
-        queue_id, weight, paused, max_running, running, *queue_rate = row[:9]
-        app_max, app_running, *app_rate, now = row[9:]
-        tx.saw_now(now)
-        running += ledger.running_change(queue_id)
-        capacity.has_limits |= max_running is not None or app_max is not None
-        if paused:
+        tx.saw_now(row.now_us)
+        queue = row.queue.after(ledger.running_change(row.queue_id))
+        application = row.application.after(ledger.running_change(order.claimant.application_id))
+        if row.paused:
             capacity.reason = capacity.reason or EmptyReason.QUEUE_PAUSED
             continue
-        if app_max is not None:
-            limit = min(limit, app_max - app_running - ledger.running_change(order.claimant.application_id))
+        if application.free_permits is not None:
+            limit = min(limit, application.free_permits)
             if limit < 1:
                 return _Capacity(reason=EmptyReason.APPLICATION_LIMIT)
-        if max_running is not None and running >= max_running:
+        if queue.is_full:
             capacity.reason = capacity.reason or EmptyReason.QUEUE_LIMIT
             continue
-        free = order.limit if max_running is None else max_running - running
-        if budget := StartBudget.of(*app_rate):
-            wanting = sum(reserved.values())
-            limit = min(limit, budget.left(tx.now_us) - wanting)
+        free = order.limit if queue.free_permits is None else queue.free_permits
+        if application.budget is not None:
+            reserved = sum(reservations.values())
+            limit = min(limit, application.budget.left(tx.now_us) - reserved)
             if limit < 1:
-                return _Capacity(reason=EmptyReason.START_RATE, retry_at=_frees_at(tx, budget, wanting))
-        if budget := StartBudget.of(*queue_rate):
-            wanting = reserved.get(queue_id, 0)
-            free = min(free, budget.left(tx.now_us) - wanting)
+                return _Capacity(reason=EmptyReason.START_RATE, retry_at=_frees_at(tx, application.budget, reserved))
+        if queue.budget is not None:
+            reserved = reservations.get(row.queue_id, 0)
+            free = min(free, queue.budget.left(tx.now_us) - reserved)
             if free < 1:
                 capacity.reason = capacity.reason or EmptyReason.START_RATE
-                capacity.retry_at = _frees_at(tx, budget, wanting)
+                capacity.retry_at = _frees_at(tx, queue.budget, reserved)
                 continue
-        capacity.weights[queue_id] = weight
-        capacity.by_queue[queue_id] = free
+        capacity.weights[row.queue_id] = row.weight
+        capacity.by_queue[row.queue_id] = free
     capacity.limit = limit if capacity.by_queue else 0
     return capacity
 
 
-def _frees_at(tx: Tx, budget: StartBudget, wanting: int) -> int | None:
+def _frees_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
     """When the budget has one more start than reservations want; None if a whole bucket is reserved."""
-    return budget.next_at(tx.now_us, wanting + 1) if wanting < budget.starts else None
+    return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
 
 
 def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:

@@ -13,6 +13,7 @@ from django.db.models import Count, Q
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, database_now_us, reading
+from tasks_app.domain.limits.gates import Gate
 from tasks_app.domain.tenants.applications import budget_of
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Application, Child, Queue, Task, Wait
@@ -123,20 +124,23 @@ def _waits_for(wait: Wait) -> dict[str, Any]:
 
 
 def _by_permits(task: Task, now_us: int) -> Waiting | None:
-    owners: Sequence[tuple[str, Application | Queue]] = [("application", task.application), ("queue", task.queue)]
-    for reason, (_, owner) in zip((Reason.APPLICATION_LIMIT, Reason.QUEUE_LIMIT), owners, strict=True):
-        if owner.max_running is not None and owner.running >= owner.max_running:
-            return Waiting(reason, {"running": owner.running, "max_running": owner.max_running})
+    application, queue = _gate_of(task.application), _gate_of(task.queue)
+    for reason, gate in ((Reason.APPLICATION_LIMIT, application), (Reason.QUEUE_LIMIT, queue)):
+        if gate.is_full:
+            return Waiting(reason, {"running": gate.running, "max_running": gate.max_running})
     key, limit = task.resource, task.namespace.resource_limit
     if key is not None and key.held >= limit:
         holders = Task.objects.filter(resource=key, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
         named = list(holders.values_list("task_id", flat=True)[:HOLDERS_MAX])
         return Waiting(Reason.RESOURCE_KEY, {"resource_key": key.resource_key, "limit": limit, "holders": named})
-    for scope, owner in owners:
-        budget = budget_of(owner)
-        if budget is not None and budget.left(now_us) < 1:
-            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": budget.next_at(now_us)})
+    for scope, gate in (("application", application), ("queue", queue)):
+        if gate.budget is not None and gate.budget.left(now_us) < 1:
+            return Waiting(Reason.START_RATE, {"scope": scope, "next_at": gate.budget.next_at(now_us)})
     return None
+
+
+def _gate_of(row: Application | Queue) -> Gate:
+    return Gate(row.max_running, row.running, budget_of(row))
 
 
 def _can_run(worker: Worker, task: Task) -> bool:
@@ -171,13 +175,13 @@ def _ahead(tx: Tx, task: Task) -> int:
     place = [task.tier, task.tier, dispatch_at, dispatch_at, available_at, available_at, task.task_id]
     total = 0
     for lane in (Lane.OPEN, Lane.KEYED):
-        line = [task.queue_id, TaskState.READY.value, lane.value]
+        prefix = [task.queue_id, TaskState.READY.value, lane.value]
         handler_ref = 0
         while total <= AHEAD_MAX:
             row = tx.row(
                 f"SELECT handler_ref FROM orbit_task{index} WHERE queue_id = %s AND state = %s AND lane = %s"
                 " AND handler_ref > %s ORDER BY handler_ref LIMIT 1",
-                [*line, handler_ref],
+                [*prefix, handler_ref],
             )
             if row is None:
                 break
@@ -185,7 +189,7 @@ def _ahead(tx: Tx, task: Task) -> int:
             ((count,),) = tx.rows(
                 f"SELECT COUNT(*) FROM (SELECT 1 FROM orbit_task{index} WHERE queue_id = %s AND state = %s"
                 f" AND lane = %s AND handler_ref = %s AND {before} LIMIT {AHEAD_MAX + 1 - total}) ahead",
-                [*line, handler_ref, *place],
+                [*prefix, handler_ref, *place],
             )
             total += int(count)
     return total

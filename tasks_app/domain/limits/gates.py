@@ -1,0 +1,58 @@
+"""Decides whether a queue or an application may run another task.
+
+A gate holds the two limits of a queue or an application: `max_running` and the start rate. A task must pass the gates
+of both its queue and its application. Claims, starts and the explanation of why a task waits all use this module.
+
+Gates are read without locks, so they may be out of date. The guarded updates in `quotas.py` make the final decision.
+"""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from tasks_app.domain.limits.quotas import StartBudget
+
+_COLUMNS = ("max_running", "running", "start_rate_starts", "start_rate_per_ms", "start_level", "start_level_at")
+
+# The SQL below expects `orbit_queue` under the alias `q` and `orbit_application` under the alias `a`.
+GATE_COLUMNS = ", ".join(f"{alias}.{column}" for alias in ("q", "a") for column in _COLUMNS)
+# The SQL form of "not paused, and neither gate `is_full`". It ignores start rates.
+HAS_FREE_PERMIT_SQL = (
+    "NOT q.paused AND (q.max_running IS NULL OR q.running < q.max_running)"
+    " AND (a.max_running IS NULL OR a.running < a.max_running)"
+)
+
+
+class Gate(NamedTuple):
+    """The limits of one queue or application. `running` counts both reserved and running tasks."""
+
+    max_running: int | None
+    running: int
+    budget: StartBudget | None  # None without a start rate
+
+    @property
+    def free_permits(self) -> int | None:
+        """How many more tasks may run, or None without a limit. It is negative if the limit was lowered too far."""
+        return None if self.max_running is None else self.max_running - self.running
+
+    @property
+    def is_full(self) -> bool:
+        free = self.free_permits
+        return free is not None and free < 1
+
+    @property
+    def excess(self) -> int:
+        """The number of tasks above a `max_running` that was lowered after they were claimed."""
+        return max(0, -(self.free_permits or 0))
+
+    def after(self, running_change: int) -> "Gate":
+        """Returns the gate as it will be after a change to `running` that is not written yet."""
+        return Gate(self.max_running, self.running + running_change, self.budget)
+
+
+def gates_from(columns: Sequence[Any]) -> tuple[Gate, Gate]:
+    """Returns the gates of the queue and of its application, from the values of `GATE_COLUMNS`."""
+    return _gate(*columns[: len(_COLUMNS)]), _gate(*columns[len(_COLUMNS) :])
+
+
+def _gate(max_running: int | None, running: int, *start_rate: Any) -> Gate:
+    return Gate(max_running, running, StartBudget.of(*start_rate))

@@ -298,8 +298,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "a known key is a conflict",
                 "told REJECTED, but a task exists|other content was answered with",
                 f"{TASKS}/submission.py",
-                "if bytes(digest) != wanted:",
-                "if bytes(digest) == wanted:",
+                "if bytes(record.digest) != digest:",
+                "if bytes(record.digest) == digest:",
             ),
             Bug(
                 "a plan forgets what came due while the database was away",

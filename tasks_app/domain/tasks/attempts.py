@@ -34,7 +34,7 @@ from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, 
 from tasks_app.states import Action, AttemptState, EventType, Lane, RetryPriority, TaskState
 
 _BUDGET_RACES_MAX = 8
-_UNSTARTED_CLAIMS_FREE = 20  # drains and lowered limits also put reservations back
+_UNSTARTED_CLAIMS_FREE = 20  # releases before a backoff applies; drains and lowered limits also cause releases
 _ERROR_MESSAGES = {
     WORKER_LOST: "the worker was lost and no attempt is left",
     ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
@@ -43,7 +43,7 @@ _ERROR_MESSAGES = {
 
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
-    """attempt_id -> task_id of attempts that have started in the scope; for a connection that does not hold them."""
+    """Maps the ids of started attempts within the scope to task ids, for a connection that does not hold them."""
     started = Attempt.objects.filter(attempt_id__in=attempt_ids, task__namespace_id=namespace_id)
     if queue_scope is not None:
         started = started.filter(task__queue_id__in=sorted(queue_scope))
@@ -54,21 +54,21 @@ def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset
 
 
 def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
-    """Starts attempts. Only STARTED is a right to run; a repeated start is answered STARTED again."""
+    """Starts attempts. A worker may run a task only after STARTED. A repeated start is answered STARTED again."""
     if not items:
         return []
     for _ in range(_BUDGET_RACES_MAX):
         with contextlib.suppress(_BudgetSpent):
             results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=True).run())
             break
-    else:  # Others were faster every time, so whatever needs a budget is LIMITED.
+    else:  # Every try lost the race for a start budget, so tasks with a start rate are answered LIMITED.
         results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=False).run())
     crash_points.point("start.committed")
     return results
 
 
 class _BudgetSpent(Exception):
-    """Another start spent the budget between our read and our update."""
+    """Another transaction spent the start budget after this one had read it."""
 
 
 @dataclass(slots=True)
@@ -76,7 +76,7 @@ class _StartLimits:
     """The limits of a queue or an application, as the starts of one transaction use them up."""
 
     over_limit: int  # reserved and running tasks beyond a lowered `max_running`
-    budget: int | None
+    budget: int | None  # starts left; None without a start rate
     paused: bool
     spent: int = 0
 
@@ -133,7 +133,7 @@ class _Starts:
         if row is None or row.namespace_id != held.namespace_id or row.fencing_token != held.fencing_token:
             return Result(held.attempt_id, Answer.LOCKED if held.task_id in self._tasks.busy else Answer.LEASE_LOST)
         if row.attempt_id != held.attempt_id:
-            # The same token without the reservation: it ended before it started.
+            # The token matches but the reservation is gone: it ended before the task started.
             ended = {TaskState.CANCELED: Answer.CANCELED, TaskState.EXPIRED: Answer.EXPIRED}
             return Result(held.attempt_id, ended.get(row.state, Answer.LEASE_LOST))
         if row.state is TaskState.RUNNING:
@@ -151,7 +151,7 @@ class _Starts:
         return Result(held.attempt_id, answer)
 
     def _admit(self, row: TaskRow, starter: Starter, *, steps_fit: bool) -> Answer:
-        """Counts the start of a reserved task against the budgets, or names the first condition that is not met."""
+        """Counts the start of a reserved task against the budgets and returns STARTED, or returns why it cannot."""
         if not row.has_lease(self._tx.now_us):
             return Answer.LEASE_LOST
         consumer = self._consumers[starter]
@@ -191,7 +191,7 @@ def _limits_query(task_ids: Sequence[str]) -> Query:
 
 
 def consumer_of(tx: Tx, rows: Sequence[tuple[Any, ...]]) -> Principal | None:
-    """The principal in the rows of `principal_query`, if its credential is valid and may consume."""
+    """Returns the principal in the rows of `principal_query`, if its credential is valid and may consume."""
     try:
         principal = principal_of(tx, rows)
     except Unauthenticated:
@@ -224,7 +224,7 @@ def move_to_running(ledger: Ledger, row: TaskRow, starter: Starter, changes: Map
 
 
 def _lease_end(row: TaskRow, now_us: int) -> int:
-    """No lease, the first included, reaches past the deadline or the attempt time-out plus the grace period."""
+    """Returns when a lease granted now ends: no later than the deadline or attempt timeout plus the grace period."""
     end = now_us + settings.ORBIT.lease_ms * US_PER_MS
     for limit in (row.deadline_at, row.attempt_timeout_at):
         if limit is not None:
@@ -236,7 +236,7 @@ def _lease_end(row: TaskRow, now_us: int) -> int:
 
 
 def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
-    """Extends running leases and stores the newest progress. LOST for whatever does not run under this attempt."""
+    """Extends leases and stores the latest progress. An attempt that is no longer running is answered LOST."""
     return run_idempotent_transaction(lambda tx: _renew_in(tx, items, wait=wait)) if items else []
 
 
@@ -269,7 +269,7 @@ def _renew_in(tx: Tx, items: Sequence[RenewItem], *, wait: bool) -> list[Result]
 
 
 def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:
-    """The tasks whose running attempt has fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
+    """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
     found = tx.rows(
@@ -285,7 +285,7 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
 
 
 def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
-    """Records the outcomes of attempts: COMMITTED; ALREADY for a repeat of the same report; LOST for a late one."""
+    """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one."""
     if not items:
         return []
 
@@ -302,12 +302,11 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 
 
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
-    """Like `finish`, in a unit whose ledger the caller flushes."""
+    """Like `finish`, in a transaction whose ledger the caller flushes."""
     tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
     may_retry = any(item.outcome not in (Report.SUCCEEDED, Report.WAITING) for item in items)
-    lowering = (
-        _queues_lowering_priority(ledger.tx, {row.queue_id for row in tasks.rows.values()}) if may_retry else set()
-    )
+    queue_ids = {row.queue_id for row in tasks.rows.values()}
+    lowering = _queues_lowering_priority(ledger.tx, queue_ids) if may_retry else set()
     results: list[Result] = []
     committed: dict[tuple[str, bytes], Result] = {}  # a report may be repeated within one message
     for item in items:
@@ -347,7 +346,7 @@ def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRo
 
 
 def _finish_late(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRow | None) -> Result:
-    """The attempt no longer runs: its report is a repeat or late. The first late report is kept as evidence."""
+    """Handles a report for an attempt that has already ended. The first late report is stored for operators."""
     tx, held = ledger.tx, item.held
     sql = "SELECT fencing_token, report_digest FROM orbit_attempt WHERE attempt_id = %s AND task_id = %s"
     token, accepted = tx.row(sql, [held.attempt_id, held.task_id]) or (None, None)
@@ -381,7 +380,7 @@ def _ending(tx: Tx, row: TaskRow, report: Report, **retry: Any) -> Ending:
 def _apply_ending(
     ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool
 ) -> None:
-    """Moves a RUNNING task as its ending says. `item` is the worker's report, if there is one."""
+    """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
     error, error_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
     # Orbit's own error may replace the worker's, which becomes its cause.
     if ending.error_code and (error is None or ending.state is TaskState.FAILED or ending.error_code == STEP_UNKNOWN):
@@ -402,7 +401,7 @@ def _apply_ending(
 
 
 def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
-    """The queues in which a retry loses a priority level. Only STRICT namespaces can have such queues."""
+    """Returns the queues in which a retry lowers the priority. Only STRICT namespaces have such queues."""
     if not queue_ids:
         return set()
     marks = dialect.placeholders(queue_ids)
@@ -414,7 +413,7 @@ def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
 
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
-    """Puts back reservations, and starts whose offer was never sent, in their old place. No attempt is counted."""
+    """Requeues reserved tasks, and started ones whose offer was never sent, in their place. No attempt is counted."""
     return run_idempotent_transaction(lambda tx: release_in(tx, items, wait=wait)) if items else []
 
 
@@ -447,7 +446,7 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
 
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
-    """Hides a task that is claimed and released again and again. Like a yielded task, it keeps its place."""
+    """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its place."""
     unstarted_claims = row.fencing_token - row.attempts - row.yields  # every claim takes a new token
     delay_us = waits.restart_interval_us(unstarted_claims - _UNSTARTED_CLAIMS_FREE + waits.IDLE_RESTARTS_FREE)
     return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us} if delay_us else {}

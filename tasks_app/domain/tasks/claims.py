@@ -1,11 +1,12 @@
-"""Claims tasks: reserves the next ones for a worker session, or starts them at once.
+"""Claims tasks: reserves the next ones for a worker session, or starts them immediately.
 
-All conditions are checked here in one transaction: queue paused, `max_running` of application and queue, start budgets,
-handler, deadline, resource key. Permits are taken last and all or none.
+One transaction checks every condition: the queue is not paused, the queue and the application are within `max_running`
+and their start rates, the worker has the handler, the deadline has not passed, and the resource key has a free permit.
+The counters are updated last. If they would exceed a limit, the whole claim is rolled back.
 
-The order of tasks comes from one index: a seek for every (queue, lane, handler) that the session can serve, merged
-(docs/internals/decisions/claim-index.md). Ids are read from the index without locks, then locked by id with SKIP
-LOCKED; the guarded update decides.
+Tasks are ordered by one index. A claim does one seek for each (queue, lane, handler) that the session can serve and
+merges the results (docs/internals/decisions/claim-index.md). It reads ids without locks, locks those rows with SKIP
+LOCKED, and changes them with a guarded update.
 """
 
 import contextlib
@@ -33,9 +34,9 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Claimant, Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
-_DIRECT_SEEKS_MAX = 4  # up to so many seeks run without asking first which of them have rows
-_ROUNDS_MAX = 64  # index reads in one claim: each starts behind tasks that expired or that others are taking
-_RETRIES_MAX = 4  # claims that lost the race for the last permit and look again
+_DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
+_ROUNDS_MAX = 64  # index reads per claim; each skips the tasks that had expired or were locked in earlier rounds
+_RETRIES_MAX = 4  # tries of a claim that keeps losing the race for the last permit
 
 
 class EmptyReason(Enum):
@@ -68,12 +69,12 @@ Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Can
 def in_order(
     candidates: Sequence[Candidate], limit: int, weights: Mapping[str, int], urgent_limit: int
 ) -> list[Candidate]:
-    """The order of one queue. STRICT namespaces pass an allocation that shares a tier among queues by their weights."""
+    """The default allocation: index order. STRICT namespaces use one that shares a tier among queues by weight."""
     return _cap_urgent(sorted(candidates), urgent_limit)[:limit]
 
 
 def _cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candidate]:
-    """Sorted candidates, without the urgent ones beyond `urgent_limit`."""
+    """Keeps only the first `urgent_limit` urgent candidates, and all others. The candidates must be sorted."""
     urgent = [candidate for candidate in candidates if candidate.tier < 0]
     beyond = {candidate.task_id for candidate in urgent[urgent_limit:]}
     return [candidate for candidate in candidates if candidate.task_id not in beyond]
@@ -81,11 +82,12 @@ def _cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Cand
 
 @dataclass(frozen=True, slots=True)
 class ClaimOrder:
-    """What one session asks for. `queue_ids`: one in an AGED namespace, all of the session's in a STRICT one.
+    """A session's request for up to `limit` tasks.
 
-    `urgent_limit`: how many of `limit` may have a priority above 0 (STRICT `normal_reserved_slots`); None: all.
-    `starter`: a session that runs at once what it is offered. Work that may be repeated is started for it in the
-    transaction that claims it; None: nothing is.
+    `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
+    `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
+    `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
+    transaction that claims them.
     """
 
     claimant: Claimant
@@ -112,8 +114,8 @@ class Offer:
 class ClaimOutcome:
     offers: tuple[Offer, ...]
     reason: EmptyReason | None = None  # set when nothing was claimed
-    retry_at: int | None = None  # when a start budget frees, where that is known and what closed the claim
-    look_again: bool = False  # there may be more to claim now than this brought
+    retry_at: int | None = None  # when the start rate that blocked the claim allows another start, if known
+    look_again: bool = False  # more tasks may be claimable right now
     is_unlimited: bool = False  # no limit or resource key applied, so the end of a task frees no other one
 
 
@@ -156,18 +158,17 @@ def _claim(order: ClaimOrder) -> ClaimOutcome:
 
 
 def confirmed(reserved: Sequence[Offer]) -> ClaimOutcome:
-    """The part of a claim that took effect, after its COMMIT was not answered."""
+    """Returns the offers that were committed. Call it after the COMMIT of a claim got no reply."""
+    # The locking read waits for the lost transaction to end.
     tasks = Task.objects.filter(task_id__in=[offer.task.task_id for offer in reserved]).select_for_update()
-    present = run_transaction(
-        lambda tx: set(tasks.values_list("attempt_id", flat=True))
-    )  # waits for the lost transaction
+    present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in reserved if offer.task.attempt_id in present)
     return ClaimOutcome(offers, EmptyReason.NO_WORK, look_again=True)
 
 
 @dataclass(slots=True)
 class _Capacity:
-    """How many tasks may be reserved now, in all and in each open queue, and why the other queues are closed."""
+    """How many tasks may be reserved now, in total and per open queue, and why the other queues are closed."""
 
     limit: int = 0
     by_queue: dict[str, int] = field(default_factory=dict)
@@ -183,7 +184,7 @@ class _Capacity:
 
 
 def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int]]:
-    """What `order` could claim now, in order, and how many tasks each queue may reserve. Locks and changes nothing."""
+    """Returns what `order` could claim now, in order, and each queue's capacity. Locks and changes nothing."""
     capacity = _capacity(Ledger(tx), order, tx.rows(*_gates_query(tx, order)))
     if capacity.limit < 1:
         return [], {}
@@ -194,7 +195,7 @@ def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:
-    """The queues that are not paused or full and have a claimable task, for some worker: one seek a queue."""
+    """Returns the queues that are neither paused nor full and have a task that some worker could claim."""
     wanted = sorted(queue_ids)
     if not wanted:
         return []
@@ -223,7 +224,7 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
     capacity, index_rows = _first_read(ledger, order, urgent_left)
     if capacity.limit < 1:
         return ClaimOutcome((), capacity.reason or EmptyReason.NO_WORK, capacity.retry_at)
-    permits: dict[int, int | None] = {}  # free ones by resource key; None: locked by another transaction
+    permits: dict[int, int | None] = {}  # free permits by resource key; None if another transaction locked the key
     tried: set[str] = set()  # the tasks that earlier rounds tried to lock
     reserved: list[Offer] = []
     for _ in range(_ROUNDS_MAX):
@@ -250,7 +251,7 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
                 capacity.by_queue[task.queue_id] -= 1
                 urgent_left -= task.priority > 0
                 reserved.append(offer)
-        # Fewer than wanted means that the queues are empty, unless some were skipped: those may have hidden others.
+        # If every candidate was reserved, the queues are empty. Skipped candidates may have hidden others.
         if len(reserved) >= capacity.limit or len(reserved) == len(tried) == len(candidates):
             break
     return ClaimOutcome(
@@ -331,7 +332,7 @@ def _capacity(ledger: Ledger, order: ClaimOrder, gate_rows: _Rows) -> _Capacity:
 
 
 def _frees_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
-    """When the budget has one more start than reservations want; None if a whole bucket is reserved."""
+    """Returns when the budget allows one start more than is reserved, or None if the whole bucket is reserved."""
     return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
 
 
@@ -359,7 +360,7 @@ def _first_read(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_C
 def _candidates(
     tx: Tx, order: ClaimOrder, capacity: _Capacity, wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
-    """The first `wanted` claimable tasks of every open queue, behind those that this claim has `tried`."""
+    """Reads the first `wanted` claimable tasks of every open queue, except those that were already `tried`."""
     ranges = _ranges(order, capacity.open_queues)
     if not ranges:
         return []
@@ -375,14 +376,14 @@ def _ranges(order: ClaimOrder, queue_ids: Sequence[str]) -> _Ranges:
 
 
 def _direct_seeks(ranges: _Ranges) -> list[_Seek]:
-    """A seek for every handler in every range; none if they are too many to run without knowing which have rows."""
+    """Returns a seek for every handler in every range, or none if there are more than `_DIRECT_SEEKS_MAX`."""
     if sum(map(len, ranges.values())) > _DIRECT_SEEKS_MAX:
         return []
     return [(*place, handler_ref) for place, handler_refs in ranges.items() for handler_ref in handler_refs]
 
 
 def _index_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, tried: int) -> Query:
-    """The first rows of each seek, as many as can matter, for `_eligible`."""
+    """Selects the first rows of each seek: `wanted` rows, plus as many as were already tried."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     select = (
         f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
@@ -404,7 +405,7 @@ def _index_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, 
 def _eligible(
     index_rows: _Rows, open_queues: Sequence[str], wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
-    """The rows of `_index_query` that may be claimed now, in order: of every queue as many as it could get alone."""
+    """Filters the rows of `_index_query` to untried tasks of open queues, in order and capped per queue."""
     found: list[Candidate] = []
     seen = {(queue_id, urgent): 0 for queue_id in open_queues for urgent in (True, False)}
     for candidate in map(Candidate._make, sorted(index_rows)):
@@ -427,10 +428,10 @@ def _bounds_queries(tx: Tx, ranges: _Ranges) -> list[Query]:
 
 
 def _seeks_with_work(tx: Tx, capacity: _Capacity, ranges: _Ranges, bounds: Sequence[_Rows]) -> list[_Seek]:
-    """The seeks in open queues that have READY rows. `bounds` are the results of `_bounds_queries(ranges)`.
+    """Returns the seeks in open queues that have READY rows. `bounds` are the results of `_bounds_queries(ranges)`.
 
-    It narrows all ranges from both ends, one round trip a step, however many rows there are. If at most one handler
-    has work, the first results are enough.
+    Each round trip narrows all ranges from both ends, so the cost does not depend on the number of tasks. If at most
+    one handler has work, no further query is needed.
     """
     seeks: list[_Seek] = []
     while True:
@@ -447,30 +448,38 @@ def _seeks_with_work(tx: Tx, capacity: _Capacity, ranges: _Ranges, bounds: Seque
 
 
 def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[Offer], Principal | None]:
-    """Locks the chosen rows that are free and still claimable, and returns them in the chosen order, together with the
-    starter's principal as it is once they are locked."""
+    """Locks the chosen tasks that are still claimable, skipping those that others have locked.
+
+    Returns them in the chosen order, with the starter's principal, which is read after the locks are taken.
+    """
     place = {candidate.task_id: number for number, candidate in enumerate(chosen)}
     sql = (
         f"SELECT {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
         f" FROM orbit_task WHERE task_id IN ({dialect.placeholders(chosen)})"
-        f" AND state = 'READY' AND lane IN (0, 1) ORDER BY task_id"
+        f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
         f"{dialect.for_update(tx.connection, skip_locked=True)}"
     )
     credential = [] if order.starter is None else [principal_query(tx, order.starter.credential_id)]
-    # The clock again: since the gates were read, another attempt may have ended, or a deadline may have passed.
+    # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
     rows, now, *found = tx.queries((sql, sorted(place)), tx.now_query(), *credential)
     tx.saw_now(now[0][0], again=True)
-    offers = [Offer(from_columns(row[:-5]), *row[-5:]) for row in rows]
-    return sorted(offers, key=lambda offer: place[offer.task.task_id]), consumer_of(tx, found[0]) if found else None
+    offers = sorted(map(_offer_from, rows), key=lambda offer: place[offer.task.task_id])
+    consumer = consumer_of(tx, found[0]) if found else None
+    return offers, consumer
+
+
+def _offer_from(row: Sequence[Any]) -> Offer:
+    *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
 def _lock_resource_keys(tx: Tx, offers: Sequence[Offer], permits: dict[int, int | None], *, wait: bool) -> None:
-    """Locks the keys of those tasks, in the order of their ids, and notes in `permits` how many each has free.
+    """Locks the resource keys of these tasks in id order, and caches their free permits in `permits`.
 
-    A later round may need a key that sorts before one that is locked already; that one is not waited for. Whoever has
-    locked a key settles its waiters.
+    A later round may need a key that sorts before one that is already locked. Waiting for it could deadlock, so it is
+    skipped if it is locked. The transaction that holds a key's lock updates the tasks that wait for the key.
     """
     refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
     highest = max((ref for ref, free in permits.items() if free is not None), default=0)
@@ -479,7 +488,7 @@ def _lock_resource_keys(tx: Tx, offers: Sequence[Offer], permits: dict[int, int 
 
 
 def _take_permit(tx: Tx, task: TaskRow, permits: dict[int, int | None]) -> bool:
-    """Counts a permit of the task's key, if it has one. If none is free, hides the task from claims."""
+    """Takes a permit of the task's resource key, if it has one. If none is free, hides the task from claims."""
     if task.resource_ref is None:
         return True
     free = permits[task.resource_ref]
@@ -491,7 +500,7 @@ def _take_permit(tx: Tx, task: TaskRow, permits: dict[int, int | None]) -> bool:
 
 
 def _take(ledger: Ledger, order: ClaimOrder, task: TaskRow, *, starter: Starter | None) -> None:
-    """Gives the session the task: running at once for a starter, else reserved."""
+    """Assigns the task to the session: RUNNING if there is a starter, otherwise RESERVED."""
     now_us, token = ledger.tx.now_us, task.fencing_token + 1
     changes = {"attempt_id": ids.new_id(now_us), "session_id": order.claimant.session_id, "fencing_token": token}
     if starter is not None:

@@ -1,10 +1,15 @@
-"""Accepts tasks. A receipt means that the task, its idempotency record, its quota change, its event and its audit entry
-are in one committed transaction.
+"""Accepts submitted tasks.
 
-    checked before the unit    semantic faults, which do not depend on the time
-    in one unit, in order      credential and scope again -> receipt of the key -> times, parent -> rows -> quotas last
+Every way to create a task (submit, batch item, replay, plan firing) goes through `accept_some`. It validates what does
+not depend on the time, and then does the following in one transaction:
 
-Every way to create a task (submit, batch item, replay, plan firing) goes through `accept_some`.
+1. Check the credential and its scope again.
+2. Return the earlier receipt if the idempotency key is known.
+3. Check the times and the parent task.
+4. Insert the task, its idempotency record, its event and its audit entry.
+5. Update the quota counters.
+
+A caller gets a receipt only after that transaction has committed.
 """
 
 import json
@@ -12,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from django.db import IntegrityError
@@ -49,7 +55,7 @@ from tasks_app.states import Action, EventType, Lane, Policy, TaskState
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """One request to accept one task: its identity (operation, key), its content, and where it comes from."""
+    """A request to accept one task. `operation` and `key` identify it, and `digest` is the hash of its content."""
 
     key: str
     request: SubmitRequest
@@ -60,11 +66,11 @@ class Submission:
     replayed_from: str | None = None
     plan_id: str | None = None
     traceparent: str | None = None
-    # Further work in the same unit, not run for a repeat. `before_rows` runs while only the key is locked, and what it
-    # raises refuses the submission.
+    # Hooks that run in the same transaction, except for a duplicate. `before_rows` runs while only the key is locked.
+    # An error that it raises refuses the submission.
     before_rows: Callable[[Tx, TaskView], None] | None = None
     after_rows: Callable[[Tx, TaskView], None] | None = None
-    handler_ref: int | None = None  # in place of the handler's own: for a replay that takes steps over
+    handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +86,7 @@ class Receipt:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """`task` is the task as it was written; None for a repeat, since it may have changed by now."""
+    """An accepted submission. `task` is None for a duplicate, because the task may have changed since."""
 
     receipt: Receipt
     task: TaskView | None
@@ -97,10 +103,11 @@ class _Checked(NamedTuple):
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
-    """Accepts a task, or returns the receipt of the key that it was accepted under before.
+    """Accepts a task, or returns the earlier receipt if its idempotency key is known.
 
-    Two simultaneous calls with one key make one task: the second waits for the first, and is the acceptance if the
-    first rolls back. Raises a domain error for a refusal (nothing is written), Unavailable if the outcome is unknown.
+    Two concurrent calls with the same key create one task: the second waits for the first, and creates the task only if
+    the first rolls back. Raises a domain error for a refusal (nothing is written), and Unavailable if the outcome is
+    unknown.
     """
     (outcome,) = accept_some(principal, [submission])
     if isinstance(outcome, OrbitError):
@@ -109,11 +116,13 @@ def accept(principal: Principal, submission: Submission) -> Accepted:
 
 
 def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list[Outcome]:
-    """Accepts a prefix of the submissions, at least one, in one transaction, and returns what `accept` would for each.
+    """Accepts the first submissions, at least one, in one transaction, and returns an outcome for each of those.
 
-    It stops where the payloads would not fit into a packet, or where an outcome depends on the earlier ones (a key that
-    comes twice, the last places under a quota): call it again with the rest. All must be of one operation, and one with
-    `before_rows` must come alone. A database error is raised, and says nothing about any single submission.
+    It stops when the payloads would not fit into one packet, or when an outcome depends on an earlier one (a repeated
+    key, or a quota that is nearly used up). Call it again with the rest.
+
+    All submissions must have the same operation, and one with `before_rows` must be the only one. A database error is
+    raised, because it says nothing about any single submission.
     """
     checked = [_Checked(one, semantic_fault(one.request, principal.policy)) for one in _prefix_that_fits(submissions)]
     try:
@@ -129,7 +138,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
 
 
 def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
-    """The first ones, with no more payload together than a single one may have, which every server must take."""
+    """Returns the first submissions whose payloads together are within the size limit of a single payload."""
     size = 0
     for count, submission in enumerate(submissions):
         size += len(submission.request.payload.encode("utf-8"))
@@ -169,11 +178,11 @@ def _accept_with_retries(principal: Principal, checked: Sequence[_Checked]) -> l
         except _ReferencesMissing as missing:
             registry.register(principal.namespace_id, missing.handlers, missing.keys)
         except IntegrityError as error:
-            # Another request with the same key committed while this one waited: its receipt answers this one too.
+            # Another request with the same key committed while this one waited: the next try returns its receipt.
             if not violated(error, "idempotency_key_unique"):
                 raise
         except OrbitError as refusal:
-            # The credential has ended, or another request took the last places under a quota.
+            # The credential is no longer valid, or another request used up a quota. Retry the first one alone.
             if len(checked) == 1:
                 return [refusal]
             checked = checked[:1]
@@ -240,8 +249,11 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
 def _recheck_refused_keys(
     tx: Tx, snapshot: "_Snapshot", checked: Sequence[_Checked], outcomes: Sequence[Outcome]
 ) -> None:
-    """Raises _KeyTaken. A locking read of an absent key locks nothing, so a concurrent request with the same key may
-    have committed since, and may be the very reason for the refusal: it took the last place in the queue, say."""
+    """Raises _KeyTaken if another request has committed the key of a refused submission in the meantime.
+
+    A locking read of an absent key locks nothing. The concurrent request may even have caused the refusal, for example
+    by taking the last place in the queue.
+    """
     if not tx.is_mysql:
         return  # SQLite has one writer at a time
     refused = [one for (one, _), outcome in zip(checked, outcomes, strict=False) if isinstance(outcome, OrbitError)]
@@ -261,7 +273,7 @@ class _Queue(NamedTuple):
     def refusal(
         self, taken: int = 0, taken_of_application: int = 0
     ) -> errors.QueueFull | errors.ApplicationFull | None:
-        """An early check that saves the writes; the guarded counters decide."""
+        """Returns the quota error, if any. This check only avoids writes: the guarded counter updates decide."""
         if self.max_unfinished is not None and self.unfinished + taken >= self.max_unfinished:
             return errors.QueueFull()
         limit = self.application_max_unfinished
@@ -270,18 +282,28 @@ class _Queue(NamedTuple):
         return None
 
 
+class _Record(NamedTuple):
+    """An idempotency record: the content that a key was first used with, and the task that it created."""
+
+    key: str
+    digest: bytes
+    task_id: str
+    queue_id: str
+    created_at: int
+
+
 class _Snapshot(NamedTuple):
-    """What a unit has read in order to check its submissions."""
+    """The rows that a transaction has read in order to check its submissions."""
 
     principal: Principal
-    records: Mapping[str, Sequence[Any]]  # by idempotency key: digest, task_id, queue_id, created_at
+    records: Mapping[str, _Record]  # by idempotency key
     queues: Mapping[str, _Queue]
     resources: Mapping[str, int]  # resource key -> resource_ref
     parents: Mapping[str, TaskRow]  # locked
 
 
 def _read_snapshot(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> _Snapshot:
-    """One round trip, and another one if there are parents. Raises Unauthenticated."""
+    """Reads in one round trip, plus one to lock the parent tasks if there are any. Raises Unauthenticated."""
     namespace_id, submissions = principal.namespace_id, [submission for submission, _ in checked]
     queue_ids = {one.request.queue_id for one in submissions}
     queues_sql = (
@@ -298,25 +320,25 @@ def _read_snapshot(tx: Tx, principal: Principal, checked: Sequence[_Checked]) ->
         sql = "SELECT resource_key, resource_ref FROM orbit_resource_key WHERE namespace_id = %s AND resource_key IN"
         queries.append((f"{sql} ({dialect.placeholders(keys)})", [namespace_id, *keys]))
     credentials, records, queues, *resources = tx.queries(*queries)
-    by_key = {row[0]: row[1:] for row in records}
+    by_key = {record.key: record for record in map(_Record._make, records)}
     parent_ids = {one.request.parent_task_id for one, fault in checked if fault is None and one.key not in by_key}
     return _Snapshot(
-        principal_of(tx, credentials),
-        by_key,
-        {row[0]: _Queue(*row[1:]) for row in queues},
-        dict(resources[0]) if resources else {},
-        lock(tx, [parent_id for parent_id in parent_ids if parent_id is not None]),
+        principal=principal_of(tx, credentials),
+        records=by_key,
+        queues={queue_id: _Queue(*columns) for queue_id, *columns in queues},
+        resources=dict(resources[0]) if resources else {},
+        parents=lock(tx, [parent_id for parent_id in parent_ids if parent_id is not None]),
     )
 
 
 def _check_submission(tx: Tx, snapshot: _Snapshot, submission: Submission, fault: OrbitError | None) -> Accepted:
-    """The receipt of the key, or the task as it is to be written. Raises the error that refuses the submission."""
+    """Returns the earlier receipt for a duplicate, or the task to insert. Raises the error that refuses it."""
     request, principal = submission.request, snapshot.principal
     principal.require(submission.action)
     record = snapshot.records.get(submission.key)
     if record is not None and (receipt := _receipt_of(principal, record, submission.digest)) is not None:
         return Accepted(receipt, None)
-    # The order of refusals: what is wrong with the request, then its queue, then the conflict.
+    # Errors are reported in this order: an invalid request, its queue, an idempotency conflict.
     if fault is not None:
         raise fault
     queue = snapshot.queues.get(request.queue_id)
@@ -324,8 +346,7 @@ def _check_submission(tx: Tx, snapshot: _Snapshot, submission: Submission, fault
         raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
     principal.require_queue(request.queue_id)
     if record is not None:
-        _, task_id, queue_id, _ = record
-        holder = {"task_id": task_id} if principal.in_scope(queue_id) else {}
+        holder = {"task_id": record.task_id} if principal.in_scope(record.queue_id) else {}
         raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", **holder)
     if (fault := time_fault(request, tx.now_us)) is not None:
         raise fault
@@ -341,18 +362,18 @@ def _check_submission(tx: Tx, snapshot: _Snapshot, submission: Submission, fault
 def find_receipt(
     principal: Principal, *, operation: Operation, action: Action, key: str, digest: bytes
 ) -> Receipt | None:
-    """The receipt of a key with this content, if any: for a repeat whose request cannot be rebuilt."""
+    """Returns the receipt for this key and content, if any. Use it when the request cannot be rebuilt."""
 
     def run(tx: Tx) -> Receipt | None:
         caller = authorize(tx, principal, action)
         row = tx.row(*_records_query(tx, caller.namespace_id, operation, [key]))
-        return None if row is None else _receipt_of(caller, row[1:], digest)
+        return None if row is None else _receipt_of(caller, _Record._make(row), digest)
 
     return run_transaction(run)
 
 
 def _records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
-    """A locking read: it waits for a transaction that is still writing one of the keys."""
+    """Selects idempotency records with a lock, and so waits for a transaction that is writing one of the keys."""
     # Through any other index it would wait for unrelated keys.
     index = dialect.force_index(tx.connection, "idempotency_key_unique") if tx.is_mysql else ""
     return (
@@ -363,13 +384,12 @@ def _records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequen
     )
 
 
-def _receipt_of(principal: Principal, record: Sequence[Any], wanted: bytes) -> Receipt | None:
-    """The receipt in a key's record, if it is for this content. Raises PermissionDenied for a queue out of scope."""
-    digest, task_id, queue_id, created_at = record
-    if bytes(digest) != wanted:
+def _receipt_of(principal: Principal, record: _Record, digest: bytes) -> Receipt | None:
+    """Returns the record's receipt if the content matches. Raises PermissionDenied for a queue out of scope."""
+    if bytes(record.digest) != digest:
         return None
-    principal.require_queue(queue_id)
-    return Receipt(task_id, queue_id, created_at, deduplicated=True)
+    principal.require_queue(record.queue_id)
+    return Receipt(record.task_id, record.queue_id, record.created_at, deduplicated=True)
 
 
 def _require_parent_in_scope(snapshot: _Snapshot, request: SubmitRequest) -> None:
@@ -381,7 +401,10 @@ def _require_parent_in_scope(snapshot: _Snapshot, request: SubmitRequest) -> Non
 
 
 def _priority(tx: Tx, snapshot: _Snapshot, request: SubmitRequest) -> int:
-    """As given, else the parent's, the queue's or the namespace's. Raises FailedPrecondition for a stale parent."""
+    """Returns the requested priority, or else that of the parent, the queue or the namespace.
+
+    Raises FailedPrecondition if the parent is not running under the given fencing token, or is a flow being canceled.
+    """
     if request.parent_task_id is not None:
         parent = snapshot.parents.get(request.parent_task_id)
         if (
@@ -433,7 +456,7 @@ def _new_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
 def _insert(
     tx: Tx, snapshot: _Snapshot, new: Sequence[tuple[Submission, TaskView]], by_queue: Mapping[str, int]
 ) -> None:
-    """One statement for each table. Raises _ReferencesMissing before anything is written."""
+    """Inserts the tasks with one statement per table. Raises _ReferencesMissing before anything is written."""
     principal, tasks = snapshot.principal, [task for _, task in new]
     handlers = _handler_refs_of(snapshot, tasks)
     waiting = resource_keys.Changes()
@@ -451,9 +474,10 @@ def _insert(
                      task_id=task.task_id, handler_ref=handler_ref, priority=task.priority)
             )  # fmt: skip
     records, task_rows, events, entries = zip(*rows, strict=True)
+    # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
+    sorted_records = sorted(records, key=itemgetter(RECORD_COLUMNS.index("idempotency_key")))
     first = [
-        # Sorted by key, so that units that write the same keys wait at the first of them and do not deadlock.
-        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, sorted(records, key=lambda record: record[3])),
+        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, sorted_records),
         insert_statement("orbit_task", TASK_INSERT_COLUMNS, task_rows),
     ]
     then = [
@@ -466,11 +490,13 @@ def _insert(
         {queue_id: (count, 0) for queue_id, count in by_queue.items()}, {principal.application_id: (len(new), 0)}
     )
     if waiting:
-        # The lanes of tasks with a resource key are assigned under the lock of the key: round trips of their own.
+        # A task with a resource key gets its lane while the key is locked, which takes extra round trips.
         tx.script(first)
         resource_keys.settle(tx, waiting)
         first = []
-    check(tx.script([*first, *then, *counters])[len(first) + len(then) :])
+    inserts = [*first, *then]
+    row_counts = tx.script([*inserts, *counters])
+    check(row_counts[len(inserts) :])
 
     def announce() -> None:
         publish(*hints)
@@ -483,7 +509,7 @@ def _insert(
 def _rows_of(
     tx: Tx, principal: Principal, submission: Submission, task: TaskView, handler_ref: int, resource_ref: int | None
 ) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
-    """The idempotency record, the task, its event and its audit entry."""
+    """Returns the rows to insert: the idempotency record, the task, its event and its audit entry."""
     now, namespace_id, operation, retry = tx.now_us, principal.namespace_id, submission.operation.value, task.retry
     columns = {
         "task_id": task.task_id, "namespace_id": namespace_id, "application_id": principal.application_id,

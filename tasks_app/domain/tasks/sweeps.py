@@ -1,17 +1,17 @@
-"""Moves tasks whose time has come: due tasks, deadlines, expired leases. Every node sweeps twice a second.
+"""Applies time-based state changes: scheduled tasks that are due, passed deadlines and expired leases.
 
-An index on `wake_at`, which the database computes, lists such rows by application. The applications share each batch
-equally, so that no task waits behind another tenant's backlog. Each row is locked with SKIP LOCKED and checked again,
-so a stale read changes nothing.
+Every node sweeps periodically. An index on the generated column `wake_at` lists the due rows by application. The
+applications share each batch equally, so that no task waits behind another tenant's backlog. Each row is locked with
+SKIP LOCKED and checked again, so a stale read changes nothing.
 
-A batch is one transaction. If it fails it is retried in parts, until the failing row stands alone; that row is reported
-and set aside for a while.
+A batch is one transaction. If it fails, it is split and retried until the failing row is isolated. That row is reported
+and skipped for a while.
 """
 
 import time
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -31,11 +31,11 @@ from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
-FLOODING_SHARE_MAX = 10  # and of one that floods it
+FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the node
 APPLICATIONS_PER_BATCH = 50
 RECHECK_BATCH = 50
 AHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
-LOCKED_SECONDS = 2.0  # for how long a row that was found locked is skipped, so that those behind it are swept
+LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept
 
 
 class _Due(NamedTuple):
@@ -43,9 +43,14 @@ class _Due(NamedTuple):
     task_id: str
 
 
+class _Batch(NamedTuple):
+    due: list[_Due]
+    more: bool  # more tasks may be due than fit into this batch
+
+
 @dataclass(frozen=True, slots=True)
 class Swept:
-    """How many rows were due, and how many of them changed. `more`: sweep again at once."""
+    """How many rows were due, and how many of them changed. If `more` is set, sweep again immediately."""
 
     seen: int
     changed: int
@@ -53,7 +58,7 @@ class Swept:
 
 
 class _SweepState:
-    """Whose turn it is, and which rows this process skips."""
+    """What this process remembers between sweeps: the round-robin position and the rows to skip."""
 
     def __init__(self) -> None:
         self.failing_tasks: SetAside[_Due] = SetAside("task")
@@ -62,8 +67,14 @@ class _SweepState:
         self.last = ""  # the application that was served last
         self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
 
+    def tasks_to_skip(self) -> set[_Due]:
+        """Returns the tasks that failed or were found locked recently."""
+        # Entries expire by time, because one tenant's backlog could keep the sweep from ever reaching its end.
+        self.locked = {task: until for task, until in self.locked.items() if until > time.monotonic()}
+        return self.failing_tasks.resting() | self.locked.keys()
+
     def turn(self, waiting: Sequence[str]) -> list[str]:
-        """The next applications, round robin in the order of their ids."""
+        """Returns the next applications to serve, round robin in the order of their ids."""
         if len(waiting) <= APPLICATIONS_PER_BATCH:
             return list(waiting)
         start = bisect_right(waiting, self.last)
@@ -72,7 +83,7 @@ class _SweepState:
         return chosen
 
     def parts(self, due: Sequence[_Due]) -> list[list[_Due]]:
-        """Splits a batch: what failed before is tried separately, after the others."""
+        """Splits a batch so that rows that failed before are tried separately, after the others."""
         found: dict[str, list[_Due]] = defaultdict(list)
         for one in due:
             has_failed = one in self.failing_tasks or one.application_id in self.failing_applications
@@ -84,7 +95,7 @@ _state = _SweepState()
 
 
 def sweep_due() -> Swept:
-    """One batch of tasks whose `wake_at` has come: due, deadline, reservation or lease ended, yield delay over."""
+    """Processes one batch of tasks whose `wake_at` has passed."""
     due, more = _next_due()
     if due:
         crash_points.point("sweep.read")
@@ -94,37 +105,57 @@ def sweep_due() -> Swept:
     return Swept(len(due), changed, more)
 
 
-def _next_due() -> tuple[list[_Due], bool]:
-    """The same share of a batch for each application that has its turn, oldest first; and whether there is more."""
-    # Entries expire by time: one tenant's backlog could keep the sweep from ever reaching its end.
-    _state.locked = {one: until for one, until in _state.locked.items() if until > time.monotonic()}
-    skipped = _state.failing_tasks.resting() | _state.locked.keys()
-    skipped_count = Counter(application_id for application_id, _ in skipped)
-    resting = _state.failing_applications.resting()
+def _next_due() -> _Batch:
+    """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first."""
+    skipped = _state.tasks_to_skip()
+    skipped_applications = _state.failing_applications.resting()
     with reading() as tx:
-        now_us = tx.now_us
-        # A task that comes due leaves no event. If another node sweeps it, only this hint wakes our workers.
-        publish(*(Hint(HintKind.CAME_DUE, application_id=one) for one, at in _state.expected if at <= now_us))
-        _state.expected = due_by_application(tx, now_us + AHEAD_US)
-        waiting = sorted(one for one, at in _state.expected if at <= now_us and one not in resting)
+        waiting = sorted(_applications_with_due_tasks(tx) - skipped_applications)
         turn = _state.turn(waiting)
         if not turn:
-            return [], False
-        share = {one: min(max(1, BATCH // len(turn)), _share_max(one)) for one in turn}
-        select_one = (
-            f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
-            " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
-        )
-        params = [value for one in turn for value in (one, now_us, share[one] + skipped_count[one])]
-        rows = tx.rows(dialect.union_all(tx.connection, [select_one] * len(turn)), params)
-    read = Counter(application_id for application_id, _ in rows)
-    share_left = Counter(share)
-    due = []
-    for one in map(_Due._make, rows):
-        if one not in skipped and share_left[one.application_id]:
-            share_left[one.application_id] -= 1
-            due.append(one)
-    return due, len(turn) < len(waiting) or any(read[one] == share[one] + skipped_count[one] for one in turn)
+            return _Batch([], more=False)
+        equal_share = max(1, BATCH // len(turn))
+        shares = {application_id: min(equal_share, _share_max(application_id)) for application_id in turn}
+        # Read extra rows, so that skipped tasks do not use up an application's share.
+        skipped_counts = Counter(task.application_id for task in skipped)
+        limits = {application_id: share + skipped_counts[application_id] for application_id, share in shares.items()}
+        rows = _read_due(tx, limits)
+    read_counts = Counter(row.application_id for row in rows)
+    reached_a_limit = any(read_counts[application_id] == limit for application_id, limit in limits.items())
+    due = _within_shares([row for row in rows if row not in skipped], shares)
+    return _Batch(due, more=reached_a_limit or len(turn) < len(waiting))
+
+
+def _applications_with_due_tasks(tx: Tx) -> set[str]:
+    """Returns the applications that have due tasks, and wakes the workers of those that were expected to have some."""
+    now_us = tx.now_us
+    # A task that becomes due writes no event. If another node sweeps it, only this hint wakes this node's workers.
+    came_due = [application_id for application_id, wake_at in _state.expected if wake_at <= now_us]
+    publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
+    _state.expected = due_by_application(tx, now_us + AHEAD_US)
+    return {application_id for application_id, wake_at in _state.expected if wake_at <= now_us}
+
+
+def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[_Due]:
+    """Reads the oldest due tasks of each application, up to its limit, in one query and without locks."""
+    select_one = (
+        f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
+        " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
+    )
+    params = [value for application_id, limit in limits.items() for value in (application_id, tx.now_us, limit)]
+    rows = tx.rows(dialect.union_all(tx.connection, [select_one] * len(limits)), params)
+    return [_Due._make(row) for row in rows]
+
+
+def _within_shares(tasks: Sequence[_Due], shares: Mapping[str, int]) -> list[_Due]:
+    """Keeps the first tasks of each application, up to its share."""
+    left = Counter(shares)
+    kept = []
+    for task in tasks:
+        if left[task.application_id]:
+            left[task.application_id] -= 1
+            kept.append(task)
+    return kept
 
 
 def _share_max(application_id: str) -> int:
@@ -134,7 +165,7 @@ def _share_max(application_id: str) -> int:
 
 
 def _sweep(due: Sequence[_Due]) -> int:
-    """Returns how many of these rows changed. Raises only errors that none of the rows caused."""
+    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
     try:
         with short_lock_timeout():
             changed = run_transaction(partial(_sweep_in, due=due))
@@ -160,19 +191,18 @@ def _sweep(due: Sequence[_Due]) -> int:
 
 def _split(due: Sequence[_Due], *, by_row: bool) -> list[Sequence[_Due]]:
     """Splits by application, then in halves. A held lock (of a counter or key) blocks all rows of its application."""
-    of: dict[str, list[_Due]] = defaultdict(list)
+    by_application: dict[str, list[_Due]] = defaultdict(list)
     for one in due:
-        of[one.application_id].append(one)
-    if len(of) > 1 or not by_row or len(due) == 1:
-        return list(of.values())
+        by_application[one.application_id].append(one)
+    if len(by_application) > 1 or not by_row or len(due) == 1:
+        return list(by_application.values())
     return [due[: len(due) // 2], due[len(due) // 2 :]]
 
 
 def _sweep_in(tx: Tx, due: Sequence[_Due]) -> int:
     rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
-    _state.locked.update(
-        dict.fromkeys((one for one in due if one.task_id not in rows), time.monotonic() + LOCKED_SECONDS)
-    )
+    locked_by_others = [task for task in due if task.task_id not in rows]
+    _state.locked.update(dict.fromkeys(locked_by_others, time.monotonic() + LOCKED_SECONDS))
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
@@ -205,7 +235,7 @@ _keys: SetAside[int] = SetAside("resource_key")
 
 
 def recheck_resource_keys() -> int:
-    """Rechecks the keys of which a locked waiter had to be skipped. Returns how many."""
+    """Rechecks the resource keys for which a waiting task was skipped because it was locked. Returns how many."""
     skipped = _keys.resting()
     due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
     refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]

@@ -1,19 +1,19 @@
 """Changes the state of a task. No other module does.
 
-An operation decides and calls `Ledger.move`. The ledger collects the updates, events, attempts, permits and counters of
-all tasks of the unit, and writes them in the documented lock order:
+Callers decide on the new state and call `Ledger.move`. The ledger collects the updates, events, attempts, permits and
+counters of all tasks in the transaction, and writes them in the documented lock order:
 
     task rows (locked by the operation) -> resource keys -> [inserts] -> queue rows -> application rows
 
-Rows that change alike are written by one statement, each guarded by id, expected state and fencing token. If it matches
-fewer rows than were locked, the whole unit is rolled back.
+Rows with the same kind of change are written by one statement, guarded by id, expected state and fencing token. If it
+matches fewer rows than were locked, the whole transaction is rolled back.
 """
 
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.conf import settings
 
@@ -35,15 +35,21 @@ _NO_HOLDER: dict[str, Any] = {"attempt_id": None, "session_id": None, "lease_unt
 
 
 class IllegalMove(Exception):
-    """A move outside the table of states: a bug in the caller, never an error in a request."""
+    """A transition that the table of states does not allow. It is a bug in the caller, never a bad request."""
 
 
 class StaleGuard(Exception):
-    """A guarded update matched fewer rows than were locked. The unit is rolled back."""
+    """A guarded update matched fewer rows than were locked. The transaction is rolled back."""
+
+
+class _TaskUpdate(NamedTuple):
+    task_id: str
+    fencing_token: int  # before the update
+    columns: dict[str, Any]
 
 
 class Ledger:
-    """The changes of one unit, written by `flush`."""
+    """Collects the changes of one transaction, and writes them in `flush`."""
 
     def __init__(self, tx: Tx) -> None:
         self.tx = tx
@@ -53,8 +59,8 @@ class Ledger:
         self._reset()
 
     def _reset(self) -> None:
-        # (state, column names) -> task_id, fencing token, column values
-        self._moves: dict[tuple[Any, ...], list[tuple[str, int, dict[str, Any]]]] = defaultdict(list)
+        # Grouped by (state before the update, column names). Each group becomes one statement.
+        self._moves: dict[tuple[Any, ...], list[_TaskUpdate]] = defaultdict(list)
         self._attempts: dict[tuple[str, ...], dict[str, dict[str, Any]]] = defaultdict(dict)  # names -> id -> values
         self._statements: list[Query] = []
         self._events: list[Sequence[Any]] = []
@@ -157,7 +163,7 @@ class Ledger:
             self._hint_about(task, kind, session_id=task.session_id, attempt_id=task.attempt_id, detail=reason)
 
     def running_change(self, queue_or_application_id: str) -> int:
-        """By how much the unit has changed the number of running tasks of a queue or an application so far."""
+        """Returns the change that this transaction has made to the running count of a queue or an application."""
         counters = self._queues if queue_or_application_id in self._queues else self._applications
         return counters[queue_or_application_id][1] if queue_or_application_id in counters else 0
 
@@ -168,7 +174,7 @@ class Ledger:
     def flush(self, *, is_last: bool = True) -> None:
         """Writes everything collected so far. Raises StaleGuard, or RunningLimit from the counters.
 
-        The counters wait for the unit's last flush: they come last in the lock order.
+        The counters wait for the transaction's last flush: they come last in the lock order.
         """
         updates = [_update_tasks(state, rows) for (state, _), rows in self._moves.items()]
         rest = self._statements
@@ -179,7 +185,7 @@ class Ledger:
             rest.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
         counters, check = counter_statements(*((self._queues, self._applications) if is_last else ({}, {})))
         if self._resources:
-            # Lanes are assigned under the lock of the key, after the tasks have moved: round trips of their own.
+            # Lanes are assigned after the tasks have moved, while the key is locked. This takes extra round trips.
             self._check_guards(self.tx.script(updates))
             resource_keys.settle(self.tx, self._resources)
             check(self.tx.script([*rest, *counters])[len(rest) :])
@@ -188,7 +194,7 @@ class Ledger:
             self._check_guards(counts[: len(updates)])
             check(counts[len(updates) + len(rest) :])
         if is_last:
-            # No hint for a permit that the unit took again: a claim woken by it would find nothing.
+            # Send no hint for a permit that this transaction took again: the woken claim would find nothing.
             self._hints += [_permit_freed(*permit) for permit, count in self._freed.items() if count > 0]
             self._freed.clear()
             self._queues.clear()
@@ -218,7 +224,7 @@ class Ledger:
             self._hint_about(task, HintKind.TASK_CHANGED, detail=state)
         if columns:
             # The guard is the row as it was before this change.
-            self._moves[task.state, tuple(columns)].append((task.task_id, task.fencing_token, columns))
+            self._moves[task.state, tuple(columns)].append(_TaskUpdate(task.task_id, task.fencing_token, columns))
         for name, value in columns.items():
             if name != "state" and hasattr(task, name):
                 setattr(task, name, value)
@@ -259,8 +265,8 @@ def _permit_freed(namespace_id: str, queue_id: str, resource_ref: int | None) ->
     return Hint(HintKind.PERMIT_FREED, namespace_id=namespace_id, queue_id=queue_id, resource_key=has_key)
 
 
-def _update_tasks(before: TaskState, rows: list[tuple[str, int, dict[str, Any]]]) -> Query:
-    task_ids, tokens, columns = zip(*sorted(rows, key=lambda row: row[0]), strict=True)
+def _update_tasks(before: TaskState, rows: list[_TaskUpdate]) -> Query:
+    task_ids, tokens, columns = zip(*sorted(rows, key=lambda row: row.task_id), strict=True)
     sql, params = _update("orbit_task", "task_id", task_ids, columns)
     guard, guard_params = _value_by_id("task_id", task_ids, tokens)
     return f"{sql} AND state = %s AND fencing_token = {guard}", [*params, before.value, *guard_params]
@@ -273,7 +279,7 @@ def _update_attempts(rows: Mapping[str, dict[str, Any]]) -> Query:
 
 
 def _update(table: str, key: str, row_ids: Sequence[str], rows: Sequence[dict[str, Any]]) -> Query:
-    """One UPDATE that sets the same columns of several rows, each to its own values."""
+    """Builds one UPDATE that sets the same columns of several rows, each to its own values."""
     assignments: list[str] = []
     params: list[Any] = []
     for name in rows[0]:
@@ -285,7 +291,7 @@ def _update(table: str, key: str, row_ids: Sequence[str], rows: Sequence[dict[st
 
 
 def _value_by_id(key: str, row_ids: Sequence[str], values: Sequence[Any]) -> Query:
-    """An expression for each row's value: a CASE only where they differ."""
+    """Builds an expression for each row's value. It uses CASE only if the values differ."""
     if values.count(values[0]) == len(values):
         return "%s", [values[0]]
     return dialect.case_by_id(key, list(zip(row_ids, values, strict=True)))

@@ -29,7 +29,7 @@ def told(actors: list[Actor]) -> list[str]:
 @pytest.fixture(autouse=True)
 def no_line_is_left() -> Iterator[None]:
     yield
-    assert gathered_submits._lines == {}
+    assert gathered_submits._backlogs == {}
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def while_one_is_under_way(tenant: Tenant, points: Points, others: list[Callable
     """Starts the others, in order, while a submit stands before its COMMIT; lets it go on when all of them wait."""
     f.submit(tenant)  # the handler's row exists
     first, resume = points.pause("accept.before_commit", lambda: accept(tenant, "first"))
-    actors, line = [first], gathered_submits._lines[tenant.credential_id]
+    actors, line = [first], gathered_submits._backlogs[tenant.credential_id]
     for count, other in enumerate(others, start=1):
         actors.append(beside(other))
         eventually(lambda count=count: len(line.waiting) == count)

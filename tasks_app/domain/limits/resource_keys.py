@@ -26,11 +26,11 @@ _READY = TaskState.READY.value
 
 
 class NoPermit(Exception):
-    """A unit takes more permits of a key than are free."""
+    """A transaction takes more permits of a key than are free."""
 
 
 class Changes:
-    """What a unit does to keys: permits taken and given back, groups whose waiters changed."""
+    """What a transaction does to keys: permits taken and given back, groups whose waiters changed."""
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)

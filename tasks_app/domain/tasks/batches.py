@@ -51,7 +51,7 @@ NOT_ATTEMPTED: Final = ItemResult(Verdict.NOT_ATTEMPTED)
 def accept_all(
     principal: Principal, submissions: Sequence[Submission], *, is_over: Callable[[], bool]
 ) -> list[ItemResult]:
-    """One result per submission, in order. `is_over` is asked between units: time is up, or the caller has left.
+    """One result per submission, in order. Between transactions, `is_over` says whether to stop early.
 
     Never raises, which would hide what was committed before: an internal error ends the batch as UNKNOWN.
     """

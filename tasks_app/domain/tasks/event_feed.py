@@ -15,7 +15,7 @@ from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, EventHead
 
-SEQUENCE_BATCH: Final = 1000  # events that get their position in one unit
+SEQUENCE_BATCH: Final = 1000  # events that get their position in one transaction
 _ROUNDS_MAX: Final = 20  # batches that one read works through for a credential that may see few of the events
 _STATEMENT_ROWS: Final = 100  # rows of one UPDATE: a CASE is searched arm by arm
 
@@ -142,7 +142,7 @@ def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
 def in_order(events: Iterable[_Unplaced]) -> list[_Unplaced]:
     """By time, and the events of one task by revision.
 
-    A unit may read the clock before it waits for a row's lock, so the later of two changes of a task may have the
+    A transaction may read the clock before it waits for a lock, so the later of two changes of a task may have the
     earlier time. Such events swap places among themselves.
     """
     by_time = sorted(events)

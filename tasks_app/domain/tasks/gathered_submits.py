@@ -4,7 +4,7 @@ A submit goes to the database at once if its credential has no transaction under
 the next one, so an idle node adds no delay and a busy one commits less often. After `PATIENCE_SECONDS` the next
 transaction starts beside a slow one. A submit that a shared transaction did not answer is tried again alone.
 
-Each credential has a line of its own, so what one tenant locks or sends delays no other.
+Each credential has its own backlog, so what one tenant locks or sends delays no other.
 """
 
 import threading
@@ -28,36 +28,36 @@ class _Request:
 
     submission: Submission
     outcome: Outcome | None = None
-    turn: threading.Event = field(default_factory=threading.Event)  # it need not wait in line any longer
+    turn: threading.Event = field(default_factory=threading.Event)  # set when it can stop waiting
     answered: threading.Event = field(default_factory=threading.Event)
 
 
 @dataclass(slots=True)
-class _Line:
+class _Backlog:
     """The waiting submits of one credential, and how many of its transactions are under way."""
 
     waiting: list[_Request] = field(default_factory=list)
-    under_way: int = 0
+    in_progress: int = 0
 
 
 _lock = threading.Lock()
-_lines: dict[str, _Line] = {}  # by credential; removed when idle
+_backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
 
 def accept_with_others(principal: Principal, submission: Submission) -> Accepted:
     """Like `accept`, in one transaction with the credential's concurrent submits."""
     mine = _Request(submission)
     with _lock:
-        line = _lines.setdefault(principal.credential_id, _Line())
-        line.waiting.append(mine)
-        is_first = not line.under_way
-        together = _take(line) if is_first else []
+        backlog = _backlogs.setdefault(principal.credential_id, _Backlog())
+        backlog.waiting.append(mine)
+        is_first = not backlog.in_progress
+        together = _take(backlog) if is_first else []
     if not is_first:
         mine.turn.wait(PATIENCE_SECONDS)
         with _lock:
-            together = _take(line) if mine in line.waiting else []
+            together = _take(backlog) if mine in backlog.waiting else []
     if together:
-        _accept_all(principal, line, together)
+        _accept_all(principal, backlog, together)
     else:
         mine.answered.wait()
     if mine.outcome is None:
@@ -67,14 +67,14 @@ def accept_with_others(principal: Principal, submission: Submission) -> Accepted
     return mine.outcome
 
 
-def _take(line: _Line) -> list[_Request]:
-    together, line.waiting = line.waiting, []
-    line.under_way += 1
+def _take(backlog: _Backlog) -> list[_Request]:
+    together, backlog.waiting = backlog.waiting, []
+    backlog.in_progress += 1
     return together
 
 
-def _accept_all(principal: Principal, line: _Line, together: list[_Request]) -> None:
-    """Sets the outcomes of the submits that the transaction covers, then wakes the first in line."""
+def _accept_all(principal: Principal, backlog: _Backlog, together: list[_Request]) -> None:
+    """Sets the outcomes of the submits that the transaction covers, then wakes the next waiting one."""
     outcomes: list[Outcome] = []
     try:
         if len(together) > 1:
@@ -89,11 +89,11 @@ def _accept_all(principal: Principal, line: _Line, together: list[_Request]) -> 
         telemetry.database_failed("submits that share a transaction", error)
     finally:
         with _lock:
-            line.under_way -= 1
-            if line.waiting:
-                line.waiting[0].turn.set()
-            elif not line.under_way:
-                _lines.pop(principal.credential_id, None)
+            backlog.in_progress -= 1
+            if backlog.waiting:
+                backlog.waiting[0].turn.set()
+            elif not backlog.in_progress:
+                _backlogs.pop(principal.credential_id, None)
         for place, one in enumerate(together):
             one.outcome = outcomes[place] if place < len(outcomes) else None
             one.turn.set()

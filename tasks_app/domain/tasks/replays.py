@@ -1,6 +1,6 @@
 """Replays and dismisses tasks that ended without success.
 
-A replay is a submit: the task is accepted again as a new one, and in the same unit the old one gets `replayed_as` and
+A replay is a submit: the task is accepted as a new one, and in the same transaction the old one gets `replayed_as` and
 leaves the dead letters. The row of the old task is locked first, so a task is replayed only once.
 """
 

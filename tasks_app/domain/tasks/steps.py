@@ -104,7 +104,7 @@ _COLUMNS = tuple(_Step.__annotations__)
 
 @dataclass(slots=True)
 class Book:
-    """The steps of one locked task: those that this unit names, and the number and size of all of them."""
+    """The steps of one locked task: those that this transaction names, and the number and size of all of them."""
 
     tx: Tx
     row: TaskRow

@@ -132,9 +132,11 @@ def lanes() -> Iterator[Finding]:
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"
-        " SUM(CASE WHEN t.lane = 1 THEN 1 ELSE 0 END), SUM(CASE WHEN t.lane = 2 THEN 1 ELSE 0 END)"
+        f" SUM(CASE WHEN t.lane = {Lane.KEYED.value} THEN 1 ELSE 0 END),"
+        f" SUM(CASE WHEN t.lane = {Lane.HELD.value} THEN 1 ELSE 0 END)"
         " FROM orbit_resource_key k JOIN orbit_namespace n ON n.namespace_id = k.namespace_id"
-        " JOIN orbit_task t ON t.resource_ref = k.resource_ref AND t.state = 'READY' AND t.lane IN (1, 2)"
+        " JOIN orbit_task t ON t.resource_ref = k.resource_ref AND t.state = 'READY'"
+        f" AND t.lane IN ({Lane.KEYED.value}, {Lane.HELD.value})"
         " WHERE k.resource_ref > %s AND k.resource_ref <= %s"
         " GROUP BY k.resource_ref, n.resource_limit, k.held, k.recheck_at, t.queue_id, t.handler_ref"
     )

@@ -32,7 +32,7 @@ def _rows(text: str, heading: str) -> list[list[str]]:
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines[2:]]
 
 
-def test_every_link_between_the_documents_leads_somewhere():
+def test_documentation_has_no_broken_links():
     broken = [
         f"{page.relative_to(ROOT)}: {link}"
         for page in (ROOT / "README.md", *DOCS.rglob("*.md"))
@@ -43,14 +43,14 @@ def test_every_link_between_the_documents_leads_somewhere():
     assert broken == []
 
 
-def test_the_guide_to_the_api_lists_every_path_and_method_that_there_is():
+def test_http_api_page_lists_every_endpoint():
     described = {
         (path, method.upper())
         for path, methods in json.loads((DOCS / "api/openapi.json").read_text())["paths"].items()
         for method in methods
     }
     listed = {
-        (path.strip("`"), method) for path, methods, _ in _rows(HTTP_API, "Every path") for method in methods.split()
+        (path.strip("`"), method) for path, methods, _ in _rows(HTTP_API, "Endpoints") for method in methods.split()
     }
 
     assert listed == described

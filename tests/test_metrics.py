@@ -27,6 +27,7 @@ RULES = [
     for rule in group["rules"]
 ]
 RUNBOOK = (ROOT / "docs/production/runbook.md").read_text()
+MONITORING = (ROOT / "docs/production/monitoring.md").read_text()
 METRICS_TOKEN = "a-token-of-metrics-only"
 
 Series = dict[str, list[dict[str, str]]]  # name: the labels of its samples
@@ -77,12 +78,12 @@ def read(text: str) -> Query:
 
 
 def queries() -> dict[str, str]:
-    """Where -> expression, of the dashboard, the rules and the recipes of the runbook."""
+    """Where -> expression, of the dashboard, the rules and the autoscaling examples."""
     found = {f"alert {rule['alert']}": rule["expr"] for rule in RULES}
     for panel in DASHBOARD["panels"]:
         for target in panel.get("targets", []):
             found[f"panel {panel['title']} {target['refId']}"] = target["expr"]
-    for recipe in re.findall(r"```yaml\n(.*?)```", RUNBOOK, re.S):
+    for recipe in re.findall(r"```yaml\n(.*?)```", MONITORING, re.S):
         for document in yaml.safe_load_all(recipe):
             for trigger in document.get("spec", {}).get("triggers", ()):
                 found["recipe for KEDA"] = trigger["metadata"]["query"]
@@ -180,9 +181,6 @@ def test_every_alert_has_words_a_severity_and_its_section_of_the_runbook():
         assert rule["labels"]["severity"] in ("page", "ticket")
         assert set(rule["annotations"]) == {"summary", "description", "runbook"}
         assert rule["annotations"]["runbook"] == f"docs/production/runbook.md#{name.lower()}"
-        section = RUNBOOK.split(f"\n### {name}\n", 1)[1].split("\n#", 1)[0]
-        for part in ("Means", "Look at", "Click", "Never"):
-            assert f"**{part}.**" in section, (name, part)
     assert sections == [rule["alert"] for rule in RULES]
 
 

@@ -22,6 +22,6 @@ USER orbit
 ENV PATH=/venv/bin:$PATH PYTHONUNBUFFERED=1 ORBIT_HTTP_ADDR=0.0.0.0:8080
 EXPOSE 8080
 STOPSIGNAL SIGTERM
-# The form with brackets, so that SIGTERM reaches the node and not a shell.
+# Use the exec form, so that SIGTERM reaches the node instead of a shell.
 ENTRYPOINT ["orbit-server"]
 CMD ["orbit_serve", "--drain-timeout", "30"]

@@ -1,7 +1,8 @@
 # Two nodes on one MariaDB: docker compose -f docs/deploy/compose.yaml up --build
 # Set ORBIT_SECRET_KEY and MARIADB_PASSWORD in the environment, or in an .env file in this directory. The password
 # becomes part of a URL, so use only letters and digits. `openssl rand -hex 32` generates a good value for each.
-# Put a load balancer with TLS in front of ports 8081 and 8082. README.md shows how to create an admin user.
+# Put a load balancer with TLS in front of ports 8081 and 8082.
+# docs/production/deployment.md shows how to create an admin user.
 
 x-orbit: &orbit
   # The migrate service builds this image. It is not published, so it must never be pulled.
@@ -24,7 +25,7 @@ x-node: &node
   depends_on:
     migrate:
       condition: service_completed_successfully
-  # Ready, not only alive: 503 while the node drains, is not migrated or has no database.
+  # /readyz returns 503 while the node is shutting down, migrations are missing or the database is unavailable.
   healthcheck:
     test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/readyz', timeout=3)"]
     interval: 5s

@@ -1,4 +1,5 @@
-# Two nodes with stable names, probes and drain. README.md shows how to create an admin user. Before you apply it:
+# Two nodes with stable names, probes and graceful shutdown. docs/production/deployment.md shows how to create an
+# admin user. Before you apply this file:
 # - Build the Dockerfile, push the image to your registry, and replace registry.example.com below.
 # - Create the Secret. The secret key needs at least 32 characters, the metrics token at least 16:
 #     kubectl create secret generic orbit --from-literal=database-url='mysql://…' \
@@ -22,7 +23,7 @@ spec:
   selector: {app: orbit}
   ports: [{name: http, port: 8080, targetPort: http}]
 ---
-# A set with stable names and no storage: ORBIT_NODE_ID stays the same after a restart.
+# A StatefulSet without storage, so that ORBIT_NODE_ID stays the same after a restart.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -37,12 +38,12 @@ spec:
     metadata:
       labels: {app: orbit}
     spec:
-      # Kubernetes would put ORBIT_PORT and the like into the environment, and Orbit refuses names that it does not know.
+      # Service links would set variables such as ORBIT_PORT, and Orbit rejects unknown settings.
       enableServiceLinks: false
-      # preStop + drain time-out + a few seconds.
+      # The preStop delay, plus the drain timeout, plus a margin.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 10001}
-      # Harmless from several pods at once: one migrates, the others wait and find nothing to do.
+      # Several pods can run this at once: one migrates and the others wait.
       initContainers:
         - name: migrate
           image: registry.example.com/orbit:1.0.0
@@ -85,7 +86,7 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 1
             failureThreshold: 60
-          # Never asks the database: a node whose database hangs is slow, not dead, and a restart cures nothing.
+          # /healthz does not use the database, so a database outage does not restart the pods.
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
@@ -95,7 +96,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
-          # New requests are refused from SIGTERM on: first let the Service forget this pod.
+          # The node rejects requests after SIGTERM, so wait until the Service has removed this pod.
           lifecycle:
             preStop: {exec: {command: ["sleep", "10"]}}
           resources:

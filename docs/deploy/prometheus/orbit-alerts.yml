@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. `page`: somebody must act now; `ticket`: in working hours. Each runbook is a section of
-# docs/production/runbook.md. What a look at the whole system shows is the same on every node: `max`, never `sum` over nodes.
+# Prometheus alert rules. Severity `page` needs action now; `ticket` can wait for working hours. Each alert has a section
+# in docs/production/runbook.md. Every node reports the same installation-wide gauges, so combine those with `max`.
 groups:
   - name: orbit-needs-a-person
     rules:
@@ -9,7 +9,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $value }} tasks have an unknown outcome'
-          description: 'A worker was lost while it ran work that must not be repeated. Orbit waits for a decision.'
+          description: 'A worker was lost while running a task that is not safe to repeat. Reconcile the task.'
           runbook: docs/production/runbook.md#orbitunknowntasks
       - alert: OrbitUnknownOperations
         expr: 'max(orbit_needs_person{kind="unknown_operations"}) > 0'
@@ -17,39 +17,39 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $value }} operations have an unknown outcome'
-          description: 'The upstream''s answer was lost. It is never asked twice.'
+          description: 'The response from the upstream service was lost. Orbit does not send the operation again.'
           runbook: docs/production/runbook.md#orbitunknownoperations
       - alert: OrbitDeadLetters
         expr: 'max(orbit_needs_person{kind="dead_letters"}) > 0'
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value }} dead letters wait'
-          description: 'Tasks failed for good and were neither replayed nor dismissed.'
+          summary: '{{ $value }} dead letters need attention'
+          description: 'Tasks failed permanently and have not been replayed or dismissed.'
           runbook: docs/production/runbook.md#orbitdeadletters
       - alert: OrbitSilentNodes
         expr: 'max(orbit_needs_person{kind="silent_nodes"}) > 0'
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: '{{ $value }} nodes are silent'
-          description: 'They said no good-bye and give no heartbeat.'
+          summary: '{{ $value }} nodes are not responding'
+          description: 'They stopped sending heartbeats without shutting down.'
           runbook: docs/production/runbook.md#orbitsilentnodes
       - alert: OrbitSilentWorkers
         expr: 'max(orbit_needs_person{kind="silent_workers"}) > 0'
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value }} worker sessions are silent'
-          description: 'They count as connected, but their node gives no sign.'
+          summary: '{{ $value }} worker sessions are stale'
+          description: 'They are recorded as connected to a node that is not responding.'
           runbook: docs/production/runbook.md#orbitsilentworkers
       - alert: OrbitWebhooksFail
         expr: 'max(orbit_needs_person{kind="failing_webhooks"}) > 0'
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: 'Nobody answers {{ $value }} webhooks'
-          description: 'Their receivers do not hear which tasks ended. After three days of that a webhook is paused.'
+          summary: '{{ $value }} webhooks are failing'
+          description: 'Their receivers are not accepting deliveries. A webhook is paused after three days of failures.'
           runbook: docs/production/runbook.md#orbitwebhooksfail
   - name: orbit-work
     rules:
@@ -58,8 +58,8 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value }} priorities starve'
-          description: 'Their oldest task waits longer than ORBIT_STARVATION_ALERT_MS.'
+          summary: '{{ $value }} priorities are starving'
+          description: 'Their oldest task has waited longer than ORBIT_STARVATION_ALERT_MS.'
           runbook: docs/production/runbook.md#orbitstarving
       - alert: OrbitWorkStandsStill
         expr: |-
@@ -71,32 +71,32 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'Work waits and nothing starts'
-          description: 'Queues that are not paused have due work, and no node started an attempt for ten minutes.'
+          summary: 'Tasks are waiting but none are starting'
+          description: 'Queues that are not paused have due tasks, and no task has started for ten minutes.'
           runbook: docs/production/runbook.md#orbitworkstandsstill
       - alert: OrbitWaitsLong
         expr: 'histogram_quantile(0.95, sum by (le) (rate(orbit_task_wait_seconds_bucket[15m]))) > 300'
         for: 15m
         labels: {severity: ticket}
         annotations:
-          summary: 'One start in twenty waited over five minutes'
-          description: 'From available to started, over all queues.'
+          summary: 'Queue wait (p95) is above five minutes'
+          description: 'Measured from when a task is due until it starts, across all queues.'
           runbook: docs/production/runbook.md#orbitwaitslong
       - alert: OrbitQueuesRefuse
         expr: 'sum by (code) (increase(orbit_tasks_rejected_total{code=~"QUEUE_FULL|APPLICATION_FULL"}[10m])) > 0'
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: 'Submits are refused: {{ $labels.code }}'
-          description: 'A queue or an application is at its limit. Callers retry with the same key.'
+          summary: 'New tasks are being rejected with {{ $labels.code }}'
+          description: 'A queue or an application has reached its limit of unfinished tasks.'
           runbook: docs/production/runbook.md#orbitqueuesrefuse
       - alert: OrbitLeasesLost
         expr: 'sum(increase(orbit_leases_lost_total[10m])) > 5'
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: '{{ $value }} leases were lost in ten minutes'
-          description: 'Workers die or are cut off while they run something.'
+          summary: '{{ $value }} leases expired in ten minutes'
+          description: 'Workers are crashing or losing their connection while they run tasks.'
           runbook: docs/production/runbook.md#orbitleaseslost
   - name: orbit-nodes
     rules:
@@ -105,56 +105,56 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.instance }} does not answer'
-          description: 'Prometheus cannot read its /metrics.'
+          summary: '{{ $labels.instance }} is not responding'
+          description: 'Prometheus cannot scrape its /metrics endpoint.'
           runbook: docs/production/runbook.md#orbitnodedown
       - alert: OrbitServerErrors
         expr: 'sum(rate(orbit_http_request_seconds_count{status_class="5xx"}[5m])) / sum(rate(orbit_http_request_seconds_count[5m])) > 0.02'
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: '{{ $value | humanizePercentage }} of all answers are 5xx'
-          description: 'Callers see failures.'
+          summary: '{{ $value | humanizePercentage }} of HTTP responses are 5xx'
+          description: 'Client requests are failing.'
           runbook: docs/production/runbook.md#orbitservererrors
       - alert: OrbitPoolSaturated
         expr: 'max by (instance, pool) (orbit_pool_saturation) >= 1'
         for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.pool }} of {{ $labels.instance }} is full'
-          description: 'Every thread is busy; at 2 requests are refused.'
+          summary: 'Thread pool {{ $labels.pool }} on {{ $labels.instance }} is saturated'
+          description: 'All threads are busy. At a value of 2, requests are rejected.'
           runbook: docs/production/runbook.md#orbitpoolsaturated
       - alert: OrbitMaintenanceFails
         expr: 'sum by (loop) (increase(orbit_maintenance_errors_total[10m])) > 3'
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'The loop {{ $labels.loop }} fails'
-          description: 'What time does to tasks may be late.'
+          summary: 'Maintenance loop {{ $labels.loop }} keeps failing'
+          description: 'Background work, such as expiring leases or firing plans, may be late.'
           runbook: docs/production/runbook.md#orbitmaintenancefails
       - alert: OrbitLate
         expr: 'max(orbit_needs_person_oldest_seconds{kind="late_applications"}) > 60'
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: 'Something is {{ $value | humanizeDuration }} late'
-          description: 'A task is due, a lease or a deadline ended, or a plan had to fire, and nothing happened.'
+          summary: 'Scheduled work is {{ $value | humanizeDuration }} overdue'
+          description: 'A due task, an expired lease or deadline, or a plan has not been processed.'
           runbook: docs/production/runbook.md#orbitlate
       - alert: OrbitDueWorkFails
         expr: 'sum by (kind) (increase(orbit_due_failures_total[20m])) > 2'
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'Something due fails again and again: {{ $labels.kind }}'
-          description: 'A task, the tasks of an application, a resource key or a plan. The others go on.'
+          summary: 'A scheduled state change keeps failing: {{ $labels.kind }}'
+          description: 'One task, application, resource key or plan is affected. Other work continues.'
           runbook: docs/production/runbook.md#orbitdueworkfails
       - alert: OrbitNobodyMaintains
         expr: 'time() - max(orbit_observation_timestamp_seconds) > 300 or absent(orbit_observation_timestamp_seconds)'
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'Nobody takes looks at the system'
-          description: 'No process of the role maintenance took its look for five minutes, or ever; leases that ran out are not swept either.'
+          summary: 'No maintenance process is active'
+          description: 'No process with the maintenance role has been active for five minutes. Leases do not expire and plans do not fire.'
           runbook: docs/production/runbook.md#orbitnobodymaintains
   - name: orbit-database
     rules:
@@ -164,7 +164,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: '{{ $labels.instance }} cannot read the database'
-          description: 'The node answers, its database does not.'
+          description: 'The node is running, but its database queries fail.'
           runbook: docs/production/runbook.md#orbitdatabaseunreadable
       - alert: OrbitDatabaseRetries
         expr: 'sum by (code) (rate(orbit_database_retries_total[10m])) > 5'
@@ -172,15 +172,15 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: '{{ $value | humanize }} retries per second with code {{ $labels.code }}'
-          description: 'Units of work run again: contention, or connections that break.'
+          description: 'Transactions are being retried because of lock contention or broken connections.'
           runbook: docs/production/runbook.md#orbitdatabaseretries
       - alert: OrbitCommitOutcomesUnknown
         expr: 'sum(increase(orbit_commit_outcomes_unknown_total[10m])) > 0'
         for: 0m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $value }} answers to COMMIT were lost'
-          description: 'The connection to the database breaks during commits.'
+          summary: '{{ $value }} commits were not acknowledged'
+          description: 'Database connections broke during commits.'
           runbook: docs/production/runbook.md#orbitcommitoutcomesunknown
       - alert: OrbitCountersDrift
         expr: 'max by (counter) (orbit_counter_drift) > 0'
@@ -188,7 +188,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: 'The counter {{ $labels.counter }} is off by {{ $value }}'
-          description: 'Counters of queues say something else than their tasks.'
+          description: 'The counters of a queue or an application do not match its tasks.'
           runbook: docs/production/runbook.md#orbitcountersdrift
       - alert: OrbitCheckFaults
         expr: 'max(orbit_check_faults) > 0'
@@ -196,5 +196,5 @@ groups:
         labels: {severity: page}
         annotations:
           summary: 'orbit_check found {{ $value }} faults'
-          description: 'Something that must always hold does not.'
+          description: 'The latest consistency check found inconsistent data.'
           runbook: docs/production/runbook.md#orbitcheckfaults

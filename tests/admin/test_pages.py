@@ -471,7 +471,7 @@ def test_the_runbook_names_only_metrics_and_settings_that_exist():
     root = Path(__file__).resolve().parents[2]
     runbook = (root / "docs/production/runbook.md").read_text(encoding="utf-8")
     sources = "".join(
-        (root / app / "telemetry.py").read_text() for app in ("tasks_app", "workers_app", "lifecycle_app")
+        (root / app / "telemetry.py").read_text() for app in ("tasks_app/observability", "workers_app", "lifecycle_app")
     )
     named = set(re.findall(r"`(orbit_\w+_(?:total|seconds|saturation)|ORBIT_\w+)`", runbook))
     assert len(named) > 6

@@ -15,8 +15,8 @@ from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks.attempts import release_in
+from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
-from tasks_app.domain.tasks.submission import handler_refs
 from tasks_app.domain.tenants.credentials import Principal, principal_again
 from tasks_app.errors import NotFound, Unauthenticated
 from tasks_app.instants import US_PER_SECOND, from_datetime, to_datetime

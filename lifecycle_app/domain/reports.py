@@ -1,5 +1,5 @@
 """Decides what one entry of a storage node's report does to the row that it names: the table of
-docs/guides/operation-intents.md.
+docs/reference/node-protocol.md.
 
 The first row of the table that fits decides. Two rules hold before the order of the table:
 a generation that is not certain yet (RESERVED, SUBMITTING, UNKNOWN) shows no progress, because a download without

@@ -53,7 +53,7 @@ class CommitOutcomeUnknown(Exception):
 
 
 class Refused(Exception):
-    """Raise it in `fn` to roll back and hand `args[0]` to the caller."""
+    """Raise it in `fn` to roll back a transaction that has nothing to commit."""
 
 
 class Tx:

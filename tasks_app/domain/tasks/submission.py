@@ -41,7 +41,6 @@ from tasks_app.domain.tasks import registry
 from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.registry import Handler
-from tasks_app.domain.tasks.registry import handler_refs as handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tenants.credentials import Principal, authorize, current_query, principal_of
 from tasks_app.errors import OrbitError

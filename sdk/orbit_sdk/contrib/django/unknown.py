@@ -32,7 +32,9 @@ class UnknownTasks:
                 continue
             self._logged.add(attempt)
             page = f"{self._client.credentials.url}/admin/tasks_app/task/{task.task_id}/change/"
-            _log.warning("orbit: %s is UNKNOWN: look whether it was done, and say so at %s", task.handler, page)
+            _log.warning(
+                "orbit: %s is UNKNOWN: check whether it took effect, then reconcile it at %s", task.handler, page
+            )
             if loaded_task(task.handler) is None:
                 project_task(self._client.get_task(task.task_id))  # Load it: it may have `on_settled`.
         return CHECK_SECONDS

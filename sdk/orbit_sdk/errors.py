@@ -1,14 +1,14 @@
 """The errors of the SDK. The classes below `ApiError` mirror the server's; a test compares them.
 
     OrbitError
-    ├── ConfigError                    this program is set up wrongly; nothing was sent
-    ├── InvalidRequest                 refused by the SDK before anything was sent
-    ├── WaitTimeout                    the time to wait is over; the task continues
-    ├── OutcomeUnknown                 keep the identity, ask again with the same key and content
-    │   ├── ConnectionLost             no answer came
-    │   └── UnverifiableResponse       an answer came that cannot be what was asked for
-    ├── BatchItemError                 what is wrong with one item of a batch (inside results; raised by nobody)
-    └── ApiError                       Orbit refused; one class for each code
+    ├── ConfigError                    invalid configuration; nothing was sent
+    ├── InvalidRequest                 rejected by the SDK before anything was sent
+    ├── WaitTimeout                    the wait timed out; the task continues
+    ├── OutcomeUnknown                 retry with the same key and content
+    │   ├── ConnectionLost             no response was received
+    │   └── UnverifiableResponse       the response does not match the request
+    ├── BatchItemError                 the error of one batch item (returned in results, never raised)
+    └── ApiError                       Orbit rejected the request; one class for each code
         ├── InvalidArgument            INVALID_ARGUMENT
         ├── PayloadTooLarge            PAYLOAD_TOO_LARGE
         ├── UnsupportedMediaType       UNSUPPORTED_MEDIA_TYPE

@@ -24,9 +24,13 @@ from tasks_app.wire.json_schema import (
     text,
 )
 
-_GID: Final[Schema] = integer(limits.GID_MIN, limits.GID_MAX, description="Positive, 63 bits; unique in the namespace.")
+_GID: Final[Schema] = integer(
+    limits.GID_MIN, limits.GID_MAX, description="A positive 63-bit integer, unique in the namespace."
+)
 _STATE: Final[Schema] = one_of(IntentState.values)
-_REQUESTER: Final[Schema] = text(1, limits.REQUESTER_LENGTH_MAX, description="Printable; compared byte for byte.")
+_REQUESTER: Final[Schema] = text(
+    1, limits.REQUESTER_LENGTH_MAX, description="Printable characters, compared byte for byte."
+)
 
 _EVIDENCE: Final[Schema] = shown(
     ["request", "status", "answer", "fault"],
@@ -64,7 +68,7 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
         submitted_at=ref("Instant"),
         evidence=listed(_EVIDENCE),
         contents_hidden=described(
-            BOOLEAN, "Without `operations:read`: `name`, `requester` and `evidence` are left out."
+            BOOLEAN, "`name`, `requester` and `evidence` are omitted if the credential lacks `operations:read`."
         ),
     ),
     "Favorite": shown(gid=_GID, requester=STRING, created_at=ref("Instant")),
@@ -78,16 +82,21 @@ COMPONENTS: Final[Mapping[str, Schema]] = {
     "Lookup": shown(
         ["operation_id", "request", "status", "answer", "contents_hidden"],
         found=BOOLEAN,
-        operation_id={**ref("Id"), "description": "Which generation it knows, if it said so."},
+        operation_id={
+            **ref("Id"),
+            "description": "The generation known to the storage node, if the node reported one.",
+        },
         request=STRING,
         status=INTEGER,
         answer=STRING,
-        contents_hidden=described(BOOLEAN, "Without `operations:read`: `request`, `status` and `answer` are left out."),
+        contents_hidden=described(
+            BOOLEAN, "`request`, `status` and `answer` are omitted if the credential lacks `operations:read`."
+        ),
     ),
 }
 add_components(COMPONENTS)
 
-GID_IN_PATH: Final = Parameter("gid", _GID, "Plain decimal.", required=True, place="path")
+GID_IN_PATH: Final = Parameter("gid", _GID, "A decimal integer.", required=True, place="path")
 REQUESTER_IN_PATH: Final = Parameter("requester", _REQUESTER, required=True, place="path")
-STATE: Final = Parameter("state", _STATE, "May repeat.", repeats=True)
-REQUESTER: Final = Parameter("requester", _REQUESTER, "Whose operations.")
+STATE: Final = Parameter("state", _STATE, "Can be repeated.", repeats=True)
+REQUESTER: Final = Parameter("requester", _REQUESTER, "Return only the operations of this requester.")

@@ -50,10 +50,13 @@ class Operations(_OperationChange):
     @operation(
         "create_operation",
         action=Action.OPERATIONS_WRITE,
-        summary="Submit a gid to the upstream, once",
-        description="201: certainly submitted. 202: the outcome is unknown and a person has to reconcile it; repeating "
-        "the request asks nobody again. 409 ALREADY_EXISTS with its state while a generation is alive. 502: prepare "
-        "failed or the upstream refused; nothing is left behind.",
+        summary="Submit a gid to the upstream at most once",
+        description=(
+            "Returns 201 if the upstream accepted the submission. Returns 202 if the outcome is unknown: an "
+            "operator must reconcile it, and repeating the request does not call the upstream again. Returns 409 "
+            "ALREADY_EXISTS, with the current state, if the gid already has an active generation. Returns 502 if "
+            "the prepare call failed or the upstream rejected the submission; no operation is kept."
+        ),
         body="OperationRequest",
         answers={
             201: Returns(_OPERATION, "Submitted.", {"Location": "The operation."}),
@@ -86,7 +89,7 @@ class Operations(_OperationChange):
         action=Action.OPERATIONS_READ,
         summary="List operations, newest first",
         parameters=[STATE, REQUESTER, LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Operation")), "A page, without evidence.")},
+        answers={200: Returns(page(ref("Operation")), "A page of operations, without evidence.")},
     )
     def get(self, request: Request) -> HttpResponse:
         states = self.query.choices("state", IntentState.values)
@@ -105,10 +108,12 @@ class Operation(_OperationChange):
     @operation(
         "get_operation",
         action=Action.OPERATIONS_READ,
-        summary="Look at an operation, with its evidence",
-        description="A deleted one is shown with its state and without the members of its row.",
+        summary="Get an operation and its evidence",
+        description=(
+            "For a deleted operation, the response includes the state but omits the operation's other details."
+        ),
         parameters=[GID_IN_PATH],
-        answers={200: Returns(_OPERATION, "The operation as it is.")},
+        answers={200: Returns(_OPERATION, "The current operation.")},
         refusals=[404],
     )
     def get(self, request: Request, gid: str) -> HttpResponse:
@@ -118,10 +123,12 @@ class Operation(_OperationChange):
         "delete_operation",
         action=Action.OPERATIONS_WRITE,
         summary="Ask the storage node to delete the files",
-        description="The row stays until the node confirms. A repeat keeps the same delete id, and after a failure "
-        "makes the node try again.",
+        description=(
+            "The operation is kept until the node confirms the deletion. Repeating the request uses the same "
+            "delete ID and, after a failure, makes the node try again."
+        ),
         parameters=[GID_IN_PATH],
-        answers={202: Returns(_OPERATION, "The delete is committed and on its way.")},
+        answers={202: Returns(_OPERATION, "The delete request is committed and will be sent to the storage node.")},
         refusals=[404, 409],
     )
     def delete(self, request: Request, gid: str) -> HttpResponse:
@@ -134,10 +141,14 @@ class OperationReconcile(_OperationChange):
     @operation(
         "reconcile_operation",
         action=Action.OPERATIONS_WRITE,
-        summary="Decide what a machine cannot know",
-        description="UNKNOWN: SUBMITTED, NOT_SUBMITTED, or LOOKUP, which asks the upstream and changes nothing. "
-        "DELETE_PENDING: DELETED. SUBMITTED: REASSIGN to another storage node. `operation_id` and `state` are what was "
-        "seen; if they do not hold any more, 409 REVISION_CONFLICT. `operation` is null when nothing of it is left.",
+        summary="Reconcile an operation manually",
+        description=(
+            "For an UNKNOWN operation, choose SUBMITTED, NOT_SUBMITTED or LOOKUP. LOOKUP queries the upstream "
+            "and changes nothing. For a DELETE_PENDING operation, choose DELETED. For a SUBMITTED operation, "
+            "choose REASSIGN to move it to another storage node. Send the `operation_id` and `state` that you "
+            "last read; if either has changed, the response is 409 REVISION_CONFLICT. `operation` is null if the "
+            "operation no longer exists."
+        ),
         parameters=[GID_IN_PATH],
         body="OperationReconcileRequest",
         answers={
@@ -168,11 +179,11 @@ class OperationFavorite(Endpoint):
         "add_favorite",
         action=Action.OPERATIONS_WRITE,
         summary="Mark a gid as a requester's favourite",
-        description="Repeatable. Favourites go with the files.",
+        description="This request is idempotent. Favourites are removed when the files are deleted.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
         optional_body="Empty",
         answers={
-            200: Returns(shown(favorite=ref("Favorite")), "It was one already."),
+            200: Returns(shown(favorite=ref("Favorite")), "The gid was already a favourite."),
             201: Returns(shown(favorite=ref("Favorite")), "Marked."),
         },
         refusals=[404],
@@ -188,10 +199,10 @@ class OperationFavorite(Endpoint):
     @operation(
         "remove_favorite",
         action=Action.OPERATIONS_WRITE,
-        summary="Take a favourite back",
+        summary="Remove a favourite",
         description="Repeatable.",
         parameters=[GID_IN_PATH, REQUESTER_IN_PATH],
-        answers={200: Returns(shown(favorite={"type": "null"}), "It is none any more.")},
+        answers={200: Returns(shown(favorite={"type": "null"}), "The gid is no longer a favourite.")},
     )
     def delete(self, request: Request, gid: str, requester: str) -> HttpResponse:
         number = _gid_of(gid)

@@ -28,54 +28,69 @@ _Messages = dict[str, tuple[FrameType, str]]
 FROM_NODE: Final[_Messages] = {
     "node_identity": (
         FrameType.IDENTITY,
-        f"The first frame, within {limits.IDENTITY_SECONDS} s, at most {limits.UNAUTHENTICATED_FRAME_BYTES_MAX} bytes; "
-        "nothing else is taken before it.",
+        (
+            f"The node's first frame. It must arrive within {limits.IDENTITY_SECONDS} s and be at most "
+            f"{limits.UNAUTHENTICATED_FRAME_BYTES_MAX} bytes. No other frame is accepted before it."
+        ),
     ),
     "node_hello": (
         FrameType.PROTOCOL_HELLO,
-        f"Within {limits.HELLO_SECONDS} s of the identity; without it, or without the feature, the node is legacy.",
+        (
+            f"Must arrive within {limits.HELLO_SECONDS} s of the identity. A node that sends no hello, or omits "
+            "the reliable task feature, is treated as a legacy node."
+        ),
     ),
     "report": (
         FrameType.TASK_REPORT,
-        "After the hello. Kept by the node until it is acknowledged, and sent again at the next connection.",
+        (
+            "Sent after the hello. The node keeps each report until it is acknowledged, and resends it after "
+            "reconnecting."
+        ),
     ),
     "legacy_status": (
         FrameType.GALLERY_STATUS,
-        "What a legacy node says instead of a report; it is never acknowledged.",
+        "Sent by a legacy node instead of a report. It is never acknowledged.",
     ),
 }
 FROM_SITE: Final[_Messages] = {
     "site_identity": (FrameType.IDENTITY, "The first frame of every connection."),
-    "site_hello": (FrameType.PROTOCOL_HELLO, "Right behind the site's identity."),
+    "site_hello": (FrameType.PROTOCOL_HELLO, "Sent immediately after the server's identity."),
     "command": (
         FrameType.TASK_COMMAND,
-        "Once per connection until the first applied report about it, always with the same operationId.",
+        (
+            "Sent once per connection, always with the same operationId, until the first report about the "
+            "operation is applied."
+        ),
     ),
     "report_ack": (
         FrameType.TASK_REPORT_ACK,
-        "After the commit and never before; what could not be committed is not answered.",
+        "Sent only after the report is committed. A report that could not be committed is not acknowledged.",
     ),
-    "legacy_download": (FrameType.DOWNLOAD_POST, "To a legacy node only."),
-    "legacy_delete": (FrameType.DELETE_GALLERY, "To a legacy node only."),
+    "legacy_download": (FrameType.DOWNLOAD_POST, "Sent only to legacy nodes."),
+    "legacy_delete": (FrameType.DELETE_GALLERY, "Sent only to legacy nodes."),
 }
 
 
 def node_asyncapi() -> Schema:
     """The AsyncAPI document, seen from the site: it receives what is in `node` and sends what is in `site`."""
     unasked = [name for name in FROM_SITE if name != "report_ack"]
-    report_id = asyncapi.correlation_id("reportId", "The node's own id of a report, the same each time it is sent.")
+    report_id = asyncapi.correlation_id(
+        "reportId", "The ID that the node assigns to a report. It stays the same when the report is resent."
+    )
     return asyncapi.document(
         {"title": "Orbit storage node protocol", "version": "2.0.0", "description": _description()},
         channels={
-            "node": _channel("What a storage node sends.", FROM_NODE),
-            "site": _channel("What the site sends.", FROM_SITE),
+            "node": _channel("Messages sent by a storage node.", FROM_NODE),
+            "site": _channel("Messages sent by the server.", FROM_SITE),
         },
         operations={
             **{f"receive_{name}": _receive(name) for name in FROM_NODE},
             **{f"send_{name}": {"action": "send", **asyncapi.on("site", name)} for name in unasked},
         },
-        credential="A credential with `nodes:connect`: over WebSocket in the handshake, over TCP as the token of the "
-        "identity.",
+        credential=(
+            "A credential with `nodes:connect`. Over WebSocket, send it in the handshake. Over TCP, send it as "
+            "the token in the identity frame."
+        ),
         messages={name: _message(name, *message) for name, message in (FROM_NODE | FROM_SITE).items()},
         schemas={**_values(), **_from_node(), **_from_site()},
         correlationIds={"report_id": report_id},
@@ -85,25 +100,32 @@ def node_asyncapi() -> Schema:
 def _description() -> str:
     codes = ", ".join(f"{reason.value} {reason.name.lower()}" for reason in CloseReason)
     return (
-        "Every message is one frame: one byte of type, four bytes of length (big endian), then so many bytes of JSON "
-        f"in UTF-8, at most {limits.FRAME_BYTES_MAX}. The `headers` of a message here are those five bytes. Over TCP "
-        "frames may arrive split or glued at any byte; over WebSocket each binary message holds one or more whole "
-        f"frames and is at most {limits.NODE_MESSAGE_BYTES_MAX} bytes long. JSON is strict: no duplicate keys, at most "
-        f"{limits.FRAME_JSON_DEPTH_MAX} levels, integers without fraction or exponent. Of what a node sends, unknown "
-        "members are passed over; a known name in another spelling (`operationIDs`) is refused. Frame types "
-        f"{FrameType.LEGACY_4.value} to {FrameType.LEGACY_9.value} are reserved and passed over. Close codes over "
-        f"WebSocket: {codes}."
+        "Each message is one frame: a one-byte type, a four-byte big-endian length, and a UTF-8 JSON body of "
+        f"that length, at most {limits.FRAME_BYTES_MAX} bytes. In this document, a message's `headers` are "
+        "the first five bytes. Over TCP, frames can be split or combined at any byte. Over WebSocket, each "
+        f"binary message contains one or more complete frames and is at most {limits.NODE_MESSAGE_BYTES_MAX} "
+        f"bytes long. JSON is parsed strictly: no duplicate keys, at most {limits.FRAME_JSON_DEPTH_MAX} "
+        "levels of nesting, and no fraction or exponent in integers. The server ignores unknown fields, but "
+        "rejects a known field with different spelling (such as `operationIDs`). Frame types "
+        f"{FrameType.LEGACY_4.value} to {FrameType.LEGACY_9.value} are reserved and ignored. WebSocket close "
+        f"codes: {codes}."
     )
 
 
 def _values() -> dict[str, Schema]:
     printable = "^[^\\u0000-\\u001f\\u007f-\\u009f]*$"
-    node_name = "Printable, no blank at either end. A newer connection of a name replaces the older one."
+    node_name = (
+        "Printable characters, with no leading or trailing space. A new connection replaces an existing one with "
+        "the same name."
+    )
     return {
         "gid": integer(limits.GID_MIN, limits.GID_MAX),
         "operation_id": {"type": "string", "pattern": "^[0-9a-f]{32}$"},
         "report_id": text(
-            1, limits.REPORT_ID_LENGTH_MAX, pattern=printable, description="Printable; unique among the node's reports."
+            1,
+            limits.REPORT_ID_LENGTH_MAX,
+            pattern=printable,
+            description="Printable characters. Must be unique among the node's reports.",
         ),
         "status": integer(min(NodeStatus).value, max(NodeStatus).value, description=_STATUSES),
         "node_name": text(1, limits.STORAGE_NODE_NAME_LENGTH_MAX, description=node_name),
@@ -114,27 +136,30 @@ def _from_node() -> dict[str, Schema]:
     token = {
         "type": ["string", "null"],
         "maxLength": codec.TOKEN_LENGTH_MAX,
-        "description": "May be left out or empty over WebSocket, where the Bearer header says it.",
+        "description": "Can be omitted or empty over WebSocket, where the Authorization header carries the token.",
     }
     features = {
         "type": "array",
         "items": STRING,
         "maxItems": codec.FEATURES_MAX,
-        "description": f"`{codec.RELIABLE_TASK_FEATURE}` among them, for version 2.",
+        "description": f"Must include `{codec.RELIABLE_TASK_FEATURE}` to use protocol version 2.",
     }
-    revision = integer(1, limits.REVISION_MAX, description="Higher in each newer report about a gid.")
+    revision = integer(1, limits.REVISION_MAX, description="Increases with each new report about a gid.")
     operation_ids = {
         "type": ["object", "null"],
         "maxProperties": limits.REPORT_TASKS_MAX,
         "propertyNames": {"pattern": "^[1-9][0-9]{0,18}$"},
         "additionalProperties": {"type": "string", "maxLength": codec.OPERATION_ID_LENGTH_MAX},
-        "description": "By gid in decimal: the operationId of the command that the entry is about.",
+        "description": "Maps each gid, in decimal, to the operationId of the command that its entry refers to.",
     }
     entry = {
         "status": {"oneOf": [ref("status"), {"type": "null"}]},
         "progress": {"type": ["integer", "null"], "minimum": 0, "maximum": 100, "description": "Percent."},
-        "deleted": {"type": ["boolean", "null"], "description": "True: the files do not exist any more."},
-        "error": {"type": ["string", "null"], "description": "Why a delete failed; the beginning is kept."},
+        "deleted": {"type": ["boolean", "null"], "description": "True if the files no longer exist."},
+        "error": {
+            "type": ["string", "null"],
+            "description": "The reason the deletion failed. Long text is truncated.",
+        },
     }
     return {
         "node_identity": open_object({"name": ref("node_name")}, {"token": token}),
@@ -153,7 +178,7 @@ def _from_site() -> dict[str, Schema]:
     name = text(1, limits.NAME_LENGTH_MAX)
     version, features = {"const": codec.PROTOCOL_VERSION}, {"const": [codec.RELIABLE_TASK_FEATURE]}
     action = {"enum": CommandAction.values}
-    result = {"enum": AckResult.values, "description": "APPLIED: something changed."}
+    result = {"enum": AckResult.values, "description": "APPLIED means that the report changed the stored state."}
     return {
         "site_identity": _closed(name=STRING, token={"const": ""}),
         "site_hello": _closed(protocolVersion=version, features=features),
@@ -173,7 +198,7 @@ def _entries(name: str) -> Schema:
 
 
 def _channel(description: str, messages: _Messages) -> Schema:
-    description += " Over TCP (`ORBIT_NODE_ADDR`) the same frames without an address."
+    description += " TCP connections (`ORBIT_NODE_ADDR`) use the same frames and have no channel address."
     return asyncapi.channel(CHANNEL_ADDRESS, description, messages, open_object({"Authorization": STRING}))
 
 

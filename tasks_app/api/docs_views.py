@@ -16,32 +16,50 @@ from tasks_app.api.errors import STATUS, safe_only
 _REPEAT_LATER: Final = "Repeat the same request with the same key after `retry_after_ms`."
 # code: (what it means, what to do)
 _GUIDE: Final = {
-    "INVALID_ARGUMENT": ("The request breaks a rule.", "Read `details`; fix the request; do not repeat it as it is."),
-    "UNAUTHENTICATED": ("No credential, or one that is unknown, expired or revoked.", "Send a valid bearer token."),
+    "INVALID_ARGUMENT": ("The request is invalid.", "Fix the problem described in `details` before you retry."),
+    "UNAUTHENTICATED": ("The credential is missing, unknown, expired or revoked.", "Send a valid bearer token."),
     "PERMISSION_DENIED": (
         "The credential lacks the action, or the queue is outside its scope.",
-        "Use a credential that may; `details` name the action or the queue.",
+        "Use a credential with the action or queue named in `details`.",
     ),
-    "NOT_FOUND": ("No such object in this namespace.", "Check the id and the namespace of the credential."),
-    "METHOD_NOT_ALLOWED": ("The path does not know this method.", "See `Allow`."),
+    "NOT_FOUND": ("The object does not exist in this namespace.", "Check the id and the namespace of the credential."),
+    "METHOD_NOT_ALLOWED": ("The path does not support this HTTP method.", "Use a method listed in the `Allow` header."),
     "IDEMPOTENCY_CONFLICT": (
-        "The idempotency key was used with other content.",
-        "Nothing was written. Find out which request was the first; a new key makes a new task.",
+        "The idempotency key was already used with different content.",
+        "Nothing was written. Check which request used the key first. A new key creates a new task.",
     ),
-    "REVISION_CONFLICT": ("The object changed since the revision that was seen.", "Look again, decide again."),
-    "FAILED_PRECONDITION": ("The object is not in a state that allows this.", "Look at the object."),
-    "ALREADY_EXISTS": ("It exists already.", "`details` name what exists."),
-    "PAYLOAD_TOO_LARGE": ("The body, or a document in it, is larger than its limit.", "Keep large data elsewhere."),
-    "UNSUPPORTED_MEDIA_TYPE": ("A body is JSON, without a content encoding.", "Send `Content-Type: application/json`."),
-    "QUEUE_FULL": ("The queue has as many unfinished tasks as it may.", _REPEAT_LATER),
-    "APPLICATION_FULL": ("The application has as many unfinished tasks as it may.", _REPEAT_LATER),
-    "QUOTA_EXCEEDED": ("The quota of this period is used up.", "Repeat after `retry_after_ms`."),
-    "RATE_LIMITED": ("Too many failing authentications from this address.", "Fix the credential, then retry at once."),
-    "INTERNAL": ("A fault of Orbit's.", "Repeat the same request with the same key; report `request_id`."),
-    "UPSTREAM_FAILED": ("The upstream did not do what was asked.", "Look at the operation."),
+    "REVISION_CONFLICT": (
+        "The object has changed since the revision that you sent.",
+        "Fetch the object again, and retry if the change still applies.",
+    ),
+    "FAILED_PRECONDITION": (
+        "The object's current state does not allow this action.",
+        "Fetch the object and check its state.",
+    ),
+    "ALREADY_EXISTS": ("The object already exists.", "See `details` for the existing object."),
+    "PAYLOAD_TOO_LARGE": (
+        "The request body, or a JSON value in it, exceeds its size limit.",
+        "Store large data elsewhere and send a reference to it.",
+    ),
+    "UNSUPPORTED_MEDIA_TYPE": (
+        "The request body must be JSON, without a content encoding.",
+        "Send `Content-Type: application/json`.",
+    ),
+    "QUEUE_FULL": ("The queue has reached its limit of unfinished tasks.", _REPEAT_LATER),
+    "APPLICATION_FULL": ("The application has reached its limit of unfinished tasks.", _REPEAT_LATER),
+    "QUOTA_EXCEEDED": ("The quota for the current period is exhausted.", "Retry after `retry_after_ms`."),
+    "RATE_LIMITED": (
+        "Too many failed authentication attempts came from this address.",
+        "Fix the credential, then retry. You do not need to wait.",
+    ),
+    "INTERNAL": (
+        "An internal error occurred in Orbit.",
+        "Repeat the same request with the same key; report `request_id`.",
+    ),
+    "UPSTREAM_FAILED": ("The call to the upstream failed or was rejected.", "Fetch the operation and check its state."),
     "UNAVAILABLE": (
-        "The outcome could not be learned, or the node cannot answer now.",
-        "Repeat the same request with the same key: the answer tells what happened.",
+        "The outcome is unknown, or the node is temporarily unavailable.",
+        "Repeat the same request with the same key. The response reports the outcome.",
     ),
 }
 

@@ -37,7 +37,7 @@ class TaskEvents(_Events):
         tag=TAG,
         summary="List the events of a task, oldest first",
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("TaskEvent")), "A page.")},
+        answers={200: Returns(page(ref("TaskEvent")), "A page of events.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer_page(
@@ -52,10 +52,12 @@ class TaskLogs(Endpoint):
         "read_task_logs",
         action=Action.TASKS_READ,
         tag=TAG,
-        summary="Read what the handler of a task wrote",
-        description="Of the newest 20 attempts, oldest first; the newest 64 KiB of each. Missing: nothing was written, "
-        "or it is not kept any longer.",
-        answers={200: Returns(ref("TaskLogs"), "What is kept, perhaps nothing.")},
+        summary="Get the logs of a task",
+        description=(
+            "Returns the last 64 KiB of logs for each of the last 20 attempts, oldest first. An attempt is "
+            "omitted if it logged nothing or its logs are no longer retained."
+        ),
+        answers={200: Returns(ref("TaskLogs"), "The retained logs, which may be empty.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [log_document(log) for log in logs.of_task(self.principal, task_id)]})
@@ -66,15 +68,21 @@ class Feed(_Events):
         "read_events",
         action=Action.TASKS_READ,
         tag=TAG,
-        summary="Read the feed of the namespace",
-        description="At least once, in one order, and never past an event that commits late. `next_cursor` is never "
-        "null: at the end of the feed it is where to go on.",
+        summary="Read the event feed of the namespace",
+        description=(
+            "Events are delivered at least once and in a fixed order. The feed never skips an event that commits "
+            "late. `next_cursor` is never null: at the end of the feed, use it to poll for new events."
+        ),
         parameters=[
-            Parameter("after", STRING, "A cursor of an event or a page; missing: from the oldest kept."),
+            Parameter(
+                "after",
+                STRING,
+                "The cursor of an event or a page. If omitted, the feed starts at the oldest retained event.",
+            ),
             LIMIT,
             WAIT_MS,
         ],
-        answers={200: Returns(ref("Feed"), "What is there, perhaps nothing.")},
+        answers={200: Returns(ref("Feed"), "A page of events, which may be empty.")},
     )
     def get(self, request: Request) -> HttpResponse:
         limit = self.query.page_limit()

@@ -22,18 +22,18 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 BEARER: Final = "bearer"
 _ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the refusals that any request can meet
 _REFUSALS: Final[Mapping[int, str]] = {
-    400: "INVALID_ARGUMENT: `details` name the field and the rule.",
-    401: "UNAUTHENTICATED: no credential, or one that is unknown, expired or revoked.",
+    400: "INVALID_ARGUMENT: `details` identifies the invalid field and the rule that it violates.",
+    401: "UNAUTHENTICATED: the credential is missing, unknown, expired or revoked.",
     403: "PERMISSION_DENIED: the credential lacks the action, or the queue is outside its scope.",
-    404: "NOT_FOUND: no such object in this namespace.",
+    404: "NOT_FOUND: the object does not exist in this namespace.",
     408: "INVALID_ARGUMENT: the request did not arrive in time.",
     409: "IDEMPOTENCY_CONFLICT, REVISION_CONFLICT, FAILED_PRECONDITION or ALREADY_EXISTS.",
     413: "PAYLOAD_TOO_LARGE.",
-    415: "UNSUPPORTED_MEDIA_TYPE: a body is `application/json` without a content encoding.",
-    429: "RATE_LIMITED, QUEUE_FULL, APPLICATION_FULL or QUOTA_EXCEEDED; `Retry-After` says when.",
+    415: "UNSUPPORTED_MEDIA_TYPE: the body must be `application/json`, without a content encoding.",
+    429: "RATE_LIMITED, QUEUE_FULL, APPLICATION_FULL or QUOTA_EXCEEDED. `Retry-After` gives the time to wait.",
     500: "INTERNAL.",
     502: "UPSTREAM_FAILED.",
-    503: "UNAVAILABLE: repeat the same request with the same identity.",
+    503: "UNAVAILABLE: repeat the same request, with the same idempotency key if it has one.",
 }
 
 
@@ -74,16 +74,23 @@ class Returns:
 LIMIT: Final = Parameter(
     "limit",
     integer(limits.PAGE_LIMIT_MIN, limits.PAGE_LIMIT_MAX, default=limits.PAGE_LIMIT_DEFAULT),
-    "How many items at most; anything outside the range is refused, never clamped.",
+    "The maximum number of items to return. A value outside the range is rejected.",
 )
-CURSOR: Final = Parameter("cursor", STRING, "`next_cursor` of the page before, with the same filters.")
+CURSOR: Final = Parameter(
+    "cursor", STRING, "The `next_cursor` of the previous page. Use the same filters as for that page."
+)
 WAIT_MS: Final = Parameter(
-    "wait_ms", integer(0, limits.WAIT_MS_MAX), "How long the answer may be kept back until there is something new."
+    "wait_ms",
+    integer(0, limits.WAIT_MS_MAX),
+    "The maximum time to wait for a change before responding (long polling).",
 )
 IDEMPOTENCY_KEY: Final = Parameter(
     "Idempotency-Key",
     KEY,
-    "The caller's own identity of this request, stored before it is sent; kept 90 days. Quotes are part of the key.",
+    (
+        "A key that you choose to identify this request. Store it before you send the request. Orbit keeps it "
+        "for 90 days. Quotation marks count as part of the key."
+    ),
     required=True,
     place="header",
 )
@@ -125,7 +132,7 @@ class operation:
             "operationId": self.operation_id,
             "tags": [self.tag or self.action.value.partition(":")[0]],
             "summary": self.summary,
-            "description": f"{self.description}\n\nAction `{self.action.value}`.".strip(),
+            "description": f"{self.description}\n\nRequires the action `{self.action.value}`.".strip(),
             "security": [{BEARER: []}],
             "parameters": [parameter.document() for parameter in (*in_path, *self.parameters)],
             "responses": {str(status): responses[status] for status in sorted(responses)},
@@ -145,7 +152,9 @@ def operation_of(view: type, method: str) -> operation | None:
 def _refusal(status: int) -> Schema:
     document: Schema = {"description": _REFUSALS[status], "content": _content(ref("Failure"))}
     if status in (429, 503):
-        document["headers"] = {"Retry-After": {"description": "Whole seconds.", "schema": STRING}}
+        document["headers"] = {
+            "Retry-After": {"description": "The time to wait before retrying, in whole seconds.", "schema": STRING}
+        }
     return document
 
 
@@ -163,12 +172,13 @@ def add_components(components: Mapping[str, Schema]) -> None:
 def complete(result: Schema, **hook_arguments: Any) -> Schema:
     """drf-spectacular's post-processing hook: adds the schemas, the security scheme and the introduction."""
     result["info"]["description"] = (
-        "Orbit accepts tasks and gives receipts that survive any crash. Every response has the same envelope: "
-        "`request_id` with `data`, or with `error` (`code`, `message`, `retry_after_ms`, `details`)."
+        "Submit and manage tasks. Orbit returns a receipt only after it has committed the task. Every "
+        "response uses the same envelope: `request_id` and either `data` or `error` (`code`, `message`, "
+        "`retry_after_ms`, `details`)."
     )
     components = result.setdefault("components", {})
     components["schemas"] = dict(COMPONENTS)
     components["securitySchemes"] = {
-        BEARER: {"type": "http", "scheme": "bearer", "description": "A credential of one namespace."}
+        BEARER: {"type": "http", "scheme": "bearer", "description": "A credential for one namespace."}
     }
     return result

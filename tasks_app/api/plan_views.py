@@ -22,8 +22,11 @@ class Plans(Endpoint):
     @operation(
         "create_plan",
         action=Action.PLANS_MANAGE,
-        summary="Make a plan",
-        description="Version 1 is active at once. An interval's first firing is one interval later.",
+        summary="Create a plan",
+        description=(
+            "A plan is a recurring schedule. Version 1 becomes active immediately. An interval plan first fires "
+            "one interval later."
+        ),
         body="PlanRequest",
         answers={201: Returns(_PLAN, "Made.", {"Location": "The plan."})},
         refusals=[404, 409],
@@ -39,9 +42,12 @@ class Plans(Endpoint):
         "list_plans",
         action=Action.PLANS_READ,
         summary="List plans, oldest first",
-        description="A page ends early where its definitions are large: go on while there is a `next_cursor`.",
+        description=(
+            "A page can have fewer items than requested if the definitions are large. Continue until "
+            "`next_cursor` is null."
+        ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Plan")), "A page.")},
+        answers={200: Returns(page(ref("Plan")), "A page of plans.")},
     )
     def get(self, request: Request) -> HttpResponse:
         return self.answer_page(
@@ -55,9 +61,9 @@ class Plan(Endpoint):
     @operation(
         "get_plan",
         action=Action.PLANS_READ,
-        summary="Look at a plan",
-        description="With the definition of its active version and its next five fire times.",
-        answers={200: Returns(_PLAN, "The plan as it is.")},
+        summary="Get a plan",
+        description="Includes the definition of the active version and the next five fire times.",
+        answers={200: Returns(_PLAN, "The current plan.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
         return self.answer({"plan": visibility.plan(self.principal, plans.get(self.principal, plan_id))})
@@ -67,8 +73,8 @@ class PlanVersions(Endpoint):
     @operation(
         "create_plan_version",
         action=Action.PLANS_MANAGE,
-        summary="Make the next version of a plan",
-        description="A version never changes, and fires once it is activated.",
+        summary="Create a new version of a plan",
+        description="Versions are immutable. A new version does not fire until you activate it.",
         body="PlanVersionRequest",
         answers={201: Returns(shown(version=ref("PlanVersion")), "Made.")},
         refusals=[409],
@@ -81,10 +87,13 @@ class PlanVersions(Endpoint):
     @operation(
         "list_plan_versions",
         action=Action.PLANS_READ,
-        summary="List the versions of a plan, first to last",
-        description="A page ends early where its definitions are large: go on while there is a `next_cursor`.",
+        summary="List the versions of a plan, oldest first",
+        description=(
+            "A page can have fewer items than requested if the definitions are large. Continue until "
+            "`next_cursor` is null."
+        ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("PlanVersion")), "A page.")},
+        answers={200: Returns(page(ref("PlanVersion")), "A page of versions.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
         return self.answer_page(
@@ -98,10 +107,12 @@ class PlanFirings(Endpoint):
     @operation(
         "list_plan_firings",
         action=Action.PLANS_READ,
-        summary="List what a plan fired, newest first",
-        description="Also what was REFUSED (with the `error`), SKIPPED (a task of the plan was unfinished) and MISSED.",
+        summary="List the firings of a plan, newest first",
+        description=(
+            "Includes firings that were REFUSED (see `error`), SKIPPED (a task of the plan was unfinished) or MISSED."
+        ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Firing")), "A page.")},
+        answers={200: Returns(page(ref("Firing")), "A page of firings.")},
     )
     def get(self, request: Request, plan_id: str) -> HttpResponse:
         return self.answer_page(
@@ -117,8 +128,8 @@ class PlanActivate(Endpoint):
     @operation(
         "activate_plan",
         action=Action.PLANS_MANAGE,
-        summary="Let a version of a plan fire",
-        description="From now on, instead of the one that was active. Intervals count from now.",
+        summary="Activate a version of a plan",
+        description="Replaces the active version immediately. Intervals are measured from the time of activation.",
         body="PlanActivation",
         answers={200: Returns(_PLAN, "Active.")},
         refusals=[409],
@@ -135,7 +146,10 @@ class PlanPause(Endpoint):
         "pause_plan",
         action=Action.PLANS_MANAGE,
         summary="Pause a plan",
-        description="Nothing fires but triggers; times that pass while it is paused never count. Repeatable.",
+        description=(
+            "A paused plan fires only when triggered manually. Fire times that pass during the pause are not "
+            "caught up. This request is idempotent."
+        ),
         optional_body="PlanNote",
         answers={200: Returns(_PLAN, "Paused.")},
     )
@@ -149,7 +163,7 @@ class PlanResume(Endpoint):
         "resume_plan",
         action=Action.PLANS_MANAGE,
         summary="Resume a plan",
-        description="It fires again from its next fire time on. Repeatable.",
+        description="The plan resumes at its next fire time. This request is idempotent.",
         optional_body="PlanNote",
         answers={200: Returns(_PLAN, "Resumed.")},
         refusals=[409],
@@ -163,9 +177,12 @@ class PlanTrigger(TaskEndpoint):
     @operation(
         "trigger_plan",
         action=Action.PLANS_MANAGE,
-        summary="Fire a plan once, now",
-        description="Also a paused one, and beside an unfinished task of it. Answers like a submit; the key stands for "
-        "the plan, whatever version is active.",
+        summary="Trigger a plan manually",
+        description=(
+            "Fires the plan once, even if it is paused or has an unfinished task. The response is the same as "
+            "for submitting a task. The idempotency key applies to the plan, regardless of which version is "
+            "active."
+        ),
         optional_body="Empty",
         parameters=[IDEMPOTENCY_KEY],
         answers=ACCEPTED_ANSWERS,

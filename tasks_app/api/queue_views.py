@@ -24,9 +24,11 @@ class Queues(Endpoint):
     @operation(
         "create_queue",
         action=Action.QUEUES_MANAGE,
-        summary="Make a queue",
-        description="Limits are `null` for none. `weight`, `default_priority` and `retry_priority` LOWER mean "
-        "something in a STRICT namespace only and are refused elsewhere.",
+        summary="Create a queue",
+        description=(
+            "A limit of `null` means unlimited. `weight`, `default_priority` and a `retry_priority` of LOWER are "
+            "accepted only in a STRICT namespace."
+        ),
         body="QueueRequest",
         answers={201: Returns(_QUEUE, "Made.", {"Location": "The queue."})},
         refusals=[409],
@@ -43,7 +45,7 @@ class Queues(Endpoint):
         action=Action.QUEUES_READ,
         summary="List queues, oldest first",
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Queue")), "A page.")},
+        answers={200: Returns(page(ref("Queue")), "A page of queues.")},
     )
     def get(self, request: Request) -> HttpResponse:
         return self.answer_page(
@@ -57,8 +59,8 @@ class Queue(Endpoint):
     @operation(
         "get_queue",
         action=Action.QUEUES_READ,
-        summary="Look at a queue",
-        answers={200: Returns(_QUEUE, "The queue as it is.")},
+        summary="Get a queue",
+        answers={200: Returns(_QUEUE, "The current queue.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         return self.answer({"queue": queue_document(queues.get(self.principal, queue_id))})
@@ -66,9 +68,11 @@ class Queue(Endpoint):
     @operation(
         "change_queue",
         action=Action.QUEUES_MANAGE,
-        summary="Change limits and settings of a queue",
-        description="A member set to `null` lifts the limit. A limit below what is held stops what is new and takes "
-        "nothing away.",
+        summary="Update the limits and settings of a queue",
+        description=(
+            "Set a limit to `null` to remove it. Lowering a limit below current usage blocks new work but does "
+            "not affect work that it already admitted."
+        ),
         body="QueueChange",
         answers={200: Returns(_QUEUE, "Changed.")},
         refusals=[409],
@@ -85,7 +89,7 @@ class QueuePause(Endpoint):
         "pause_queue",
         action=Action.QUEUES_MANAGE,
         summary="Pause a queue",
-        description="The queue still accepts tasks but starts none. Repeatable.",
+        description="The queue still accepts tasks but starts none. This request is idempotent.",
         optional_body="PauseRequest",
         answers={200: Returns(_QUEUE, "Paused.")},
     )
@@ -112,10 +116,13 @@ class QueueStats(Endpoint):
     @operation(
         "get_queue_stats",
         action=Action.QUEUES_READ,
-        summary="Count the tasks in a queue",
-        description="Counts by state, backlog by priority with the oldest wait, the start budget, why the head waits."
-        f" The counts of a queue with more than {statistics.LONG_QUEUE:,} tasks may be some seconds old.",
-        answers={200: Returns(shown(stats=ref("QueueStatistics")), "As of now.")},
+        summary="Get the statistics of a queue",
+        description=(
+            "Returns task counts by state, the backlog and longest wait by priority, the start budget, and the "
+            f"reason the first task is waiting. For a queue with more than {statistics.LONG_QUEUE:,} tasks, the "
+            "counts can be a few seconds old."
+        ),
+        answers={200: Returns(shown(stats=ref("QueueStatistics")), "The current statistics.")},
     )
     def get(self, request: Request, queue_id: str) -> HttpResponse:
         found = statistics.of_queue(self.principal, queue_id)

@@ -25,10 +25,12 @@ class TaskReplay(TaskEndpoint):
         "replay_task",
         action=Action.TASKS_REPLAY,
         tag=TAG,
-        summary="Submit a failed, expired or canceled task again",
-        description="As a new task with `replayed_from`; the old one gets `replayed_as` and leaves the dead letters. "
-        "The priority is kept unless given, and steps that are done are taken over unless `steps` is false. A task is "
-        "replayed once.",
+        summary="Replay a failed, expired or canceled task",
+        description=(
+            "Creates a new task with `replayed_from` set. The original task gets `replayed_as` and is removed "
+            "from the dead letters. The new task keeps the priority unless you specify one, and inherits "
+            "completed steps unless `steps` is false. A task can be replayed only once."
+        ),
         optional_body="ReplayRequest",
         parameters=[IDEMPOTENCY_KEY],
         answers=ACCEPTED_ANSWERS,
@@ -54,12 +56,15 @@ class TasksReplay(TaskEndpoint):
         "replay_tasks",
         action=Action.TASKS_REPLAY,
         tag=TAG,
-        summary="Replay a selection of a queue, oldest first",
-        description="Not atomic: each task is replayed or refused on its own. The selection is frozen under the key: "
-        "the same key again covers the same tasks, gives the same receipts, and tries again what was refused.",
+        summary="Replay selected tasks of a queue, oldest first",
+        description=(
+            "This request is not atomic: each task is replayed or rejected independently. The selection is "
+            "stored with the idempotency key. Repeating the request with that key covers the same tasks, returns "
+            "the same receipts, and retries the rejected tasks."
+        ),
         body="ReplaySelection",
         parameters=[IDEMPOTENCY_KEY],
-        answers={200: Returns(ref("ReplayResult"), "One result per task of the selection, in order.")},
+        answers={200: Returns(ref("ReplayResult"), "One result per selected task, in order.")},
         refusals=[404, 409],
     )
     def post(self, request: Request) -> HttpResponse:
@@ -75,7 +80,7 @@ class TaskDismiss(TaskEndpoint):
         "dismiss_task",
         action=Action.TASKS_REPLAY,
         tag=TAG,
-        summary="Take a failed task out of the dead letters",
+        summary="Dismiss a failed task from the dead letters",
         description="Repeatable.",
         body="DismissRequest",
         answers={200: Returns(shown(task=ref("Task")), "Dismissed.")},

@@ -31,7 +31,7 @@ from tasks_app.wire.json_schema import (
     text,
 )
 
-_ANY: Final[Schema] = {"description": "Any JSON value, kept digit for digit."}
+_ANY: Final[Schema] = {"description": "Any JSON value. Numbers are preserved exactly."}
 # Spelled out: generators turn a bare "object" into a type without members.
 _OBJECT: Final[Schema] = {"type": "object", "additionalProperties": True}
 STATE: Final[Schema] = one_of(TaskState.values)
@@ -65,15 +65,25 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "payload_version": ref("Name"),
     "payload": {"description": f"Any JSON value, at most {limits.PAYLOAD_BYTES_MAX} bytes as sent."},
     "priority": described(
-        PRIORITY, "Higher is more urgent. 0 to 9 in an AGED namespace, -9 to 9 in a STRICT one; never clamped."
+        PRIORITY,
+        (
+            "Higher values are more urgent. The range is 0 to 9 in an AGED namespace and -9 to 9 in a STRICT "
+            "one. Other values are rejected."
+        ),
     ),
-    "available_at": described(ref("Instant"), "Earliest start, at most 31 days ahead; a past time means now."),
-    "delay_ms": integer(0, _HORIZON, description="Instead of `available_at`: counted from acceptance."),
-    "expires_in_ms": integer(1, _HORIZON, description="Total deadline, counted from acceptance."),
+    "available_at": described(
+        ref("Instant"), "The earliest start time, at most 31 days ahead. A time in the past means now."
+    ),
+    "delay_ms": integer(
+        0,
+        _HORIZON,
+        description="The delay, measured from when the task is accepted. An alternative to `available_at`.",
+    ),
+    "expires_in_ms": integer(1, _HORIZON, description="The overall deadline, measured from when the task is accepted."),
     "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
     "retry": ref("Retry"),
     "resource_key": ref("Name"),
-    "parent_task_id": described(ref("Id"), "Together with `parent_fencing_token`."),
+    "parent_task_id": described(ref("Id"), "Must be sent together with `parent_fencing_token`."),
     "parent_fencing_token": STRING,
 }
 
@@ -112,7 +122,7 @@ _SHOWN_TASK: Final[Mapping[str, Schema]] = {
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
     "contents_hidden": described(
-        BOOLEAN, "Without `tasks:read`: `payload` is null, `result` and `error` are left out."
+        BOOLEAN, "If the credential lacks `tasks:read`, `payload` is null, and `result` and `error` are omitted."
     ),
 }
 _OPTIONAL_OF_TASK: Final = (
@@ -120,11 +130,17 @@ _OPTIONAL_OF_TASK: Final = (
     " replayed_from replayed_as plan_id parent_task_id yields waiting contents_hidden"
 ).split()
 _NOT_IN_SUMMARY: Final = ("payload", "waiting", "contents_hidden")
-_PAYLOAD_HIDDEN: Final = described(BOOLEAN, "Without `plans:read`: `definition.task.payload` is null.")
+_PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
 
 _WAITING: Final[Mapping[str, Schema]] = {
     "reason": one_of(reason.value for reason in Reason),
-    "detail": described(_OBJECT, "Who holds the permit, when the budget frees, how many are ahead, …"),
+    "detail": described(
+        _OBJECT,
+        (
+            "Details of the reason, such as the permit holder, the time when the start budget refills, or the number "
+            "of tasks ahead."
+        ),
+    ),
 }
 _BATCH_STATUSES: Final = ("ACCEPTED", "REJECTED", "UNKNOWN", "NOT_ATTEMPTED")
 _BATCH_ITEM: Final[Mapping[str, Schema]] = {
@@ -141,12 +157,16 @@ _LOG: Final = shown(
 _CRON: Final = closed(
     ["cron", "timezone"],
     cron=text(
-        6, limits.CRON_LENGTH_MAX, description="Five fields or a shortcut such as @daily, read in the time zone."
+        6,
+        limits.CRON_LENGTH_MAX,
+        description="A five-field cron expression or a shortcut such as @daily, evaluated in the plan's time zone.",
     ),
-    timezone=text(1, 64, description="A name such as Europe/Berlin or UTC."),
+    timezone=text(1, 64, description="A time zone name, such as Europe/Berlin or UTC."),
 )
 _INTERVAL_MS: Final = integer(
-    limits.PLAN_INTERVAL_MS_MIN, limits.PLAN_INTERVAL_MS_MAX, description="Counted from the activation of the version."
+    limits.PLAN_INTERVAL_MS_MIN,
+    limits.PLAN_INTERVAL_MS_MAX,
+    description="The interval, measured from the activation of the version.",
 )
 
 # In the order of the published document: tasks first, shared schemas last.
@@ -200,7 +220,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "ReplayRequest": closed(
         priority=PRIORITY,
         delay_ms=integer(0, _HORIZON),
-        steps=described(BOOLEAN, "Take over the steps that are done (true)."),
+        steps=described(BOOLEAN, "Whether the new task inherits completed steps. Defaults to true."),
     ),
     "ReplaySelection": closed(
         ["queue_id", "limit"],
@@ -222,7 +242,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         begun_at=ref("Instant"),
         done_at=ref("Instant"),
         attempt=_COUNT,
-        decided_by=described(STRING, "Who said that it happened, where its worker did not."),
+        decided_by=described(STRING, "Who confirmed that the step completed, if its worker did not report it."),
     ),
     "Attempt": shown(
         ["finished_at", "error", "late_report"],
@@ -233,7 +253,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         started_at=ref("Instant"),
         finished_at=ref("Instant"),
         error=ref("ReportedError"),
-        late_report=described(ref("LateReport"), "Arrived after the attempt had ended, and changed nothing."),
+        late_report=described(ref("LateReport"), "The report arrived after the attempt ended and had no effect."),
     ),
     "LateReport": shown(
         ["result", "error"], outcome=STRING, received_at=ref("Instant"), result=_ANY, error=ref("ReportedError")
@@ -254,17 +274,25 @@ COMPONENTS: Final[dict[str, Schema]] = {
         ["revision"],
         revision=ref("Revision"),
         reason=_REASON,
-        children=described(BOOLEAN, "Cancel the unfinished descendants too (false). Implied for a flow."),
+        children=described(
+            BOOLEAN, "Whether to also cancel unfinished descendants. Defaults to false. Always applies to a flow."
+        ),
     ),
     "Canceled": shown(
         ["children_canceled"],
         task=ref("Task"),
-        children_canceled={"type": "integer", "minimum": 0, "description": "With `children`, or for a flow."},
+        children_canceled={
+            "type": "integer",
+            "minimum": 0,
+            "description": "Present if `children` was set or the task is a flow.",
+        },
     ),
     "SignalRequest": closed(
         ["name"],
         name=text(1, limits.SIGNAL_NAME_LENGTH_MAX),
-        payload={"description": f"Any JSON value of at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes (null)."},
+        payload={
+            "description": f"Any JSON value of at most {limits.SIGNAL_PAYLOAD_BYTES_MAX} bytes. Defaults to null."
+        },
     ),
     "ReconcileRequest": closed(
         ["revision", "decision", "reason"],
@@ -280,7 +308,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         ),
         step=described(
             closed(["name"], name=ref("Name"), result=_ANY),
-            "With CONTINUE, and only then: the open step that did happen.",
+            "The open step that completed. Required with CONTINUE and not allowed otherwise.",
         ),
     ),
     "QueueRequest": closed(["name"], name=ref("Name"), **_QUEUE_SETTINGS),
@@ -299,13 +327,16 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "PlanDefinition": closed(
         ["schedule", "misfire", "overlap", "task"],
         schedule={"oneOf": [_CRON, closed(["interval_ms"], interval_ms=_INTERVAL_MS)]},
-        misfire=one_of(Misfire, description="What becomes of fire times noticed more than 5 s late."),
+        misfire=one_of(Misfire, description="How to handle fire times that are processed more than 5 seconds late."),
         catch_up_limit=integer(
             1,
             limits.CATCH_UP_LIMIT_MAX,
-            description=f"With CATCH_UP: how many of the newest are fired ({limits.CATCH_UP_LIMIT_DEFAULT}).",
+            description=(
+                "With CATCH_UP, how many of the most recent missed times to fire. Defaults to "
+                f"{limits.CATCH_UP_LIMIT_DEFAULT}."
+            ),
         ),
-        overlap=one_of(Overlap, description="What becomes of a fire time while a task of the plan is unfinished."),
+        overlap=one_of(Overlap, description="How to handle a fire time while a task of the plan is unfinished."),
         task=closed(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": closed(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
@@ -317,10 +348,10 @@ COMPONENTS: Final[dict[str, Schema]] = {
         plan_id=ref("Id"),
         name=ref("Name"),
         active_version=_POSITIVE,
-        versions={"type": "integer", "minimum": 1, "description": "How many there are."},
+        versions={"type": "integer", "minimum": 1, "description": "The number of versions."},
         definition={
             "anyOf": [ref("PlanDefinition"), {"type": "object", "maxProperties": 0}],
-            "description": "Of the active version; empty where it cannot be read any more.",
+            "description": "The definition of the active version. Empty if it can no longer be parsed.",
         },
         paused=BOOLEAN,
         note=nullable(STRING),
@@ -336,10 +367,12 @@ COMPONENTS: Final[dict[str, Schema]] = {
         blocked={
             **shown(
                 reason=one_of(reason.value for reason in BlockReason),
-                detail=described(_OBJECT, "UNFINISHED_TASK: its `task_id` and `state`."),
+                detail=described(_OBJECT, "For UNFINISHED_TASK, the `task_id` and `state` of that task."),
             ),
-            "description": "Why it fires nothing although it is not paused. An unfinished task (`overlap` is SKIP) is"
-            " looked for where one plan is asked for, not in lists.",
+            "description": (
+                "Why the plan is not firing although it is not paused. An unfinished task (when `overlap` is "
+                "SKIP) is reported only when you get a single plan, not in lists."
+            ),
         },
         contents_hidden=_PAYLOAD_HIDDEN,
     ),
@@ -360,19 +393,18 @@ COMPONENTS: Final[dict[str, Schema]] = {
     ),
     "QueueStatistics": shown(
         counts=shown(**dict.fromkeys(TaskState.values, INTEGER)),
-        backing_off=described(
-            INTEGER, "Of the SCHEDULED ones, those that were tried before and wait for the next try."
-        ),
+        backing_off=described(INTEGER, "The number of SCHEDULED tasks that are waiting for a retry."),
         backlog_by_priority={"type": "object", "additionalProperties": INTEGER},
         oldest_waiting_ms_by_priority={"type": "object", "additionalProperties": INTEGER},
         starving_priorities=described(
-            listed(INTEGER), "Priorities whose oldest task waits longer than the node's starvation alert."
+            listed(INTEGER),
+            "Priorities whose oldest task has waited longer than the node's starvation alert threshold.",
         ),
         running=INTEGER,
         reserved=INTEGER,
         start_budget=nullable(shown(left=INTEGER, next_at=ref("Instant"))),
         head_waiting=nullable(
-            described(shown(task_id=ref("Id"), **_WAITING), "Why the first task that is due is not claimed.")
+            described(shown(task_id=ref("Id"), **_WAITING), "Why the first due task has not been claimed.")
         ),
     ),
     "Empty": closed(),
@@ -387,13 +419,13 @@ COMPONENTS: Final[dict[str, Schema]] = {
     "Name": text(
         1,
         limits.NAME_LENGTH_MAX,
-        description="Letters, marks, numbers, punctuation, symbols and inner blanks; compared byte for byte.",
+        description="Letters, marks, numbers, punctuation, symbols and interior spaces, compared byte for byte.",
     ),
     "Id": {"type": "string", "pattern": "^[0-9a-f]{32}$", "description": "32 lower-case hex digits."},
     "Instant": {
         "type": "string",
         "format": "date-time",
-        "description": "RFC 3339 with at most 6 fractional digits; shown in UTC.",
+        "description": "An RFC 3339 timestamp with at most 6 fractional digits. Responses use UTC.",
     },
     "Revision": {"type": "string", "pattern": "^[1-9][0-9]{0,18}$", "description": "A decimal number as a string."},
 }

@@ -45,8 +45,8 @@ _REVISION_MAX: Final = 2**63 - 1
 _TASK: Final = shown(task=ref("Task"))
 _INSTANT: Final = {"type": "string", "format": "date-time"}
 ACCEPTED_ANSWERS: Final = {
-    201: Returns(ref("Accepted"), "Accepted now.", {"Location": "The task."}),
-    200: Returns(ref("Accepted"), "Accepted before under this key. `task` is null once it was pruned."),
+    201: Returns(ref("Accepted"), "The task was accepted.", {"Location": "The task."}),
+    200: Returns(ref("Accepted"), "The task was already accepted with this key. `task` is null if it has been pruned."),
 }
 
 
@@ -90,8 +90,10 @@ class Tasks(TaskEndpoint):
         "submit_task",
         action=Action.TASKS_SUBMIT,
         summary="Submit a task",
-        description="A receipt means that the task is committed. The same key with the same content gives the original "
-        "receipt again, for 90 days; with other content it is a conflict.",
+        description=(
+            "A receipt confirms that the task is committed. For 90 days, the same idempotency key with the same "
+            "content returns the original receipt. The same key with different content is a conflict."
+        ),
         body="TaskRequest",
         parameters=[IDEMPOTENCY_KEY],
         answers=ACCEPTED_ANSWERS,
@@ -107,23 +109,31 @@ class Tasks(TaskEndpoint):
         "list_tasks",
         action=Action.TASKS_READ,
         summary="List tasks, newest first",
-        description="Summaries: without `payload`, `result` and `error.details`. After a second of looking a page ends "
-        "early, perhaps empty: go on while there is a `next_cursor`.",
+        description=(
+            "Returns summaries, which omit `payload`, `result` and `error.details`. If the search takes more "
+            "than a second, the page ends early and can be empty. Continue until `next_cursor` is null."
+        ),
         parameters=[
             Parameter("queue_id", ref("Id")),
             Parameter("state", STATE, repeats=True),
             Parameter("handler", STRING),
             Parameter("priority", PRIORITY),
             Parameter("resource_key", STRING),
-            Parameter("created_from", _INSTANT, "Accepted at this moment or later."),
-            Parameter("created_to", _INSTANT, "Accepted before this moment."),
-            Parameter("dead", BOOLEAN, "Dead letters: FAILED, neither replayed nor dismissed."),
-            Parameter("parent_task_id", ref("Id"), "Tasks that this one submitted while it ran."),
-            Parameter("results", BOOLEAN, "With `parent_task_id`: show `result` too; large ones on more pages."),
+            Parameter("created_from", _INSTANT, "Return only tasks accepted at or after this time."),
+            Parameter("created_to", _INSTANT, "Return only tasks accepted before this time."),
+            Parameter(
+                "dead", BOOLEAN, "Filter for dead letters: FAILED tasks that have not been replayed or dismissed."
+            ),
+            Parameter("parent_task_id", ref("Id"), "Return only the children of this task."),
+            Parameter(
+                "results",
+                BOOLEAN,
+                "With `parent_task_id`, also return `result`. Large results are spread over more pages.",
+            ),
             LIMIT,
             CURSOR,
         ],
-        answers={200: Returns(page(ref("TaskSummary")), "A page.")},
+        answers={200: Returns(page(ref("TaskSummary")), "A page of tasks.")},
         refusals=[404],
     )
     def get(self, request: Request) -> HttpResponse:
@@ -146,8 +156,11 @@ class TaskBatch(TaskEndpoint):
         "submit_task_batch",
         action=Action.TASKS_SUBMIT,
         summary="Submit a batch of independent tasks (not atomic)",
-        description="Not atomic, unlike the usual batch create: each item is accepted or refused on its own, in order. "
-        "200 says only that there is one result per item; `summary` counts them. Keys are those of single submits.",
+        description=(
+            "This request is not atomic: each item is accepted or rejected independently, in order. A 200 "
+            "response means only that there is one result per item; `summary` has the counts. Idempotency keys "
+            "are shared with single submissions."
+        ),
         body="BatchRequest",
         body_bytes_max=limits.BATCH_BODY_BYTES_MAX,
         answers={200: Returns(ref("BatchResult"), "One result per item, in order.")},
@@ -166,17 +179,19 @@ class Task(Endpoint):
     @operation(
         "get_task",
         action=Action.TASKS_READ,
-        summary="Look at a task, or wait for it to change",
-        description="With `wait_ms` the answer is kept back until the revision is newer than `revision` (missing: than "
-        "the one at arrival) or time is up.",
+        summary="Get a task, or wait for it to change",
+        description=(
+            "With `wait_ms`, the server responds when the task's revision is newer than `revision` or the time "
+            "runs out. `revision` defaults to the task's revision when the request arrives."
+        ),
         parameters=[
             WAIT_MS,
-            Parameter("revision", ref("Revision"), "The revision that the caller has seen."),
-            Parameter("If-None-Match", STRING, "`ETag`s that the caller has.", place="header"),
+            Parameter("revision", ref("Revision"), "The last revision that the client has seen."),
+            Parameter("If-None-Match", STRING, "The `ETag` values that the client has cached.", place="header"),
         ],
         answers={
-            200: Returns(_TASK, "The task as it is.", {"ETag": "Weak, over everything shown."}),
-            304: Returns(None, "The caller has it already."),
+            200: Returns(_TASK, "The current task.", {"ETag": "A weak ETag that covers the whole task as returned."}),
+            304: Returns(None, "The client's cached copy is up to date."),
         },
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
@@ -198,8 +213,8 @@ class TaskSteps(Endpoint):
         "list_task_steps",
         action=Action.TASKS_READ,
         summary="List the recorded steps of a task",
-        description="All of them, in the order in which they were first recorded.",
-        answers={200: Returns(shown(items=listed(ref("Step"))), "The steps, perhaps none.")},
+        description="Returns all steps, in the order in which they were first recorded.",
+        answers={200: Returns(shown(items=listed(ref("Step"))), "The list of steps, which may be empty.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
@@ -210,10 +225,12 @@ class TaskAttempts(Endpoint):
         "list_task_attempts",
         action=Action.TASKS_READ,
         summary="List the attempts of a task, oldest first",
-        description="Each with the error that its worker reported. A page ends early if the reports are large: "
-        "continue while there is a `next_cursor`.",
+        description=(
+            "Each attempt includes the error that its worker reported. A page can have fewer items than "
+            "requested if the reports are large. Continue until `next_cursor` is null."
+        ),
         parameters=[LIMIT, CURSOR],
-        answers={200: Returns(page(ref("Attempt")), "A page.")},
+        answers={200: Returns(page(ref("Attempt")), "A page of attempts.")},
     )
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer_page(
@@ -228,10 +245,13 @@ class TaskCancel(TaskEndpoint):
         "cancel_task",
         action=Action.TASKS_CANCEL,
         summary="Cancel a task",
-        description="A task that has not started is CANCELED at once; a running one is asked to stop. Repeatable. "
-        "With `children`, and always for a flow, its unfinished descendants are canceled too, except UNKNOWN ones.",
+        description=(
+            "A task that has not started becomes CANCELED immediately. A running task is asked to stop. With "
+            "`children`, and always for a flow, unfinished descendants are also canceled, except UNKNOWN ones. "
+            "You can safely repeat this request."
+        ),
         body="CancelRequest",
-        answers={200: Returns(ref("Canceled"), "Canceled, or the cancel is requested.")},
+        answers={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
         refusals=[409],
     )
     def post(self, request: Request, task_id: str) -> HttpResponse:
@@ -248,9 +268,12 @@ class TaskSignal(TaskEndpoint):
     @operation(
         "signal_task",
         action=Action.TASKS_SIGNAL,
-        summary="Send a named message to a task",
-        description="It is recorded like a step `signal:NAME` that is done, also before the task waits for it. A task "
-        "gets each name once; the same key again gives the same answer.",
+        summary="Send a signal to a task",
+        description=(
+            "The signal is recorded as a completed step named `signal:NAME`, even if the task is not yet waiting "
+            "for it. A task can receive each signal name once. Repeating the request with the same idempotency "
+            "key returns the same response."
+        ),
         body="SignalRequest",
         parameters=[IDEMPOTENCY_KEY],
         answers={200: Returns(_TASK, "Recorded.")},
@@ -270,9 +293,12 @@ class TaskReconcile(TaskEndpoint):
     @operation(
         "reconcile_task",
         action=Action.TASKS_RECONCILE,
-        summary="Settle a task whose outcome is UNKNOWN",
-        description="SUCCEEDED may carry `result`, FAILED may carry `error`; RETRY makes the task READY, whatever its "
-        "retry mode, and forgets an open step; CONTINUE says that the open step did happen, with `step.result`.",
+        summary="Reconcile a task whose outcome is UNKNOWN",
+        description=(
+            "SUCCEEDED can include `result`, and FAILED can include `error`. RETRY makes the task READY "
+            "regardless of its retry mode and discards any open step. CONTINUE records the open step as "
+            "completed, with `step.result` as its result."
+        ),
         body="ReconcileRequest",
         answers={200: Returns(_TASK, "Settled.")},
         refusals=[409],

@@ -48,9 +48,10 @@ def worker_schema() -> Schema:
         "$id": "urn:orbit:worker:v1",
         "title": "orbit.worker.v1",
         "description": (
-            f"Messages of the WebSocket subprotocol orbit.worker.v1 at {CHANNEL_ADDRESS}: text frames of one JSON "
-            f"object, at most {limits.FRAME_BYTES_MAX} bytes. Worker messages are strict JSON: no duplicate keys, no "
-            f"unknown members, at most {limits.JSON_DEPTH_MAX} levels."
+            f"Messages of the WebSocket subprotocol orbit.worker.v1 at {CHANNEL_ADDRESS}. Each is a text "
+            f"frame of at most {limits.FRAME_BYTES_MAX} bytes that contains one JSON object. Worker messages "
+            f"are parsed strictly: no duplicate keys, no unknown fields, and at most {limits.JSON_DEPTH_MAX} "
+            "levels of nesting."
         ),
         "oneOf": [{"$ref": "#/$defs/worker_message"}, {"$ref": "#/$defs/server_message"}],
         "$defs": json.loads(json.dumps(_definitions()).replace("#/components/schemas/", "#/$defs/")),
@@ -60,16 +61,16 @@ def worker_schema() -> Schema:
 def worker_asyncapi() -> Schema:
     """The AsyncAPI 3.1 document of the same messages, seen from the server: it receives `worker`, it sends `server`."""
     description = (
-        "Workers pull tasks over one WebSocket, subprotocol `orbit.worker.v1`. Every worker message but `hello` "
-        "carries `seq` and gets exactly one answer with the same number in `re`. Close codes: "
+        "Workers pull tasks over one WebSocket, subprotocol `orbit.worker.v1`. Every worker message except `hello` "
+        "carries `seq` and gets exactly one reply with the same number in `re`. Close codes: "
         f"{', '.join(f'{code.value} {code.name.lower()}' for code in CloseCode)}."
     )
     headers = open_object({"Authorization": STRING, "Sec-WebSocket-Protocol": {"const": SUBPROTOCOL}})
     return asyncapi.document(
         {"title": "Orbit worker protocol", "version": "1.0.0", "description": description},
         channels={
-            "worker": asyncapi.channel(CHANNEL_ADDRESS, "What a worker sends.", ANSWERS, headers),
-            "server": asyncapi.channel(CHANNEL_ADDRESS, "What the server sends.", SERVER_MESSAGES, headers),
+            "worker": asyncapi.channel(CHANNEL_ADDRESS, "Messages sent by a worker.", ANSWERS, headers),
+            "server": asyncapi.channel(CHANNEL_ADDRESS, "Messages sent by the server.", SERVER_MESSAGES, headers),
         },
         operations={
             **{f"receive_{name}": _receive(name) for name in ANSWERS},
@@ -79,8 +80,8 @@ def worker_asyncapi() -> Schema:
         messages={name: _message(name) for name in (*ANSWERS, *SERVER_MESSAGES)},
         schemas=_definitions(),
         correlationIds={
-            "seq": asyncapi.correlation_id("seq", "The number of a worker's message."),
-            "re": asyncapi.correlation_id("re", "The number of the message that is answered."),
+            "seq": asyncapi.correlation_id("seq", "The sequence number of a worker message."),
+            "re": asyncapi.correlation_id("re", "The sequence number of the message that this one replies to."),
         },
     )
 
@@ -97,21 +98,32 @@ def _definitions() -> dict[str, Schema]:
 
 def _values() -> dict[str, Schema]:
     open_step = {"name": ref("name"), "state": {"const": "OPEN"}}
-    done_step = {"name": ref("name"), "state": {"const": "DONE"}, "result": _any_json("As it was reported.")}
+    done_step = {
+        "name": ref("name"),
+        "state": {"const": "DONE"},
+        "result": _any_json("The result that the worker reported."),
+    }
     return {
         "id": {"type": "string", "pattern": "^[0-9a-f]{32}$"},
         "instant": {
             "type": "string",
             "pattern": "^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}(\\.[0-9]{6})?Z$",
-            "description": "RFC 3339 in UTC; six fractional digits or none.",
+            "description": "An RFC 3339 timestamp in UTC, with six fractional digits or none.",
         },
-        "decimal": {"type": "string", "pattern": "^[1-9][0-9]{0,18}$", "description": "A positive integer, as text."},
+        "decimal": {
+            "type": "string",
+            "pattern": "^[1-9][0-9]{0,18}$",
+            "description": "A positive integer encoded as a string.",
+        },
         "seq": integer(1, SEQ_MAX),
-        "name": {**_text(limits.NAME_LENGTH_MAX, at_least=1), "description": "Printable; no blank at either end."},
+        "name": {
+            **_text(limits.NAME_LENGTH_MAX, at_least=1),
+            "description": "Printable characters, with no leading or trailing space.",
+        },
         "step_name": {
             **_text(limits.NAME_LENGTH_MAX, at_least=1),
             "not": {"pattern": f"^{limits.SIGNAL_PREFIX}"},
-            "description": f"Printable; does not begin with `{limits.SIGNAL_PREFIX}`.",
+            "description": f"Printable characters. Must not start with `{limits.SIGNAL_PREFIX}`.",
         },
         "recorded_step": {"oneOf": [exact_object(open_step), exact_object(done_step)]},
         "held_item": _attempt(),
@@ -130,8 +142,10 @@ def _client_messages() -> dict[str, Schema]:
     held = _items(ref("held_item"))
     flag = {"type": "boolean", "default": False}
     progress = exact_object({"percent": integer(0, 100)}, {"message": _text(limits.PROGRESS_MESSAGE_LENGTH_MAX)})
-    text = {"type": "string", "description": "Whole lines. Of an attempt, the newest 64 KiB are kept."}
-    dropped = integer(0, LOG_LINES_DROPPED_MAX, default=0, description="Lines left out before them.")
+    text = {"type": "string", "description": "Complete log lines. The server keeps the last 64 KiB of each attempt."}
+    dropped = integer(
+        0, LOG_LINES_DROPPED_MAX, default=0, description="The number of lines dropped before these lines."
+    )
     handler = exact_object({"handler": ref("name"), "handler_version": ref("name")})
     hello = exact_object(
         {
@@ -145,13 +159,17 @@ def _client_messages() -> dict[str, Schema]:
         {
             "resource_keys": flag,
             "start_on_offer": described(
-                flag, "The worker runs at once whatever it is offered: offers may have `started` already."
+                flag, "The worker runs every offered task immediately, so offers can include `started`."
             ),
-            "steps": described(flag, "The worker knows recorded steps. Tasks that have some are offered to no others."),
-            "logs": described(flag, "The worker would send `log`; it may if `welcome` says `log_bytes_max`."),
+            "steps": described(
+                flag, "The worker supports steps. Tasks with recorded steps are offered only to such workers."
+            ),
+            "logs": described(
+                flag, "The worker supports `log` messages. It can send them if `welcome` includes `log_bytes_max`."
+            ),
             "normal_reserved_slots": described(
                 integer(0, limits.CAPACITY_MAX - 1, default=0),
-                "0 in an AGED namespace, less than `capacity` in a STRICT one.",
+                "Must be 0 in an AGED namespace and less than `capacity` in a STRICT one.",
             ),
             "session_id": ref("id"),
             "sdk": _text(limits.SDK_NAME_LENGTH_MAX),
@@ -159,7 +177,9 @@ def _client_messages() -> dict[str, Schema]:
     )
     return {
         "hello": {
-            "description": "The first message, within 5 seconds. `session_id` resumes an earlier session.",
+            "description": (
+                "The first message, which must arrive within 5 seconds. Set `session_id` to resume an earlier session."
+            ),
             **hello,
         },
         "heartbeat": _asked("heartbeat"),
@@ -179,7 +199,7 @@ def _attempt(required: Schema | None = None, optional: Schema | None = None) -> 
 
 
 def _step_items() -> list[Schema]:
-    result = {**_any_json("At most 512 KiB for all steps of a task together."), "default": None}
+    result = {**_any_json("The steps of a task can total at most 512 KiB."), "default": None}
     return [
         _attempt({"name": ref("step_name"), "event": _enum([StepEvent.BEGUN, StepEvent.UNDONE])}),
         _attempt({"name": ref("step_name"), "event": {"const": StepEvent.DONE.value}}, {"result": result}),
@@ -194,7 +214,7 @@ def _finish_items() -> list[Schema]:
     # Unlike the server's instants, it may have any offset and any number of fractional digits up to six.
     until = {"type": "string", "format": "date-time", "description": "At most 31 days ahead."}
     wait = exact_object({}, {"until": until, "signals": signals, "children": {"const": True}})
-    wait = {"description": "The task comes back at the first of these.", **wait, "minProperties": 1}
+    wait = {"description": "The task resumes when the first of these conditions is met.", **wait, "minProperties": 1}
     return [
         _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result}),
         _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry),
@@ -209,8 +229,8 @@ def _server_messages() -> dict[str, Schema]:
     task_end = {"state": _enum(TaskState), "revision": ref("decimal")}
     why = {"code": STRING, "message": STRING}
     steps = {"type": "array", "items": ref("recorded_step"), "minItems": 1}
-    steps["description"] = "What is recorded of the task, in order; only for workers that know steps."
-    why_not = {name: {**schema, "description": "Why a progress was not taken."} for name, schema in why.items()}
+    steps["description"] = "The task's recorded steps, in order. Sent only to workers that support steps."
+    why_not = {name: {**schema, "description": "Why the progress update was rejected."} for name, schema in why.items()}
     renewed = _item("RENEWED", {**lease, "cancel_requested": BOOLEAN}, why_not)
     renewed["dependentRequired"] = {"code": ["message"], "message": ["code"]}
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
@@ -231,7 +251,7 @@ def _server_messages() -> dict[str, Schema]:
                 "resumed": BOOLEAN,
                 "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
             },
-            {"log_bytes_max": integer(1, description="Only after `logs`: so much is kept of an attempt.")},
+            {"log_bytes_max": integer(1, description="Log bytes kept per attempt. Sent only if `hello` set `logs`.")},
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),
         "logged": _answer("logged", {}),
@@ -247,11 +267,16 @@ def _server_messages() -> dict[str, Schema]:
             "finished", _item("COMMITTED", task_end), _item("ALREADY", task_end), ref("lost"), _item("INVALID", why)
         ),
         "released": _answers("released", _item("RELEASED"), ref("lost")),
-        "offer": {"description": "Without `started` an offer is not a right to run: only STARTED is.", **_offer()},
+        "offer": {
+            "description": (
+                "Unless the offer includes `started`, the worker must receive STARTED before it runs the task."
+            ),
+            **_offer(),
+        },
         "revoke": exact_object({"type": {"const": "revoke"}, "attempt_id": ref("id"), "reason": _enum(RevokeReason)}),
         "cancel": exact_object({"type": {"const": "cancel"}, "attempt_id": ref("id"), "reason": _enum(CancelReason)}),
         "node_drain": {
-            "description": "The node goes down: finish or let go, reconnect elsewhere.",
+            "description": "The node is shutting down. Finish or release your tasks and connect to another node.",
             **exact_object({"type": {"const": "drain"}}),
         },
         "node_error": exact_object(
@@ -269,12 +294,12 @@ def _offer() -> Schema:
             "handler": ref("name"),
             "handler_version": ref("name"),
             "payload_version": ref("name"),
-            "payload": _any_json("Digit for digit as it was submitted."),
-            "attempt": integer(1, description="The number that this start would have."),
+            "payload": _any_json("Numbers are preserved exactly as submitted."),
+            "attempt": integer(1, description="The attempt number that the task gets if it starts."),
             "available_at": ref("instant"),
         },
         {
-            "priority": described(priority, "Left out when 0 in an AGED namespace."),
+            "priority": described(priority, "Omitted if it is 0 in an AGED namespace."),
             "deadline_at": ref("instant"),
             "attempt_timeout_ms": integer(limits.ATTEMPT_TIMEOUT_MS_MIN, limits.ATTEMPT_TIMEOUT_MS_MAX),
             "resource_key": ref("name"),
@@ -285,7 +310,7 @@ def _offer() -> Schema:
     attempt = {"attempt_id": ref("id"), "fencing_token": ref("decimal"), "reserved_until": ref("instant")}
     started = described(
         exact_object({"lease_until": ref("instant")}),
-        "Only after `start_on_offer`: the attempt runs already. No `start` is sent for it.",
+        "Sent only if `hello` set `start_on_offer`. The attempt has already started, so do not send `start`.",
     )
     return exact_object({"type": {"const": "offer"}, **attempt, "task": task}, {"started": started})
 

@@ -8,10 +8,10 @@ from orbit_project.operators_site.one_time_login import make_link
 
 
 class Command(BaseCommand):
-    help = "Print a link that logs in once, within ten minutes; on loopback and in debug only."
+    help = "Print a single-use login link that is valid for ten minutes. Works only on loopback in debug mode."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--url", required=True, help="where the node is, such as http://127.0.0.1:8080")
+        parser.add_argument("--url", required=True, help="base URL of the node, such as http://127.0.0.1:8080")
 
     def handle(self, *args: Any, **options: Any) -> None:
         self.stdout.write(make_link(options["url"]))

@@ -17,7 +17,7 @@ STOP_SECONDS = 10.0
 
 
 class Command(BaseCommand):
-    help = "Runs the maintenance loops until SIGTERM or SIGINT. Any number of these may run beside nodes."
+    help = "Run the maintenance loops until SIGTERM or SIGINT. You can run any number of these alongside nodes."
     requires_system_checks: list[str] = []
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -27,7 +27,7 @@ class Command(BaseCommand):
             type=_address,
             default=settings.ORBIT.node_addr,
             metavar="HOST:PORT",
-            help="where storage nodes connect; without it ORBIT_NODE_ADDR",
+            help="address to listen on for storage nodes (default: ORBIT_NODE_ADDR)",
         )
 
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:

@@ -24,15 +24,31 @@ LEAVE_SECONDS = 10.0  # what a process may take beyond its drain time-out
 
 
 class Command(BaseCommand):
-    help = "Runs one node: API, worker and node sockets, maintenance and the operators' site."
+    help = "Run one node: the HTTP API, the worker and storage node sockets, maintenance and the admin site."
     requires_system_checks: list[str] = []  # a node must start in a second; `make check` runs them
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--bind", metavar="HOST:PORT", help="where to listen; beats ORBIT_HTTP_ADDR; port 0: any")
-        parser.add_argument("--roles", default=",".join(ROLES), help=f"default: {','.join(ROLES)}")
-        parser.add_argument("--drain-timeout", type=float, default=30.0, metavar="SECONDS", help="default: 30")
         parser.add_argument(
-            "--processes", type=int, default=1, metavar="N", help="share the port among N; 0: one a core; default: 1"
+            "--bind",
+            metavar="HOST:PORT",
+            help="address to listen on; overrides ORBIT_HTTP_ADDR; port 0 picks a free port",
+        )
+        parser.add_argument(
+            "--roles", default=",".join(ROLES), help=f"comma-separated roles to run (default: {','.join(ROLES)})"
+        )
+        parser.add_argument(
+            "--drain-timeout",
+            type=float,
+            default=30.0,
+            metavar="SECONDS",
+            help="maximum time to drain on shutdown (default: 30)",
+        )
+        parser.add_argument(
+            "--processes",
+            type=int,
+            default=1,
+            metavar="N",
+            help="number of processes that share the port; 0 starts one per core (default: 1)",
         )
         parser.add_argument("--handover", type=int, help=SUPPRESS)  # a descriptor: this is one of several processes
 

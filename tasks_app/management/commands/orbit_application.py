@@ -18,11 +18,11 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         verbs = parser.add_subparsers(dest="verb", required=True)
-        show = verbs.add_parser("show", help="quotas, and what is held of them")
-        change = verbs.add_parser("set", help="set quotas; `none` lifts one, what is not named stays as it is")
+        show = verbs.add_parser("show", help="show the quotas and their current usage")
+        change = verbs.add_parser("set", help="set quotas; `none` removes a quota, and omitted quotas are unchanged")
         for verb in (show, change):
             verb.add_argument("application", metavar="A", help="name of the application")
-            verb.add_argument("--json", action="store_true", help="for programs: one JSON object")
+            verb.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument("--max-unfinished", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--max-running", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument("--start-rate", type=arguments.start_rate_or_none, metavar="STARTS/PER_MS|none")

@@ -22,41 +22,77 @@ USERNAME_LENGTH_MAX = 150  # of Django's user model
 
 class Command(BaseCommand):
     help = (
-        "Make what is missing of an application, a namespace and its queues, and issue one credential into a file that "
-        "only its owner can read. What exists with other values than those given is an error and is left as it is."
+        "Create an application, a namespace and its queues if they do not exist, and write a new credential "
+        "to a file that only its owner can read. If an object exists with different values, the command "
+        "fails and leaves it unchanged."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         add = parser.add_argument
-        add("--application", required=True, metavar="A", help="name of the tenant")
-        add("--namespace", required=True, metavar="N", help="name of its namespace")
-        add("--environment", required=True, metavar="LABEL", help="for people, such as production")
-        add("--policy", type=arguments.policy, choices=Policy.values, help="order of tasks, fixed for ever (AGED)")
-        add("--default-priority", type=int, metavar="P", help="STRICT: where nothing else says one (0)")
-        add("--resource-limit", type=arguments.limit, metavar="N", help="per resource key (1)")
-        add("--app-max-unfinished", type=arguments.limit, metavar="N", help="no limit unless given")
-        add("--app-max-running", type=arguments.limit, metavar="N", help="no limit unless given")
-        add("--app-start-rate", type=arguments.start_rate, metavar="STARTS/PER_MS", help="no limit unless given")
-        add("--weekly-limit", type=arguments.limit, metavar="N", help="operations of one requester in an ISO week")
-        add("--queue", action="append", default=[], metavar="Q", help="a queue; may be repeated")
-        add("--worker-access", action="store_true", help="the credential may run workers")
-        add("--node-access", action="store_true", help="the credential may run storage nodes")
+        add("--application", required=True, metavar="A", help="name of the application (tenant)")
+        add("--namespace", required=True, metavar="N", help="name of the namespace")
+        add("--environment", required=True, metavar="LABEL", help="descriptive label, such as production")
+        add(
+            "--policy",
+            type=arguments.policy,
+            choices=Policy.values,
+            help="priority policy; cannot be changed (default: AGED)",
+        )
+        add("--default-priority", type=int, metavar="P", help="default task priority, STRICT only (default: 0)")
+        add(
+            "--resource-limit",
+            type=arguments.limit,
+            metavar="N",
+            help="concurrent tasks per resource key (default: 1)",
+        )
+        add(
+            "--app-max-unfinished",
+            type=arguments.limit,
+            metavar="N",
+            help="application's limit of unfinished tasks (default: none)",
+        )
+        add(
+            "--app-max-running",
+            type=arguments.limit,
+            metavar="N",
+            help="application's limit of running tasks (default: none)",
+        )
+        add(
+            "--app-start-rate",
+            type=arguments.start_rate,
+            metavar="STARTS/PER_MS",
+            help="application's start rate limit (default: none)",
+        )
+        add("--weekly-limit", type=arguments.limit, metavar="N", help="maximum operations per requester per ISO week")
+        add("--queue", action="append", default=[], metavar="Q", help="queue to create; can be repeated")
+        add("--worker-access", action="store_true", help="allow workers to use the credential")
+        add("--node-access", action="store_true", help="allow storage nodes to use the credential")
         add(
             "--actions",
             type=arguments.actions,
             metavar="A,B",
-            help="in place of all of tasks:* queues:* plans:* operations:*",
+            help="actions to grant (default: tasks:* queues:* plans:* operations:*)",
         )
-        add("--queue-scope", action="append", metavar="Q", help="confine the credential to this queue; may be repeated")
-        add("--expires-in", type=arguments.seconds, metavar="SECONDS", help="never unless given")
-        add("--superuser", metavar="NAME", help="a user of the admin site who may do everything")
-        add("--superuser-password-file", type=arguments.path, metavar="F", help="its first line is the password")
+        add(
+            "--queue-scope",
+            action="append",
+            metavar="Q",
+            help="restrict the credential to this queue; can be repeated",
+        )
+        add("--expires-in", type=arguments.seconds, metavar="SECONDS", help="credential lifetime (default: no expiry)")
+        add("--superuser", metavar="NAME", help="admin site superuser to create")
+        add(
+            "--superuser-password-file",
+            type=arguments.path,
+            metavar="F",
+            help="file whose first line is the password",
+        )
         add(
             "--output",
             required=True,
             type=arguments.path,
             metavar="FILE",
-            help="where the credential goes; must not exist",
+            help="file to write the credential to; must not exist",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -21,16 +21,19 @@ row_checks.register_checks()
 
 class Command(BaseCommand):
     help = (
-        "Check what must hold in the whole database, while it is in use: counters equal rows, one live attempt per "
-        "task, every receipt has its task, revisions without gaps, … Exit status 1 if something does not hold."
+        "Check the consistency of the database, for example that counters match rows, each task has at most "
+        "one live attempt, each receipt has a task, and revisions have no gaps. Safe to run while Orbit is "
+        "in use. Exits with status 1 if a check fails."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument(
-            "--repair", action="store_true", help="set wrong counters to what the rows say; nothing else"
+            "--repair", action="store_true", help="recompute incorrect counters from the rows; changes nothing else"
         )
-        parser.add_argument("--only", action="append", choices=checks.names(), help="this check; may be repeated")
-        parser.add_argument("--json", action="store_true", help="for programs: one JSON object")
+        parser.add_argument(
+            "--only", action="append", choices=checks.names(), help="run only this check; can be repeated"
+        )
+        parser.add_argument("--json", action="store_true", help="print a JSON object")
 
     def handle(self, *args: Any, **options: Any) -> None:
         began = time.monotonic()

@@ -22,33 +22,48 @@ HEADINGS = ("CREDENTIAL", "TOKEN", "APPLICATION", "NAMESPACE", "STATUS", "EXPIRE
 
 
 class Command(BaseCommand):
-    help = "Issue, list, revoke and rotate credentials. A token is never printed; it is written once, into --output."
+    help = (
+        "Issue, list, revoke and rotate credentials. Tokens are never printed: each is written once to the "
+        "--output file."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         verbs = parser.add_subparsers(dest="verb", required=True)
-        issue = verbs.add_parser("issue", help="a new credential")
+        issue = verbs.add_parser("issue", help="issue a new credential")
         issue.add_argument("--application", required=True, metavar="A")
         issue.add_argument("--namespace", required=True, metavar="N")
-        issue.add_argument("--queue-scope", action="append", metavar="Q", help="confine to this queue; may be repeated")
         issue.add_argument(
-            "--actions", type=arguments.actions, metavar="A,B", help="all of tasks:* queues:* plans:* operations:*"
+            "--queue-scope",
+            action="append",
+            metavar="Q",
+            help="restrict the credential to this queue; can be repeated",
         )
-        issue.add_argument("--expires-in", type=arguments.seconds, metavar="S", help="never unless given")
-        found = verbs.add_parser("list", help="every credential, without its token")
+        issue.add_argument(
+            "--actions",
+            type=arguments.actions,
+            metavar="A,B",
+            help="actions to grant (default: tasks:* queues:* plans:* operations:*)",
+        )
+        issue.add_argument(
+            "--expires-in", type=arguments.seconds, metavar="S", help="credential lifetime (default: no expiry)"
+        )
+        found = verbs.add_parser("list", help="list all credentials, without their tokens")
         found.add_argument("--application", metavar="A")
         found.add_argument("--namespace", metavar="N")
-        found.add_argument("--json", action="store_true", help="for programs: one JSON array")
-        revoke = verbs.add_parser("revoke", help="end a credential at once; connected workers are cut within 5 s")
+        found.add_argument("--json", action="store_true", help="print a JSON array")
+        revoke = verbs.add_parser(
+            "revoke", help="revoke a credential immediately; its workers are disconnected within 5 seconds"
+        )
         revoke.add_argument("credential_id", metavar="ID")
-        revoke.add_argument("--reason", help="kept in the audit")
-        rotate = verbs.add_parser("rotate", help="a new credential with the same rights; the old one ends")
+        revoke.add_argument("--reason", help="reason to record in the audit log")
+        rotate = verbs.add_parser("rotate", help="replace a credential with a new one that has the same permissions")
         rotate.add_argument("credential_id", metavar="ID")
         rotate.add_argument(
             "--overlap",
             required=True,
             type=arguments.overlap_seconds,
             metavar="S",
-            help="how long the old one still works",
+            help="how long the old credential remains valid",
         )
         end = rotate.add_mutually_exclusive_group()
         end.add_argument(
@@ -56,14 +71,22 @@ class Command(BaseCommand):
             type=arguments.seconds,
             metavar="S",
             default=Expiry.KEPT,
-            help="of the new one; when the old one would have ended unless given",
+            help="lifetime of the new credential (default: keep the original expiry time)",
         )
         end.add_argument(
-            "--never-expires", dest="expires_in", action="store_const", const=Expiry.NEVER, help="of the new one"
+            "--never-expires",
+            dest="expires_in",
+            action="store_const",
+            const=Expiry.NEVER,
+            help="issue the new credential without an expiry time",
         )
         for verb in (issue, rotate):
             verb.add_argument(
-                "--output", required=True, type=arguments.path, metavar="FILE", help="must not exist; mode 0600"
+                "--output",
+                required=True,
+                type=arguments.path,
+                metavar="FILE",
+                help="file to write the credential to, with mode 0600; must not exist",
             )
 
     def handle(self, *args: Any, **options: Any) -> None:

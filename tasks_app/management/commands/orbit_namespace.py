@@ -17,21 +17,24 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         verbs = parser.add_subparsers(dest="verb", required=True)
-        show = verbs.add_parser("show", help="its policy and its limits")
-        change = verbs.add_parser("set", help="set limits; what is not named stays as it is")
+        show = verbs.add_parser("show", help="show the priority policy and the limits")
+        change = verbs.add_parser("set", help="set limits; omitted limits are unchanged")
         for verb in (show, change):
             verb.add_argument("application", metavar="A", help="name of the application")
             verb.add_argument("namespace", metavar="N", help="name of the namespace")
-            verb.add_argument("--json", action="store_true", help="for programs: one JSON object")
+            verb.add_argument("--json", action="store_true", help="print a JSON object")
         change.add_argument(
             "--resource-limit",
             type=arguments.limit,
             metavar="N",
-            help="how many tasks may hold one resource key at once",
+            help="maximum concurrent tasks per resource key",
         )
         change.add_argument("--weekly-limit", type=arguments.limit_or_none, metavar="N|none")
         change.add_argument(
-            "--max-plans", type=arguments.limit_or_none, metavar="N|none", help="most plans that are not paused"
+            "--max-plans",
+            type=arguments.limit_or_none,
+            metavar="N|none",
+            help="maximum number of plans that are not paused",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -19,23 +19,35 @@ ACTOR = audit.command("orbit_operator")
 
 class Command(BaseCommand):
     help = (
-        "Tie users of the operators' site to applications: they see and touch nothing of the others. Give them a "
-        "second factor, or take it."
+        "Restrict admin site users to specific applications, so that they cannot view or change any others, "
+        "and enable or disable two-factor authentication."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         verbs = parser.add_subparsers(dest="verb", required=True)
-        verbs.add_parser("list", help="every user and the applications they are tied to")
-        tie = verbs.add_parser("tie", help="to exactly these applications, in place of those before")
-        untie = verbs.add_parser("untie", help="from all: they see every tenant")
-        give = verbs.add_parser("second-factor", help="from now on the login asks for a one-time code as well")
-        take = verbs.add_parser("no-second-factor", help="the password is enough again, as for a lost authenticator")
+        verbs.add_parser("list", help="list all users and the applications they are restricted to")
+        tie = verbs.add_parser("tie", help="restrict a user to these applications, replacing the previous list")
+        untie = verbs.add_parser("untie", help="remove the restriction, so that the user sees all applications")
+        give = verbs.add_parser("second-factor", help="require a one-time code at login")
+        take = verbs.add_parser(
+            "no-second-factor", help="stop requiring a one-time code, for example after an authenticator is lost"
+        )
         give.add_argument(
-            "--output", required=True, type=arguments.path, metavar="FILE", help="where the secret goes; must not exist"
+            "--output",
+            required=True,
+            type=arguments.path,
+            metavar="FILE",
+            help="file to write the secret to; must not exist",
         )
         for verb in (tie, untie, give, take):
             verb.add_argument("user", metavar="USER", help="name of the user")
-        tie.add_argument("--application", action="append", required=True, metavar="A", help="may be repeated")
+        tie.add_argument(
+            "--application",
+            action="append",
+            required=True,
+            metavar="A",
+            help="name of an application; can be repeated",
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         self.stdout.write(_table() if options["verb"] == "list" else _change(options))

@@ -11,8 +11,9 @@ from tasks_app.management import arguments
 
 class Command(BaseCommand):
     help = (
-        "Delete finished tasks, events, receipts, firings and audit entries that are older than their retention "
-        "(ORBIT_RETAIN_…), in small batches with rests, while everything runs. May be stopped and started again."
+        "Delete finished tasks, events, receipts, firings and audit entries that are older than their "
+        "retention period (ORBIT_RETAIN_…). Deletes in small batches with pauses, so it is safe to run while "
+        "Orbit is in use. You can interrupt it and run it again."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:

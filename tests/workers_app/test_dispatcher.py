@@ -12,7 +12,6 @@ import pytest
 from django.db import OperationalError
 
 from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
-from tasks_app.runtime import overload
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant
@@ -182,16 +181,6 @@ async def test_work_is_found_in_a_queue_that_a_connection_with_many_did_not_get_
     await connection.has(1)
     assert looked == [{"q4", "q5", "q6", "q7", "q8"}]
     assert database.orders[-1].queue_ids == ("q7",)
-
-
-@pytest.mark.parametrize(("flooding", "limits"), [("a", [2, 2, 1]), ("b", [5])])
-async def test_an_application_that_floods_the_node_claims_two_tasks_at_a_time(
-    dispatcher: Dispatcher, database: Database, monkeypatch: pytest.MonkeyPatch, flooding: str, limits: list[int]
-) -> None:
-    monkeypatch.setattr(overload, "flooding", frozenset({flooding}))
-    database.tasks = 9
-    await Connection(dispatcher, 5).has(5)
-    assert [order.limit for order in database.orders] == limits
 
 
 async def test_freed_permit_wakes_a_line_that_got_less_than_it_asked_for(

@@ -10,7 +10,6 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -19,7 +18,6 @@ from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason,
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter
-from tasks_app.runtime import overload
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
@@ -27,10 +25,6 @@ from workers_app import telemetry
 from workers_app.background import Background
 from workers_app.claiming.scheduler import ClaimScheduler, ClaimTurn
 from workers_app.claiming.tier_shares import Allocation, Credits
-
-# Each claimed task causes a start, renewals and a result, none of which may be delayed. The throttle can only space out
-# claims, so an application that floods the node gets small claims.
-FLOODING_CLAIM_MAX = 2
 
 # (application, then): calls `then` once the application may make another claim, usually at once.
 Admit = Callable[[str, Callable[[], None]], object]
@@ -184,8 +178,6 @@ class Dispatcher:
 
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimOrder], Awaitable[ClaimOutcome | None]]) -> ClaimOrder:
         connection, claimant = self._connections[str(turn.connection_id)]
-        if claimant.application_id in overload.flooding:
-            turn = replace(turn, limit=min(turn.limit, FLOODING_CLAIM_MAX))
         is_strict = claimant.policy is Policy.STRICT
         allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
         order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, connection.starts_at_once)

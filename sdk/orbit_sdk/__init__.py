@@ -1,6 +1,6 @@
-"""The Python SDK of Orbit: a client that never guesses, and a worker that runs only what the database granted.
+"""The Python SDK for Orbit: an HTTP client, a worker, and decorators for defining tasks.
 
-Of two priorities the larger is the more urgent, everywhere.
+Throughout the SDK, a larger priority value is more urgent.
 """
 
 from orbit_sdk.app import App, Config, Priority, QueueConfig, TaskHandle, chain, chord, group

@@ -1,4 +1,4 @@
-"""The errors of the SDK. The classes below `ApiError` mirror the server's; a test compares them.
+"""The SDK's exceptions. The subclasses of `ApiError` correspond to the server's error codes.
 
     OrbitError
     ├── ConfigError                    invalid configuration; nothing was sent
@@ -30,8 +30,8 @@
         ├── Unavailable                UNAVAILABLE
         └── Internal                   INTERNAL
 
-`outcome_unknown` tells whether the request may have taken effect. Where it is true, repeat it with the same key and the
-same content; never make a new key.
+If `outcome_unknown` is true, the request may have taken effect. Retry it with the same idempotency key and content,
+never with a new key.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ Detail = Mapping[str, Any]  # {"field": "items[3].task.priority", "reason": "…
 
 
 class OrbitError(Exception):
-    """Base of everything that the SDK raises on purpose."""
+    """Base class for the SDK's errors."""
 
     outcome_unknown: ClassVar[bool] = False
 
 
 class ConfigError(OrbitError, ValueError):
-    """A setting, a handler or a value of the App facade is not valid. Raised while the program is being built."""
+    """A setting, handler or App option is invalid. Raised during setup."""
 
 
 class InvalidRequest(OrbitError, ValueError):
-    """The request breaks a rule that the SDK checks itself; nothing was sent. `field` names the place."""
+    """The request failed the SDK's validation and was not sent. `field` names the invalid field."""
 
     def __init__(self, field: str, reason: str) -> None:
         self.field = field
@@ -62,9 +62,9 @@ class InvalidRequest(OrbitError, ValueError):
 
 
 class WaitTimeout(OrbitError, TimeoutError):
-    """The task did not end in the time given. It continues; `state` is the last one seen.
+    """The wait timed out. The task is not affected; `state` is its last known state.
 
-    `held_back_by` is why it has not begun, if it has not (`NO_COMPATIBLE_WORKER`, `QUEUE_PAUSED`, …).
+    If the task has not started, `held_back_by` gives the reason (`NO_COMPATIBLE_WORKER`, `QUEUE_PAUSED`, …).
     """
 
     def __init__(self, task_id: str, state: str, seconds: float, *, held_back_by: str | None = None) -> None:
@@ -76,17 +76,17 @@ class WaitTimeout(OrbitError, TimeoutError):
 
 
 class OutcomeUnknown(OrbitError):
-    """Whether the request took effect is not known. Keep its identity and ask again with the same content."""
+    """The request may or may not have taken effect. Retry it with the same key and content."""
 
     outcome_unknown: ClassVar[bool] = True
 
 
 class ConnectionLost(OutcomeUnknown):
-    """No complete answer came: refused, timed out or cut. The cause is the transport's own error."""
+    """The connection was refused, timed out or closed before a full response. The cause is the transport error."""
 
 
 class UnverifiableResponse(OutcomeUnknown):
-    """The answer does not fit the request (shape, order, count, ownership): nothing can be concluded from it."""
+    """The response does not match the request (format, order, count or owner), so the outcome is unknown."""
 
     def __init__(self, reason: str, *, status: int | None = None, request_id: str | None = None) -> None:
         self.reason = reason
@@ -118,13 +118,14 @@ class _Refusal(OrbitError):
 
 
 class BatchItemError(_Refusal):
-    """Why one item of a batch was not accepted. Not an `ApiError`: the request as a whole was answered."""
+    """The reason one batch item was not accepted. It is not an `ApiError`, because the request itself succeeded."""
 
 
 class ApiError(_Refusal):
-    """Orbit refused the request. `code` is for programs, `message` for people, `details` name fields and rules.
+    """Orbit rejected the request.
 
-    `docs` is the anchor of the code in the server's table of errors.
+    `code` is machine-readable, `message` is human-readable, and `details` names the fields and rules involved. `docs`
+    refers to the code's entry in the error reference.
     """
 
     code_of_class: ClassVar[str | None] = None
@@ -181,11 +182,11 @@ class MethodNotAllowed(ApiError, code="METHOD_NOT_ALLOWED"): ...
 
 
 class Conflict(ApiError):
-    """The object or the key is in a state that does not allow this."""
+    """The current state of the object or idempotency key does not allow this request."""
 
 
 class IdempotencyConflict(Conflict, code="IDEMPOTENCY_CONFLICT"):
-    """The key was used with other content. A new key is not the cure: find out which content is right."""
+    """The key was already used with different content. Check which content is correct before using a new key."""
 
 
 class RevisionConflict(Conflict, code="REVISION_CONFLICT"): ...
@@ -198,7 +199,7 @@ class AlreadyExists(Conflict, code="ALREADY_EXISTS"): ...
 
 
 class Exhausted(ApiError):
-    """A limit is reached. Wait `retry_after` seconds or make room, then repeat with the same key."""
+    """A limit was reached. Wait `retry_after` seconds or free capacity, then retry with the same key."""
 
 
 class QueueFull(Exhausted, code="QUEUE_FULL"): ...
@@ -217,17 +218,17 @@ class UpstreamFailed(ApiError, code="UPSTREAM_FAILED"): ...
 
 
 class Unavailable(ApiError, code="UNAVAILABLE"):
-    """Orbit could not learn the outcome, or is going down. The request may have taken effect."""
+    """Orbit could not determine the outcome, or is shutting down. The request may have taken effect."""
 
     outcome_unknown: ClassVar[bool] = True
 
 
 class Internal(ApiError, code="INTERNAL"):
-    """Orbit failed in a way that it did not foresee. The request may have taken effect."""
+    """An unexpected server error occurred. The request may have taken effect."""
 
     outcome_unknown: ClassVar[bool] = True
 
 
 def api_error(*, code: str, status: int, message: str, **more: Any) -> ApiError:
-    """The error of `code`: its own class, or `ApiError` for a code that this SDK does not know."""
+    """Return the exception for `code`, or a plain `ApiError` if this SDK does not know the code."""
     return ERROR_CLASSES.get(code, ApiError)(code=code, status=status, message=message, **more)

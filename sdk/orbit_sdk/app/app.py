@@ -1,4 +1,4 @@
-"""The App: a set of tasks that share a configuration, a client and a worker."""
+"""The App class: a set of tasks that share a configuration, a client and a worker."""
 
 import os
 import secrets
@@ -32,7 +32,7 @@ class WorkerOptions(TypedDict, total=False):
 
 
 class App:
-    """Tasks of a STRICT namespace (an AGED one takes priorities from 0 to 9 and no weights).
+    """A set of tasks for a STRICT namespace. In an AGED namespace, priorities are 0 to 9 and queues have no weights.
 
         app = App(Config(queues={"email": QueueConfig(weight=3)}))
 
@@ -42,8 +42,8 @@ class App:
         send_email.delay("a@b.com", priority=Priority.CRITICAL)
         app.run_worker()
 
-    Raises ConfigError for anything in the configuration that is out of range. `client` replaces the one that would be
-    made from the credentials, for tests.
+    Raises ConfigError if a setting is out of range. In tests, pass `client` to replace the client that is built from
+    the credentials.
     """
 
     def __init__(self, config: Config | None = None, *, client: OrbitClient | None = None) -> None:
@@ -60,12 +60,12 @@ class App:
 
     @property
     def credentials(self) -> Credentials:
-        """Those of the configuration, or of the environment. Raises ConfigError."""
+        """The credentials from the configuration or, by default, the environment. Raises ConfigError."""
         return self.client.credentials
 
     @property
     def client(self) -> OrbitClient:
-        """The client of this app, created on first use; in a test, that of `orbit_in_memory`."""
+        """The app's client, created on first use. Inside `orbit_in_memory`, this is the in-memory client."""
         if in_memory.orbit is not None:
             return in_memory.orbit
         with self._lock:
@@ -109,12 +109,12 @@ class App:
         name: str | None = None,
         steps: bool = False,
     ) -> Any:
-        """Make a function a task: `@app.task`, or `@app.task(…)` with options.
+        """Register a function as a task. Use as `@app.task`, or as `@app.task(…)` with options.
 
-        `retry` is a policy, or a number of attempts of work that is safe to repeat. With `steps=True` the task may
-        record steps (`ctx.step`) and is safe to repeat unless `retry` says otherwise.
+        `retry` is a retry policy or the maximum number of attempts; a number declares the task safe to repeat. With
+        `steps=True`, the task can record steps (`ctx.step`) and is treated as safe to repeat unless you set `retry`.
 
-        Raises ConfigError for a priority out of range, a name that is taken, or a signature that cannot be sent.
+        Raises ConfigError if the priority is out of range, the name is already in use, or the signature is unsupported.
         """
 
         def make(function: Callable[P, R]) -> AppTask[P, R]:
@@ -134,13 +134,13 @@ class App:
 
     @property
     def queue_names(self) -> list[str]:
-        """The queues of the configuration and of the tasks."""
+        """The names of all queues used by the configuration or by a task."""
         return sorted({*self.config.queues, *(task.queue for task in self.tasks.values())})
 
     def ensure_queues(self) -> list[Queue]:
-        """Create the queues that are missing, and apply the configured weights and default priorities.
+        """Create missing queues, and apply the configured weights and default priorities.
 
-        Needs queues:manage. It never happens by itself: an operator may have changed a queue on purpose.
+        Requires `queues:manage`. It is never called automatically, because an operator may have changed a queue.
         """
         return [self._ensure_queue(name) for name in self.queue_names]
 
@@ -165,10 +165,11 @@ class App:
         normal_reserved_slots: int | None = None,
         name: str | None = None,
     ) -> Worker:
-        """A worker for the app's tasks, of all its queues unless some are named.
+        """Return a worker for the app's tasks. It consumes all of the app's queues unless you name some.
 
-        `prefetch` (default: concurrency) attempts are held at once; `normal_reserved_slots` of them (default: the
-        configuration's) are kept free of tasks with a priority above 0. Raises ConfigError.
+        `prefetch` is the number of attempts the worker holds at once (default: `concurrency`). Of these,
+        `normal_reserved_slots` (default: from the configuration) are reserved for tasks with priority 0 or lower.
+        Raises ConfigError.
         """
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")
@@ -188,16 +189,16 @@ class App:
 
     @property
     def handlers(self) -> Handlers:
-        """The app's tasks as a worker runs them."""
+        """The app's tasks as worker handlers."""
         handlers = Handlers()
         self.register(handlers)
         return handlers
 
     def register(self, handlers: Handlers) -> None:
-        """Give `handlers` every task of the app."""
+        """Add every task of the app to `handlers`."""
         for task in self.tasks.values():
             handlers.add(task.handler(), name=task.name, version=task.version, steps=task.steps)
 
     def run_worker(self, *, json: bool = False, **options: Unpack[WorkerOptions]) -> int:
-        """Run `worker(**options)` until a signal drains it. Returns how many attempts were left to their leases."""
+        """Run `worker(**options)` until a signal stops it. Return the number of attempts left unfinished."""
         return self.worker(**options).run(json=json)

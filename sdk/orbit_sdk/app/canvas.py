@@ -1,9 +1,9 @@
-"""`chain`, `group` and `chord`: tasks of an App that run in sequence, in parallel, or both.
+"""`chain`, `group` and `chord`: run an App's tasks in sequence, in parallel, or both.
 
     chain(fetch.s(url), parse.s(), store.s()).delay()
     chord(group(price.s(line) for line in lines), total.s()).delay()
 
-What is sent is one task (`orbit.flow`) that any worker of the queue runs; the others are its children.
+A flow is submitted as one task (`orbit.flow`) that any worker of the queue can run. Its parts run as child tasks.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ def _default_priority(task: AppTask[Any, Any]) -> int | None:
 
 @dataclass(frozen=True)
 class Signature:
-    """A task with (some of) its arguments, to be put into a flow. The result of what ran before it comes first, unless
-    it is `immutable`."""
+    """A task with some or all of its arguments, for use in a flow.
+
+    The previous result is passed as the first argument unless the signature is `immutable`.
+    """
 
     task: AppTask[Any, Any]
     args: Sequence[Any] = ()
@@ -72,7 +74,7 @@ class Signature:
 
 @dataclass(frozen=True)
 class Flow:
-    """What `chain`, `group` and `chord` make."""
+    """A workflow created by `chain`, `group` or `chord`."""
 
     kind: str
     parts: Sequence[Signature | Flow]
@@ -96,12 +98,12 @@ class Flow:
 
     @property
     def tasks(self) -> Iterator[AppTask[Any, Any]]:
-        """The tasks that it will run, in order."""
+        """The tasks in the flow, in order."""
         for one in [*self.parts, *([] if self.then is None else [self.then])]:
             yield from [one.task] if isinstance(one, Signature) else one.tasks
 
     def delay(self, *, priority: int | None = None) -> TaskHandle[Any]:
-        """Send the flow, into the queue of its first task. The handle's result is the flow's."""
+        """Submit the flow to the queue of its first task. The returned handle gives the flow's result."""
         return self.apply_async(priority=priority)
 
     def apply_async(
@@ -112,9 +114,9 @@ class Flow:
         delay: float | timedelta | None = None,
         expires_in: float | timedelta | None = None,
     ) -> TaskHandle[Any]:
-        """Send the flow. The options are those of a task; `priority` and `expires_in` apply to every part.
+        """Submit the flow, with the same options as a task. `priority` and `expires_in` apply to every part.
 
-        Raises TypeError if a part does not take its arguments, and otherwise as `AppTask.apply_async` does.
+        Raises TypeError if a part does not accept its arguments. Other errors are as for `AppTask.apply_async`.
         """
         first = next(self.tasks, None)
         if first is None:
@@ -148,19 +150,19 @@ class Flow:
 
 
 def chain(*parts: Signature | Flow) -> Flow:
-    """One after the other; each is given the result of the one before as its first argument."""
+    """Run tasks in sequence. Each receives the previous result as its first argument."""
     return _flow("chain", parts)
 
 
 def group(*parts: Signature | Flow | Iterable[Signature | Flow]) -> Flow:
-    """In parallel; the result is the list of theirs."""
+    """Run tasks in parallel. The result is the list of their results."""
     if len(parts) == 1 and not isinstance(parts[0], Signature | Flow):
         return _flow("group", parts[0])
     return _flow("group", parts)
 
 
 def chord(header: Flow | Iterable[Signature | Flow], then: Signature | Flow) -> Flow:
-    """A group, and then a task that is given the list of its results; of an empty group, the empty list."""
+    """Run a group, then a task that receives the list of its results. An empty group gives an empty list."""
     if isinstance(header, Flow):
         header = header.parts if header.kind == "group" else [header]
     return _flow("chord", header, then)

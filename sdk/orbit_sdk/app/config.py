@@ -1,4 +1,4 @@
-"""The settings of an App. What is out of range is refused while the App is built, never clamped."""
+"""App settings. An out-of-range value raises an error when the App is created; it is never clamped."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,7 +12,7 @@ from orbit_sdk.states import PRIORITY_RANGES, Policy
 
 
 class Priority:
-    """Constants for priorities; any integer from −9 to 9 will do, and the larger is the more urgent."""
+    """Named priorities. Any integer from −9 to 9 is valid, and a larger value is more urgent."""
 
     LOW: Final = -5
     NORMAL: Final = 0
@@ -22,9 +22,10 @@ class Priority:
 
 @dataclass(frozen=True)
 class QueueConfig:
-    """A queue of the app. `weight` (1 to 100) shares a tier of equal priority; it never beats a higher priority.
+    """Settings for one queue.
 
-    `default_priority` is for tasks of the queue that name none themselves; it may be written `priority` as well.
+    `weight` (1 to 100) sets the queue's share among tasks of equal priority. It never overrides a higher priority.
+    `default_priority` (alias: `priority`) applies to tasks that do not set their own.
     """
 
     weight: int = 1
@@ -42,14 +43,21 @@ class QueueConfig:
 
 @dataclass(frozen=True)
 class Config:
-    """How an App reaches Orbit, and its defaults.
+    """An App's connection settings and defaults.
 
-    `credentials` None: read from the environment when they are first needed. The priority of a submit is the first that
-    is given of: the call, the task, `QueueConfig.default_priority`, `default_priority`; if none is, Orbit's own
-    defaults of queue and namespace decide. `drain_timeout` is in seconds. `normal_reserved_slots` (STRICT) of a worker
-    are kept free of tasks with a priority above 0. `submit_seconds` is how long a submit whose outcome is not known (no
-    node answers) is repeated under its key before its error is raised; 0 asks once. With `outbox`, in a Django project,
-    a task is written into the project's own database instead, in whatever transaction is open.
+    If `credentials` is None, they are read from the environment on first use.
+
+    A task's priority is the first one set among: the call, the task, `QueueConfig.default_priority` and
+    `default_priority`. If none is set, the server uses the default of the queue or namespace.
+
+    `drain_timeout` is in seconds. `normal_reserved_slots` (STRICT namespaces) is the number of worker slots reserved
+    for tasks with priority 0 or lower.
+
+    `submit_seconds` is how long a submission with an unknown outcome is retried, with the same key, before the error is
+    raised. Use 0 to disable these retries.
+
+    With `outbox` (Django only), tasks are written to the project's database in the current transaction, instead of
+    being sent directly.
     """
 
     credentials: Credentials | None = None
@@ -64,16 +72,16 @@ class Config:
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:
-        """These settings with the credentials of the environment, which is read now. Raises ConfigError."""
+        """Return these settings with credentials read from the environment now. Raises ConfigError."""
         return cls(Credentials.from_env(), **settings)
 
     @property
     def policy(self) -> Policy | None:
-        """The policy of the namespace, as far as it is known before anything is asked."""
+        """The namespace's policy, as far as it is known without contacting the server."""
         return None if self.credentials is None else self.credentials.policy
 
     def check(self) -> None:
-        """Raises ConfigError for the first setting that is not valid."""
+        """Raise ConfigError for the first invalid setting."""
         checked_name(self.default_queue, "Config.default_queue")
         self.checked_priority(self.default_priority, "Config.default_priority")
         if type(self.concurrency) is not int or not 1 <= self.concurrency <= limits.CAPACITY_MAX:
@@ -98,7 +106,7 @@ class Config:
                 raise ConfigError(f"queue {name!r}: weights and default priorities need a STRICT namespace")
 
     def checked_priority(self, priority: object, what: str) -> int | None:
-        """`priority` if it is None or in range. Raises ConfigError; nothing is clamped."""
+        """Return `priority` if it is None or in range. Otherwise, raise ConfigError."""
         lowest, highest = PRIORITY_RANGES[self.policy or Policy.STRICT]
         return None if priority is None else checked_integer(priority, what, lowest, highest)
 

@@ -19,7 +19,7 @@ _FLOW_STOP_SECONDS = 5.0  # an attempt of a flow only submits parts or reads the
 
 
 class TaskNotSucceeded(OrbitError):
-    """The task will not give its result. `task` is its last state."""
+    """The task did not succeed, so it has no result. `task` holds its last known state."""
 
     def __init__(self, task: Task, outcome: str) -> None:
         self.task = task
@@ -27,7 +27,7 @@ class TaskNotSucceeded(OrbitError):
 
 
 class TaskFailed(TaskNotSucceeded):
-    """The handler failed for good. `code`, `message` and `details` are what it reported."""
+    """The task failed permanently. `code`, `message` and `details` describe the error."""
 
     def __init__(self, task: Task) -> None:
         self.code = task.error.code if task.error else ""
@@ -37,19 +37,19 @@ class TaskFailed(TaskNotSucceeded):
 
 
 class TaskCanceled(TaskNotSucceeded):
-    """Somebody cancelled it."""
+    """The task was canceled."""
 
 
 class TaskExpired(TaskNotSucceeded):
-    """Its deadline passed."""
+    """The task's deadline passed."""
 
 
 class TaskOutcomeUnknown(TaskNotSucceeded):
-    """Nobody knows whether it took effect. Once an operator has reconciled it, `get` gives the result."""
+    """The task may or may not have taken effect. Call `get` again after an operator has reconciled it."""
 
 
 class TaskHandle(Generic[R]):
-    """One accepted task."""
+    """A reference to a submitted task, similar to Celery's `AsyncResult`."""
 
     _restore: Callable[[Any], Any] | None = None  # gives the result the types that the task's annotation names
 
@@ -66,11 +66,11 @@ class TaskHandle(Generic[R]):
 
     @property
     def deduplicated(self) -> bool:
-        """Whether the key had been accepted before, so that this is that earlier task."""
+        """Whether the idempotency key was already used, so this handle refers to the earlier task."""
         return self.accepted.deduplicated
 
     def task(self) -> Task:
-        """The task as it is now."""
+        """Fetch the task's current state."""
         return self._app.client.get_task(self.task_id)
 
     @property
@@ -94,9 +94,9 @@ class TaskHandle(Generic[R]):
         raise TaskFailed(task)
 
     def cancel(self, reason: str | None = None) -> Task:
-        """Cancel the task whatever happened to it meanwhile; a running one is asked to stop. So are a flow's parts.
+        """Cancel the task at any revision, including the parts of a flow. A running task is asked to stop.
 
-        Raises FailedPrecondition if it ended otherwise or its outcome is unknown.
+        Raises FailedPrecondition if the task has finished in another state or its outcome is unknown.
         """
         task = self._cancel(reason)
         if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:

@@ -1,4 +1,4 @@
-"""A function as a task: how it is called, sent and run."""
+"""Wraps a function as a task that can be called, submitted and run by a worker."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONL
 
 
 class AppTask(Generic[P, R]):
-    """A function that can be sent. Called directly, it is the function itself.
+    """A function registered as a task. Calling it directly runs the function in the current process.
 
-    A first parameter named `ctx` is given the running attempt's context and is no argument of the task.
+    If the first parameter is named `ctx`, it receives the attempt's context and is not a task argument.
     """
 
     def __init__(
@@ -76,15 +76,15 @@ class AppTask(Generic[P, R]):
         return f"<AppTask {self.name}@{self.version}, queue {self.queue}>"
 
     def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
-        """Send the task with these arguments, under a key of its own.
+        """Submit the task with these arguments and a new idempotency key.
 
-        Two calls make two tasks. Where the same work may be sent again (after a crash, by a retry),
-        use `apply_async` with a `key` that you stored before.
+        Each call creates a new task. If the calling code can run again, for example after a crash, use `apply_async`
+        with a stable `key`.
         """
         return self.apply_async(args, kwargs, priority=priority)
 
     def s(self, *args: Any, **kwargs: Any) -> Signature:
-        """The task with these arguments, for `chain`, `group` and `chord`: the previous result is passed first."""
+        """Return a signature for `chain`, `group` or `chord`. The previous result is passed as the first argument."""
         return Signature(self, args, kwargs)
 
     def si(self, *args: Any, **kwargs: Any) -> Signature:
@@ -102,12 +102,13 @@ class AppTask(Generic[P, R]):
         key: str | None = None,
         queue: str | None = None,
     ) -> TaskHandle[R]:
-        """Send the task. `delay` and `expires_in` are seconds; of `priority` the larger is the more urgent.
+        """Submit the task with options. `delay` and `expires_in` are in seconds. A larger `priority` is more urgent.
 
-        `key` is the idempotency key: the same key and content is the same task. A submit whose
-        outcome is not known is repeated for `Config.submit_seconds`. Raises TypeError for arguments that the function
-        does not take, ConfigError for a priority out of range, ApiError when Orbit refuses, ConnectionLost when it does
-        not answer.
+        `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
+        an unknown outcome is retried for up to `Config.submit_seconds`.
+
+        Raises TypeError if the function does not accept the arguments, ConfigError if the priority is out of range,
+        ApiError if Orbit rejects the task, and ConnectionLost if Orbit does not respond.
         """
         task = self.request(args, kwargs, priority=priority, delay=delay, expires_in=expires_in, queue=queue)
         handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
@@ -124,9 +125,9 @@ class AppTask(Generic[P, R]):
         expires_in: float | timedelta | None = None,
         queue: str | None = None,
     ) -> SubmitTask:
-        """What `apply_async` would send, with the task's own queue, priority and retry: for a plan, a batch, an outbox.
+        """Build the request that `apply_async` would send, for use in a plan, a batch or an outbox.
 
-        Raises as `apply_async` does before it sends.
+        It uses the task's queue, priority and retry policy. Raises the same validation errors as `apply_async`.
         """
         config, queue = self.app.config, queue or self.queue
         payload = self.payload(args, kwargs)
@@ -148,12 +149,12 @@ class AppTask(Generic[P, R]):
         return next((one for one in (self.priority, queue_priority, config.default_priority) if one is not None), None)
 
     def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        """The payload that stands for these arguments. Raises TypeError if the function does not take them."""
+        """Return the payload for these arguments. Raises TypeError if the function does not accept them."""
         self._signature.bind(*args, **(kwargs or {}))
         return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
 
     def handler(self) -> Callable[[Context, Any], Any]:
-        """The function as a worker's handler."""
+        """The function wrapped as a worker handler."""
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
             return marked(await self._run(ctx, payload))
@@ -206,7 +207,7 @@ def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | 
 
 
 def default_name(function: Callable[..., Any]) -> str:
-    """`module.qualname`. For a script, the file's name takes the place of `__main__`."""
+    """Return `module.qualname`. For a script, the file name replaces `__main__`."""
     module = function.__module__
     if module == "__main__":
         main = sys.modules["__main__"]

@@ -36,7 +36,7 @@ _OK_OR_CREATED = (200, 201)
 
 
 class Unset(enum.Enum):
-    """The default of an argument that is left unchanged, where None lifts a limit."""
+    """The default for an argument that should stay unchanged, used where None removes a limit."""
 
     UNSET = "unset"
 
@@ -45,17 +45,17 @@ UNSET = Unset.UNSET
 
 
 class OrbitClient(BaseClient[Transport]):
-    """Orbit over HTTP, one method per verb. Safe to share between threads and across a fork.
+    """A blocking client for Orbit's HTTP API. It is safe to share between threads and across a fork.
 
-    Close it, or use it in a `with`.
+    Call `close()` when you are done, or use the client as a context manager.
 
-    Every method raises `ApiError` (Orbit refused; a class per code), `ConnectionLost` (no answer),
-    `UnverifiableResponse` (an answer that does not fit) or `InvalidRequest` (refused here, nothing sent). Nothing is
-    repeated, split or given a key behind the caller's back; `submit_task_until_known` repeats, because that is what it
-    is for.
+    Any request can raise `ApiError` (Orbit rejected it; one subclass per code), `ConnectionLost` (no response),
+    `UnverifiableResponse` (the response does not match the request) or `InvalidRequest` (local validation failed and
+    nothing was sent). The client does not retry or split submissions, or generate idempotency keys. To retry a
+    submission, use `submit_task_until_known`.
 
-    `timeout` is in seconds. With `decimals=True`, numbers with a fraction in payloads and results come back as
-    `Decimal` digit for digit; otherwise as `float` where that is the same number, else as `Decimal`.
+    `timeout` is in seconds. With `decimals=True`, fractional numbers in payloads and results are returned as exact
+    `Decimal` values. Otherwise they are `float`, or `Decimal` if a float would lose digits.
     """
 
     _http_transport = HttpTransport
@@ -70,7 +70,7 @@ class OrbitClient(BaseClient[Transport]):
         self.close()
 
     def call(self, call: Call[T]) -> T:
-        """Send one prepared call and verify its answer."""
+        """Send one prepared call and verify the response."""
         response = self._transport.send(call.request, timeout=min(self.timeout, call.seconds_max))
         return call.read(response, self._numbers)
 
@@ -88,32 +88,32 @@ class OrbitClient(BaseClient[Transport]):
     def submit_task(self, key: str, task: SubmitTask) -> Accepted:
         """Submit one task.
 
-        `key` is yours: store it before sending, repeat it with the same content until the outcome is known.
+        `key` is your idempotency key. Store it before sending, and reuse it with the same content when you retry.
         """
         return self.call(_submission(key, task.as_json(self.credentials)))
 
     def submit_task_until_known(self, key: str, task: SubmitTask, *, deadline: float) -> Accepted:
-        """Repeat the very same request with back-off until its outcome is known, for at most `deadline` seconds.
+        """Submit a task, retrying with backoff for up to `deadline` seconds while the outcome is unknown.
 
-        A refusal is known and raised at once. When the time is up, the last error is raised: keep the key.
+        A rejection is raised immediately. At the deadline, the last error is raised; keep the key to retry later.
         """
         return self._drive(until_known(_submission(key, task.as_json(self.credentials)), deadline))
 
     def submit_tasks(self, items: Sequence[BatchItem]) -> BatchResult:
-        """Submit 1 to 32 independent tasks in one request. Not atomic: each has its own answer; read every one."""
+        """Submit 1 to 32 independent tasks in one request. The batch is not atomic: check each item's result."""
         document = batch_document(items, self.credentials)
         queue_ids = [item["task"]["queue_id"] for item in document["items"]]
         verify = partial(read_batch, queue_ids=queue_ids, keys=[item.key for item in items])
         return self.call(post("/v1/tasks:batch", document, verify, bytes_max=limits.BATCH_BODY_BYTES_MAX))
 
     def get_task(self, task_id: str, *, wait_ms: int | None = None, revision: str | None = None) -> Task:
-        """The task now; with `wait_ms` (at most 30000) once its revision is newer than `revision`, or time is up."""
+        """Fetch a task. With `wait_ms` (at most 30000), wait up to that long for a revision newer than `revision`."""
         return self.call(_task_poll(task_id, wait_ms=wait_ms, revision=revision))
 
     def wait_task(self, task_id: str, *, timeout: float | None = None) -> Task:
-        """The task once it ended or its outcome is UNKNOWN (which is no end: look at `state`).
+        """Wait until the task finishes or becomes UNKNOWN, and return it. Check `state`: UNKNOWN is not final.
 
-        Waits on the server, over interruptions of the connection too. Raises WaitTimeout after `timeout` seconds.
+        Uses long polling and survives connection errors. Raises WaitTimeout after `timeout` seconds.
         """
         return self._drive(until_ended(task_id, _task_poll, timeout))
 
@@ -133,9 +133,10 @@ class OrbitClient(BaseClient[Transport]):
         page_size: int | None = None,
         cursor: str | None = None,
     ) -> Iterator[TaskSummary]:
-        """All matching tasks, newest first, page by page. `dead` = FAILED, neither replayed nor dismissed.
+        """Iterate over all matching tasks, newest first, fetching pages as needed.
 
-        With `results` each has its result in `raw`. `cursor` is where an earlier page ended.
+        `dead` selects dead letters: FAILED tasks that were neither replayed nor dismissed. With `results`, each task
+        includes its result in `raw`. `cursor` resumes after an earlier page.
         """
         query = query_of(
             queue_id=None if queue is None else self.credentials.queue_id(queue),
@@ -152,9 +153,9 @@ class OrbitClient(BaseClient[Transport]):
         return self._items(page("/v1/tasks", TaskSummary, page_size, cursor, query))
 
     def cancel_task(self, task_id: str, revision: str, *, reason: str | None = None, children: bool = False) -> Task:
-        """Cancel a task as it was seen at `revision`. A running one is asked to stop. Repeatable.
+        """Cancel a task if it is still at `revision`. A running task is asked to stop. Safe to retry.
 
-        With `children` its unfinished descendants are canceled too, except those whose outcome is UNKNOWN.
+        With `children`, its unfinished descendants are also canceled, except those in the UNKNOWN state.
         """
         return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
 
@@ -169,28 +170,33 @@ class OrbitClient(BaseClient[Transport]):
         error: Mapping[str, Any] | None = None,
         step: str | None = None,
     ) -> Task:
-        """Settle an UNKNOWN task: SUCCEEDED, FAILED or RETRY, with the reason that goes into the audit.
+        """Resolve an UNKNOWN task as SUCCEEDED, FAILED or RETRY. The reason is recorded in the audit log.
 
-        CONTINUE with `step`: its open step of that name did happen, with `result`, and the task resumes after it.
+        Use CONTINUE with `step` to record that open step as done, with `result`, and resume the task after it.
         """
         outcome = {"result": result, "error": error} if step is None else {"step": {"name": step, "result": result}}
         call = _task_action(task_id, ":reconcile", revision=revision, decision=decision, reason=reason, **outcome)
         return self.call(call)
 
     def signal_task(self, key: str, task_id: str, name: str, payload: Any = None) -> Task:
-        """Send a task the message that `ctx.wait_for(name)` returns. Each name once; the same key changes nothing."""
+        """Send the signal that `ctx.wait_for(name)` waits for.
+
+        A task accepts each signal name once. Retrying with the same key has no further effect.
+        """
         document = {"name": name, "payload": payload}
         return self.call(post(_task_path(task_id, ":signal"), document, one(Task, "task", task_id=task_id), key=key))
 
     def dismiss_task(self, task_id: str, revision: str, reason: str) -> Task:
-        """Take a failed task out of the dead letters."""
+        """Remove a failed task from the dead letters."""
         return self.call(_task_action(task_id, ":dismiss", revision=revision, reason=reason))
 
     def replay_task(
         self, key: str, task_id: str, *, priority: int | None = None, delay_ms: int | None = None, steps: bool = True
     ) -> Accepted:
-        """Submit a FAILED, EXPIRED or CANCELED task again as a new one. The priority is kept unless given; with
-        `steps=False` it also repeats the steps that are recorded as done."""
+        """Resubmit a FAILED, EXPIRED or CANCELED task as a new task.
+
+        The priority is kept unless you pass one. With `steps=False`, completed steps also run again.
+        """
         document = without_none({"priority": priority, "delay_ms": delay_ms, "steps": None if steps else False})
         verify = accepted(key, replayed_from=task_id)
         return self.call(post(_task_path(task_id, ":replay"), document, verify, _OK_OR_CREATED, key=key))
@@ -230,15 +236,15 @@ class OrbitClient(BaseClient[Transport]):
         return self._items(page(_task_path(task_id, "/attempts"), Attempt, page_size, cursor))
 
     def task_logs(self, task_id: str) -> tuple[AttemptLog, ...]:
-        """What the task's handler wrote with `ctx.log`, by attempt, oldest first."""
+        """The lines that the task's handler wrote with `ctx.log`, grouped by attempt, oldest first."""
         return self.call(get(_task_path(task_id, "/logs"), one(tuple[AttemptLog, ...], "items")))
 
     def events(self, *, after: str | None = None, limit: int | None = None, wait_ms: int | None = None) -> EventPage:
-        """A piece of the namespace's feed after `after`. At least once: an event may come again, none is missed."""
+        """Fetch a page of the namespace's event feed, starting after `after`. Delivery is at least once."""
         return self.call(answers.events(after, limit, wait_ms))
 
     def follow_events(self, *, after: str | None = None, wait_ms: int = 20_000) -> Iterator[Event]:
-        """The feed without an end. To resume later, give the `cursor` of the last event you dealt with."""
+        """Iterate over the event feed indefinitely. To resume, pass the `cursor` of the last event you processed."""
         return self._items(answers.feed(after, wait_ms))
 
     # -- Queues
@@ -254,7 +260,7 @@ class OrbitClient(BaseClient[Transport]):
         default_priority: int | None = None,
         retry_priority: RetryPriority | str | None = None,
     ) -> Queue:
-        """Make a queue; this client knows it by name from then on. Limits that are None do not exist."""
+        """Create a queue, which this client can then refer to by name. A limit of None means unlimited."""
         document = {
             "name": name,
             "max_unfinished": max_unfinished,
@@ -291,7 +297,7 @@ class OrbitClient(BaseClient[Transport]):
         default_priority: int | None | Unset = UNSET,
         retry_priority: RetryPriority | str | Unset = UNSET,
     ) -> Queue:
-        """Change a queue as it was seen at `revision`. None lifts a limit; what is not given stays."""
+        """Update a queue if it is still at `revision`. None removes a limit; omitted arguments stay unchanged."""
         document: dict[str, Any] = {
             "revision": revision,
             "max_unfinished": max_unfinished,
@@ -305,7 +311,7 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(_queue_action(self.credentials.queue_id(queue), "", changes, method="PATCH"))
 
     def pause_queue(self, queue: str, *, reason: str | None = None) -> Queue:
-        """Stop claims and starts of a queue; it keeps accepting tasks. Repeatable."""
+        """Pause a queue. It still accepts tasks, but none are claimed or started. Safe to retry."""
         return self.call(_queue_action(self.credentials.queue_id(queue), ":pause", without_none({"reason": reason})))
 
     def resume_queue(self, queue: str) -> Queue:
@@ -327,7 +333,7 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(get(_plan_path(plan_id), one(Plan, "plan", plan_id=plan_id)))
 
     def create_plan_version(self, plan_id: str, definition: Mapping[str, Any]) -> PlanVersion:
-        """Add the next immutable version; it fires only once it is activated."""
+        """Add a new, immutable version to a plan. It does not fire until you activate it."""
         path = _plan_path(plan_id, "/versions")
         return self.call(post(path, {"definition": definition}, one(PlanVersion, "version"), _CREATED))
 
@@ -351,14 +357,14 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(_plan_action(plan_id, ":resume", note=note))
 
     def trigger_plan(self, key: str, plan_id: str) -> Accepted:
-        """One firing now, under your key."""
+        """Fire a plan once, now, with your idempotency key."""
         verify = accepted(key, plan_id=plan_id)
         return self.call(post(_plan_path(plan_id, ":trigger"), {}, verify, _OK_OR_CREATED, key=key))
 
     # -- Operation intents
 
     def create_operation(self, gid: int, name: str, requester: str) -> Operation:
-        """Register an intent and submit it upstream once. `state` UNKNOWN: nobody knows whether it took effect."""
+        """Register an intent and submit it upstream once. If `state` is UNKNOWN, it may have taken effect."""
         document = {"gid": _checked_gid(gid), "name": name, "requester": requester}
         return self.call(post("/v1/operations", document, one(Operation, "operation", gid=gid), (201, 202)))
 
@@ -372,7 +378,7 @@ class OrbitClient(BaseClient[Transport]):
         return self.call(get(_operation_path(gid), one(Operation, "operation", gid=gid)))
 
     def delete_operation(self, gid: int) -> Operation:
-        """Ask the storage node to delete; the row goes only once the node confirmed. Repeatable."""
+        """Request deletion from the storage node. The row is removed after the node confirms. Safe to retry."""
         return self.call(Call(Request("DELETE", _operation_path(gid)), one(Operation, "operation", gid=gid), (202,)))
 
     def add_favorite(self, gid: int, requester: str) -> None:
@@ -384,7 +390,7 @@ class OrbitClient(BaseClient[Transport]):
     def reconcile_operation(
         self, gid: int, operation_id: str, state: OperationState | str, decision: OperationDecision | str, reason: str
     ) -> Reconciliation:
-        """Settle an intent as it was seen: `operation_id` and `state` must still hold."""
+        """Resolve an operation intent, provided that its `operation_id` and `state` still match."""
         check_id(operation_id, place="operation_id")
         document = {"operation_id": operation_id, "state": state, "decision": decision, "reason": reason}
 

@@ -1,4 +1,4 @@
-"""Frozen dataclasses for what is sent to Orbit and what comes back."""
+"""Frozen dataclasses for API requests and responses."""
 
 from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage

@@ -1,4 +1,4 @@
-"""Batches: up to 32 independent submissions in one request, each with an answer of its own."""
+"""Batches: up to 32 independent submissions in one request, each with its own result."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ from orbit_sdk.states import BatchStatus
 
 @dataclass(frozen=True)
 class BatchItem:
-    """One submission. Store key and task before sending them; repeat both unchanged until the answer is known."""
+    """One submission in a batch. Store the key and task before sending, and retry with both unchanged."""
 
     key: str
     task: SubmitTask
@@ -24,7 +24,7 @@ class BatchItem:
 
 @dataclass(frozen=True)
 class BatchItemResult:
-    """The answer to one item; `index` is its place in this request. `receipt` is there exactly when it was ACCEPTED."""
+    """The result for the item at position `index` in the request. `receipt` is set only if it was ACCEPTED."""
 
     index: int
     status: BatchStatus
@@ -35,13 +35,13 @@ class BatchItemResult:
 
     @property
     def to_repeat(self) -> bool:
-        """Whether nothing is certain yet: send the same key and content again, later."""
+        """Whether the item should be retried later with the same key and content."""
         return self.status in (BatchStatus.UNKNOWN, BatchStatus.NOT_ATTEMPTED)
 
 
 @dataclass(frozen=True)
 class BatchResult:
-    """One answer per item, in the order of the request. A status of 200 alone says nothing: read the items."""
+    """One result per item, in request order. Check each item: HTTP 200 does not mean that all were accepted."""
 
     items: tuple[BatchItemResult, ...]
     request_id: str

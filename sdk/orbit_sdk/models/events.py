@@ -25,7 +25,7 @@ class Event(RawModel):
 
 @dataclass(frozen=True)
 class EventPage:
-    """A piece of the feed. `next_cursor` is where to resume, also at the end of the feed."""
+    """A page of the event feed. Resume from `next_cursor`, which is also set at the end of the feed."""
 
     items: tuple[Event, ...]
     next_cursor: str
@@ -33,7 +33,7 @@ class EventPage:
 
 @dataclass(frozen=True)
 class AttemptLog(Model):
-    """What the handler wrote in one attempt, as far as it is kept; `dropped_lines` older ones are missing."""
+    """The stored log of one attempt. `dropped_lines` is the number of older lines that were discarded."""
 
     attempt_id: Id
     attempt: int

@@ -12,9 +12,9 @@ from orbit_sdk.states import OperationState
 
 @dataclass(frozen=True)
 class Operation(RawModel):
-    """An intent and what is visible of it. Of a DELETED one only the tombstone is left: members of its row are None.
+    """An operation intent. For a DELETED intent, only a tombstone remains and the fields of its row are None.
 
-    A row from before Orbit kept intents has no `operation_id` until its first report or its delete; it is `legacy`.
+    A `legacy` row was created without an intent. It has no `operation_id` until its first report or its deletion.
     """
 
     gid: int
@@ -37,7 +37,7 @@ class Operation(RawModel):
 
 @dataclass(frozen=True)
 class Reconciliation:
-    """A decision's result: `operation` is None if it released the intent; `lookup` is what LOOKUP found upstream."""
+    """The result of a reconciliation. `operation` is None if the intent was released; `lookup` is LOOKUP's result."""
 
     operation: Operation | None
     lookup: Any = None

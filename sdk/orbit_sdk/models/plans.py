@@ -1,4 +1,4 @@
-"""Plans: schedules that submit tasks by themselves."""
+"""Plans: schedules that submit tasks automatically, like Celery beat entries."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass

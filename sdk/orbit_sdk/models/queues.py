@@ -14,7 +14,7 @@ from orbit_sdk.states import RetryPriority, TaskState
 
 @dataclass(frozen=True)
 class StartRate(Model):
-    """A budget of `starts`, refilled evenly over `per_ms`."""
+    """A rate limit: `starts` task starts per `per_ms` milliseconds, replenished evenly."""
 
     starts: int
     per_ms: int
@@ -25,7 +25,7 @@ class StartRate(Model):
 
 @dataclass(frozen=True)
 class Queue(RawModel):
-    """A queue; limits that are None do not exist."""
+    """A queue. A limit of None means unlimited."""
 
     queue_id: Id
     name: str
@@ -53,7 +53,7 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
 
 @dataclass(frozen=True)
 class QueueStats(RawModel):
-    """The statistics of a queue. Priorities are integers, the larger the more urgent; waits are milliseconds."""
+    """Queue statistics. Wait times are in milliseconds. A larger priority is more urgent."""
 
     counts: Annotated[Mapping[TaskState, int], ReadBy(partial(_numbers_by, TaskState))]
     backlog_by_priority: Annotated[Mapping[int, int], ReadBy(partial(_numbers_by, int))]

@@ -15,11 +15,13 @@ from orbit_sdk.states import ENDS, RetryMode, TaskState
 
 @dataclass(frozen=True)
 class RetryPolicy:
-    """Whether and how Orbit repeats the task by itself.
+    """Controls whether and how Orbit retries a task automatically.
 
-    `NEVER` (the default): one attempt; when its outcome cannot be known the task is UNKNOWN. `SAFE`: the handler may
-    run again after a failure or a lost worker, up to `max_attempts` starts. Left-out numbers are the server's defaults
-    (3 attempts, 1000 ms, the larger of 60 000 ms and the first back-off, factor 2).
+    `NEVER` (the default) allows one attempt. If its outcome cannot be determined, the task becomes UNKNOWN.
+
+    `SAFE` allows up to `max_attempts` attempts, retrying after a failure or a lost worker. Omitted values use the
+    server's defaults: 3 attempts, an initial backoff of 1000 ms, a factor of 2, and a maximum backoff of 60,000 ms (or
+    the initial backoff, if that is larger).
     """
 
     mode: RetryMode = RetryMode.NEVER
@@ -49,12 +51,15 @@ class RetryPolicy:
 
 @dataclass(frozen=True)
 class SubmitTask:
-    """A task to be accepted.
+    """A task to submit.
 
-    `queue` is a queue's id, or its name where the client has a credentials file. Of `priority` the larger is the more
-    urgent (AGED namespaces 0 to 9, STRICT −9 to 9); None leaves it out, which in a STRICT namespace means the default
-    of the parent, queue or namespace. `available_at` (aware) or `delay_ms` sets the earliest start, `expires_in_ms`
-    the total deadline from acceptance, `attempt_timeout_ms` the longest single attempt.
+    `queue` is a queue ID, or a queue name if the client uses a credentials file.
+
+    A larger `priority` is more urgent: 0 to 9 in AGED namespaces, −9 to 9 in STRICT ones. In a STRICT namespace, None
+    uses the default from the parent task, queue or namespace.
+
+    `available_at` (timezone-aware) or `delay_ms` sets the earliest start. `expires_in_ms` sets the overall deadline,
+    counted from acceptance. `attempt_timeout_ms` limits each attempt.
     """
 
     queue: str
@@ -85,7 +90,7 @@ class SubmitTask:
         return {**given, "payload": self.payload}
 
     def as_json(self, credentials: Credentials, *, place: str = "task") -> dict[str, Any]:
-        """The request's object. Raises InvalidRequest, also for a queue that is not known."""
+        """Return the request body. Raises InvalidRequest for an invalid field or an unknown queue."""
         document = self.members(place=place)
         if self.available_at is not None and self.delay_ms is not None:
             raise InvalidRequest(f"{place}.delay_ms", "cannot be given together with available_at")
@@ -99,7 +104,7 @@ class SubmitTask:
 
 @dataclass(frozen=True)
 class Receipt(Model):
-    """The proof of acceptance: the original one, however often the key is repeated."""
+    """Proof that Orbit accepted a task. Resubmitting with the same key returns the original receipt."""
 
     task_id: Id
     queue_id: Id
@@ -110,7 +115,7 @@ class Receipt(Model):
 
 @dataclass(frozen=True)
 class TaskError(Model):
-    """The error of a task. If it is Orbit's own, such as STEP_UNKNOWN, `cause` is the one that the worker reported."""
+    """A task's error. For an error set by Orbit, such as STEP_UNKNOWN, `cause` is the error the worker reported."""
 
     code: str
     message: str
@@ -152,7 +157,7 @@ class Waiting(Model):
 
 @dataclass(frozen=True)
 class Step(Model):
-    """A recorded step of a task. `state` is DONE, or OPEN: begun, and nobody knows whether it happened."""
+    """A recorded step. `state` is DONE, or OPEN if the step started and its outcome is not known."""
 
     name: str
     state: str
@@ -165,7 +170,7 @@ class Step(Model):
 
 @dataclass(frozen=True)
 class TaskSummary(RawModel):
-    """A task as lists show it. `priority` is 0 where an AGED namespace leaves it out; larger is more urgent."""
+    """A task as it appears in lists. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it."""
 
     task_id: Id
     queue_id: Id
@@ -195,13 +200,13 @@ class TaskSummary(RawModel):
 
     @property
     def ended(self) -> bool:
-        """Whether the task is in one of its four ends. UNKNOWN is not an end."""
+        """Whether the task is in a final state. UNKNOWN is not final."""
         return self.state in ENDS
 
 
 @dataclass(frozen=True)
 class Task(TaskSummary):
-    """A task with everything that it carries. `raw` is the object as the API gave it.
+    """A task with all its fields. `raw` is the original API response.
 
     If the credential lacks `tasks:read`, `contents_hidden` is true and `payload`, `result` and `error` are None.
     """
@@ -215,7 +220,7 @@ class Task(TaskSummary):
 
 @dataclass(frozen=True)
 class Accepted:
-    """A verified acceptance. `task` is None once the task was pruned; the receipt outlives it."""
+    """A verified acceptance. `task` is None if the task has been pruned; the receipt is kept longer."""
 
     receipt: Receipt
     task: Task | None

@@ -1,4 +1,4 @@
-"""Helps to test programs that use Orbit: runs a handler in process, or plays an Orbit in memory."""
+"""Test helpers: run a handler in the current process, or simulate Orbit in memory."""
 
 from orbit_sdk.testing.handlers import HandlerRun, run_handler
 from orbit_sdk.testing.memory import InMemoryOrbit, orbit_in_memory

@@ -1,4 +1,4 @@
-"""Runs a Django project's tasks in its own tests, on an Orbit in memory: see `orbit_sdk.testing.orbit_in_memory`."""
+"""Runs a Django project's tasks on an in-memory Orbit. See `orbit_sdk.testing.orbit_in_memory`."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 
 
 def run_project(orbit: OrbitClient, run_pending: Callable[..., int], *, limit: int | None) -> int:
-    """Do what `manage.py orbit` does, until nothing is left to do. Returns how many attempts ran."""
+    """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run."""
     handlers = Handlers()
     ProjectTasks().register(handlers)
     relays = [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]

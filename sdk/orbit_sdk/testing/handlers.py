@@ -23,11 +23,11 @@ from orbit_sdk.worker.running.execution import execute, execute_coroutine
 
 @dataclass(frozen=True)
 class HandlerRun:
-    """How a handler ended: what `finish` would say of it, and what it did on the way.
+    """The outcome of a handler run, and what the handler reported while running.
 
-    `outcome` is SUCCEEDED, FAILED, CANCELED, UNKNOWN or WAITING (for `wait`); `retry_after` is in seconds; `progress`
-    holds (percent, message) pairs; `published` holds (key, task) pairs of children; `steps` are all that are recorded
-    by then, with their results.
+    `outcome` is SUCCEEDED, FAILED, CANCELED, UNKNOWN or WAITING (see `wait`). `retry_after` is in seconds. `progress`
+    holds (percent, message) pairs, `published` holds (key, task) pairs for child tasks, and `steps` holds all recorded
+    steps with their results.
     """
 
     outcome: str
@@ -60,14 +60,14 @@ class _Recorder(ChildPublisher):
 
 
 class Died(BaseException):
-    """The worker of an in-memory attempt is gone. Not a SystemExit, which an event loop lets nobody catch."""
+    """Simulates a worker crash. It is not a SystemExit, which cannot be caught from an event loop."""
 
 
 class LocalAttempt:
-    """One attempt without a worker. It keeps what its handler reports.
+    """An attempt that runs without a worker and records what its handler reports.
 
-    `steps` are the results of earlier attempts. If the worker `dies`, it does so at (step, "after") that step is
-    recorded, or at (step, "report") just before.
+    `steps` holds results from earlier attempts. `dies` simulates a crash: (step, "after") just after the step is
+    recorded, or (step, "report") just before.
     """
 
     def __init__(
@@ -141,11 +141,13 @@ def run_handler(
     decimals: bool = False,
     steps: Mapping[str, Any] | None = None,
 ) -> HandlerRun:
-    """Run a handler, plain or coroutine, with a payload that went through JSON as it would on the wire.
+    """Run a sync or async handler as a worker would.
 
-    Typed payloads are checked, exceptions become outcomes, results go through JSON too. With `cancel_reason` (such as
-    "REQUESTED") the attempt was asked to stop before it began. Children are recorded, not submitted. `steps` are
-    the results that earlier attempts recorded, by step.
+    The payload and result are passed through JSON, typed payloads are validated, and exceptions become outcomes. Child
+    tasks are recorded but not submitted.
+
+    Set `cancel_reason` (such as "REQUESTED") to start the attempt already asked to stop. `steps` maps step names to
+    results recorded by earlier attempts.
     """
     handler = Handlers().add(function, name="handler.under.test", version="v1")
     offer = {

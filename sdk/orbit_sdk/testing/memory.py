@@ -1,7 +1,7 @@
-"""Plays an Orbit in memory: the real client, over a transport that answers from a `Store`.
+"""An in-memory Orbit: the real client, with a transport backed by a `Store`.
 
-It keeps what a client's code depends on: idempotency, conflicts, quotas, batch statuses, and answers that are lost or
-unknown on demand. It has no plans and no operations, and its workers are `run_pending`.
+It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
+and operations are not supported. Call `run_pending` to run tasks.
 """
 
 import re
@@ -51,7 +51,7 @@ class _Faults:
 
 
 class InMemoryOrbit(OrbitClient):
-    """A client of an Orbit that lives in this object.
+    """A client with its own in-memory Orbit, for tests.
 
     orbit = InMemoryOrbit(queues=["reports"])
     orbit.lose_next_answer()
@@ -76,29 +76,29 @@ class InMemoryOrbit(OrbitClient):
         super().__init__(credentials=credentials, timeout=1.0, decimals=decimals, transport=transport)
 
     def as_async(self) -> AsyncOrbitClient:
-        """A coroutine client of the same Orbit."""
+        """Return an async client for the same in-memory Orbit."""
         transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults))
         return AsyncOrbitClient.from_credentials(self.credentials, transport=transport)
 
     # -- What goes wrong on demand
 
     def lose_next_answer(self, *, took_effect: bool = True) -> None:
-        """The next request ends in ConnectionLost. Its caller cannot tell whether it `took_effect`."""
+        """Make the next request raise ConnectionLost. `took_effect` sets whether it is applied first."""
         self.faults.lost_answers.append(took_effect)
 
     def unknown_next_commit(self, *, took_effect: bool = True) -> None:
-        """The next item that is accepted cannot learn its commit's outcome.
+        """Make the commit of the next accepted item have an unknown outcome.
 
-        A single submit answers 503; in a batch the item is UNKNOWN and the rest NOT_ATTEMPTED.
+        A single submission gets a 503 response. In a batch, the item is UNKNOWN and the rest are NOT_ATTEMPTED.
         """
         self.faults.unknown_commits.append(took_effect)
 
     def garble_next_answer(self) -> None:
-        """The next request is carried out, and its answer is no answer (UnverifiableResponse)."""
+        """Apply the next request, but corrupt its response so that it raises UnverifiableResponse."""
         self.faults.garbled_answers += 1
 
     def become_unknown(self, task_id: str) -> None:
-        """A worker was lost in the middle of a task that is not safe to repeat."""
+        """Simulate losing the worker during a task that is not safe to repeat."""
         with self.store.lock:
             task = self.store.task(task_id)
             if not task.attempts:
@@ -107,15 +107,15 @@ class InMemoryOrbit(OrbitClient):
             self.store.move(task, TaskState.UNKNOWN)
 
     def die_after(self, step: str) -> None:
-        """The next worker that records this step as done dies right after it."""
+        """Simulate a worker crash just after this step is next recorded as done."""
         self.faults.deaths.append((step, "after"))
 
     def die_before_report(self, step: str) -> None:
-        """The next worker that has done this step dies before it can say so."""
+        """Simulate a worker crash after this step next runs, but before its result is recorded."""
         self.faults.deaths.append((step, "report"))
 
     def advance(self, seconds: float) -> None:
-        """Let time pass for delays, back-off and deadlines."""
+        """Advance the clock used for delays, backoff and deadlines."""
         with self.store.lock:
             self.store.moved += timedelta(seconds=seconds)
             self.store.let_time_pass()
@@ -123,10 +123,10 @@ class InMemoryOrbit(OrbitClient):
     # -- Running what is ready
 
     def run_pending(self, handlers: Worker | Handlers | App | None = None, *, limit: int | None = None) -> int:
-        """Run what is ready and what it publishes, one after the other in the order of the policy, here and now.
+        """Run ready tasks and their children one at a time, in scheduling order. Return the number of attempts run.
 
-        Without `handlers`: the tasks of this Django project, once its outbox has been sent. Tasks of handlers that are
-        not there stay. Returns how many attempts ran.
+        Without `handlers`, it relays the Django project's outbox and runs the project's tasks. Tasks with no matching
+        handler stay queued.
         """
         if handlers is None:
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
@@ -182,9 +182,9 @@ def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
 
 @contextmanager
 def orbit_in_memory(*, policy: Policy | str = Policy.AGED) -> Iterator[InMemoryOrbit]:
-    """While the `with` lasts, every App and every `TASKS` backend of this program uses this Orbit.
+    """Make every App and `TASKS` backend use an in-memory Orbit inside the `with` block.
 
-    Queues are made with their first task.
+    Queues are created on first use.
     """
     orbit = InMemoryOrbit(policy=policy)
     make_missing_queues(orbit)

@@ -1,8 +1,8 @@
-"""Defines the exceptions that end a handler, and turns each outcome into a report.
+"""Defines the exceptions that end a handler, and converts each outcome to a report.
 
-A handler returns (SUCCEEDED), or raises: `Retry` and any unforeseen exception (FAILED, may be tried again if the task's
-policy says so), `Fail` (FAILED for good), `Cancelled` after it was asked to stop (CANCELED), `Unknown` where nobody can
-say whether the work was done (UNKNOWN: a person decides).
+A handler that returns is SUCCEEDED. `Retry` and unexpected exceptions report FAILED, and the task is retried if its
+policy allows. `Fail` reports a permanent failure. `Cancelled` reports CANCELED if the attempt was asked to stop.
+`Unknown` reports UNKNOWN, which an operator must reconcile.
 """
 
 import traceback
@@ -26,11 +26,11 @@ _PACKAGE = __file__.rpartition("outcomes")[0]
 
 
 class HandlerExit(Exception):
-    """Base class of the exceptions by which a handler chooses its outcome."""
+    """Base class for exceptions that a handler raises to set its outcome."""
 
 
 class Retry(HandlerExit):
-    """Try again later, if the task's retry policy allows: `after` seconds (or a timedelta), else by its back-off."""
+    """Retry the task if its policy allows. `after` (seconds or a timedelta) overrides the policy's backoff."""
 
     def __init__(self, message: object = "", *, after: float | timedelta | None = None, code: str = "RETRY") -> None:
         seconds = None if after is None else seconds_of(after)
@@ -43,7 +43,7 @@ class Retry(HandlerExit):
 
 
 class Fail(HandlerExit):
-    """Failed for good: no retry, whatever the policy (unless `retryable`). `details` is any JSON value up to 64 KiB."""
+    """Fail the task without a retry, unless `retryable` is set. `details` is any JSON value up to 64 KiB."""
 
     def __init__(self, code: str, message: object = "", *, details: Any = None, retryable: bool = False) -> None:
         self.code = checked_code(code)
@@ -54,16 +54,17 @@ class Fail(HandlerExit):
 
 
 class DuplicateStep(Fail):
-    """The same name was used for two steps of one attempt: Orbit could not tell them apart."""
+    """Two steps in one attempt used the same name."""
 
     def __init__(self, name: str) -> None:
         super().__init__("DUPLICATE_STEP", f"the name {name!r} was used for a step of this attempt already")
 
 
 class Unknown(BaseException):
-    """Nobody can say whether the work was done (a provider timed out, for instance): the task waits for a person.
+    """Report that the work may or may not have happened, for example after a provider timeout.
 
-    Not an Exception, so that an `except Exception` of the handler does not take it for a failure.
+    The task waits for an operator to reconcile it. This is not an Exception subclass, so `except Exception` does not
+    catch it.
     """
 
     def __init__(self, message: object = "", *, code: str = "UNKNOWN", step: str | None = None) -> None:
@@ -74,7 +75,7 @@ class Unknown(BaseException):
 
 
 class ChildFailed(Exception):
-    """Some of the children of `ctx.gather` did not succeed. `outcomes` are those of all of them, in order."""
+    """At least one child of `ctx.gather` did not succeed. `outcomes` lists every child's outcome, in order."""
 
     def __init__(self, outcomes: Sequence[Any]) -> None:
         self.outcomes = tuple(outcomes)
@@ -86,9 +87,9 @@ class ChildFailed(Exception):
 
 
 class Suspended(BaseException):
-    """The attempt ends here and the task waits; the handler restarts when the wait is over.
+    """Ends the attempt while the task waits. The handler restarts when the wait is over.
 
-    Raised by `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Not an Exception, and not to be caught.
+    Raised by `ctx.sleep`, `ctx.wait_for` and `ctx.gather`. Do not catch it. It is not an Exception subclass.
     """
 
     def __init__(self, wait: Mapping[str, Any]) -> None:
@@ -97,7 +98,7 @@ class Suspended(BaseException):
 
 
 class Cancelled(HandlerExit):
-    """The attempt was asked to stop and did. Raised by `ctx.raise_if_cancelled()`."""
+    """The attempt stopped on request. Raised by `ctx.raise_if_cancelled()`."""
 
     def __init__(self, reason: str = "") -> None:
         self.reason = reason

@@ -1,4 +1,4 @@
-"""Defines `Worker`, which programs create, register handlers on and run. `runtime.py` does its work."""
+"""Defines `Worker`, which registers handlers and runs tasks. The implementation is in `runtime.py`."""
 
 import asyncio
 import os
@@ -28,13 +28,14 @@ DEFAULT_DRAIN_SECONDS = 30.0
 
 
 class Worker:
-    """Runs tasks of some queues.
+    """Runs tasks from one or more queues.
 
-    `concurrency` handlers run at once. `prefetch` (default: the same) attempts are held at once; more keeps the pipe
-    full where tasks take milliseconds, at the price of reservations that wait here. `normal_reserved_slots` (STRICT
-    namespaces) are kept free of tasks with a priority above 0. `drain_timeout` is in seconds; Orbit decides about
-    attempts that have not ended by then when their leases end. `tracebacks` puts them, cut, into the details of
-    unforeseen errors.
+    `concurrency` is the number of handlers that run at once. `prefetch` is the number of attempts held at once
+    (default: `concurrency`). A higher value improves throughput for very short tasks, but reserved tasks wait on this
+    worker. `normal_reserved_slots` (STRICT namespaces) are reserved for tasks with priority 0 or lower.
+
+    `drain_timeout` is how many seconds a shutdown waits for running attempts. Orbit handles any that remain when their
+    leases expire. `tracebacks` adds a truncated traceback to the details of unexpected errors.
 
         worker = Worker.from_env(queues=["reports"], concurrency=16)
 
@@ -81,19 +82,22 @@ class Worker:
 
     @classmethod
     def from_credentials(cls, credentials: Credentials, *, queues: Sequence[str], **options: Any) -> Self:
-        """A worker for credentials that were read before; options as for the class. Raises ConfigError."""
+        """Create a worker from loaded credentials. Takes the same options as the class. Raises ConfigError."""
         return cls(credentials=credentials, queues=queues, **options)
 
     @classmethod
     def from_credentials_file(
         cls, path: str | os.PathLike[str], *, queues: Sequence[str], url: str | None = None, **options: Any
     ) -> Self:
-        """A worker of a file that `orbit_bootstrap --worker-access` wrote; queues by name. Raises ConfigError."""
+        """Create a worker from a file written by `orbit_bootstrap --worker-access`.
+
+        Queues are given by name. Raises ConfigError.
+        """
         return cls.from_credentials(Credentials.from_file(path, url=url), queues=queues, **options)
 
     @classmethod
     def from_env(cls, *, queues: Sequence[str], **options: Any) -> Self:
-        """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
+        """Create a worker from `ORBIT_URL` and either `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
         return cls.from_credentials(Credentials.from_env(), queues=queues, **options)
 
     def __repr__(self) -> str:
@@ -104,12 +108,14 @@ class Worker:
     def handler(
         self, name: str, *, version: str = "v1", process: bool = False, steps: bool = False
     ) -> Callable[[F], F]:
-        """Register a function `(ctx, payload)` for a handler name; the function itself is returned unchanged.
+        """Register a function `(ctx, payload)` under a handler name. The decorator returns the function unchanged.
 
-        A coroutine function runs in an event loop of the worker's, any other in a thread, or with `process=True` in a
-        process of its own (it must be importable). An annotated payload (dataclass, TypedDict, pydantic model) is
-        checked before the call. With `steps=True` the handler may record steps (`ctx.step`): what it does outside them
-        is run again after a lost worker, so submit its tasks as safe to repeat. Raises ConfigError.
+        Async functions run in the worker's event loop and other functions in a thread. With `process=True`, the
+        function runs in a separate process and must be importable. An annotated payload (dataclass, TypedDict or
+        pydantic model) is validated before the call.
+
+        With `steps=True`, the handler can record steps (`ctx.step`). Code outside steps runs again after a lost worker,
+        so submit its tasks as safe to repeat. Raises ConfigError.
         """
 
         def register(function: F) -> F:
@@ -121,13 +127,15 @@ class Worker:
     # -- Running
 
     def run(self, *, json: bool = False, quiet: bool = False, signals: bool = True) -> int:
-        """Work until SIGTERM, SIGINT or `stop`, then drain; a second signal leaves at once.
+        """Run until SIGTERM, SIGINT or `stop`, then drain. A second signal stops the worker immediately.
 
-        Prints one line at the start and one for each change of state (`json=True`: as JSON objects; `quiet`: none). The
-        number of attempts that were left to their leases: 0 is a clean end. Raises WorkerRefused and ConfigError,
-        and WorkerStuck after it drained because handlers did not stop: let that end the process.
+        Returns the number of attempts left unfinished; 0 means a clean shutdown. Prints a line at startup and on each
+        state change. Use `json=True` for JSON output or `quiet` for none.
 
-        In a child process that loads this program for a handler with `process=True` it does nothing.
+        Raises WorkerRefused or ConfigError. Raises WorkerStuck after draining if handlers did not stop; let that
+        exception end the process.
+
+        Does nothing in a child process that imports this program for a `process=True` handler.
         """
         try:
             return asyncio.run(self._work(EventLog(quiet, json), signals=signals))
@@ -136,7 +144,7 @@ class Worker:
             raise
 
     async def run_async(self, *, json: bool = False, quiet: bool = True) -> int:
-        """`run` inside an event loop that is running already; no signals are taken over."""
+        """Like `run`, but uses the running event loop and installs no signal handlers."""
         return await self._work(EventLog(quiet, json), signals=False)
 
     async def _work(self, log: EventLog, *, signals: bool, ready: Callable[[], None] = lambda: None) -> int:
@@ -153,7 +161,7 @@ class Worker:
             self._runtime = None
 
     def start(self) -> Self:
-        """Work in a background thread; `close` (or leaving the `with`) drains and waits. Raises ConfigError."""
+        """Run in a background thread. Call `close`, or exit the `with` block, to drain. Raises ConfigError."""
         if self._thread is not None:
             raise ConfigError(f"{self!r} was started already")
         if is_spawned_child():
@@ -179,13 +187,13 @@ class Worker:
         return self
 
     def stop(self) -> None:
-        """Begin to drain; called again, leave at once. From any thread, and from signal handlers."""
+        """Start draining. A second call stops immediately. Safe to call from any thread or a signal handler."""
         self._call_soon(Runtime.stop)
 
     def close(self) -> int:
-        """Drain, and wait for the background thread. The number of attempts left to their leases.
+        """Drain, wait for the background thread, and return the number of attempts left unfinished.
 
-        Raises what ended the worker before, such as WorkerRefused.
+        Re-raises any error that stopped the worker, such as WorkerRefused.
         """
         if self._thread is None:
             return 0
@@ -193,7 +201,7 @@ class Worker:
         return self.join()
 
     def join(self, timeout: float | None = None) -> int:
-        """Wait for the background thread to end by itself. Raises TimeoutError, and what ended the worker."""
+        """Wait for the background thread to exit. Raises TimeoutError, or the error that stopped the worker."""
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
@@ -204,7 +212,7 @@ class Worker:
         return self._abandoned
 
     def pause(self) -> None:
-        """Take no new tasks. Running tasks continue."""
+        """Stop taking new tasks. Running tasks continue."""
         self._call_soon(Runtime.pause, True)
 
     def resume(self) -> None:
@@ -212,12 +220,12 @@ class Worker:
 
     @property
     def connected(self) -> bool:
-        """Whether the worker is connected to a node at this moment."""
+        """Whether the worker is currently connected to a node."""
         return self._runtime is not None and self._runtime.protocol.welcomed
 
     @property
     def running(self) -> int:
-        """How many handlers run at this moment."""
+        """The number of handlers currently running."""
         return 0 if self._runtime is None else self._runtime.protocol.running
 
     def __enter__(self) -> Self:

@@ -1,12 +1,12 @@
-"""The transactional outbox: a task exists if and only if the business transaction commits.
+"""The transactional outbox: a task is submitted if and only if your database transaction commits.
 
-`enqueue()` of the `TASKS` backend writes here. A task without a function in this project is submitted by hand:
+The `TASKS` backend's `enqueue()` writes to the outbox. To submit a task that is not defined in this project:
 
     with transaction.atomic():
         order.save()
         outbox.submit(f"order-{order.id}/invoice", SubmitTask(queue="reports", handler="invoice.render", payload=…))
 
-`manage.py orbit` sends what was committed. The key makes it one task, however often the relay dies.
+`manage.py orbit` relays committed entries to Orbit. The idempotency key prevents duplicates if the relay crashes.
 """
 
 import hashlib
@@ -29,7 +29,7 @@ POLL_SECONDS = 0.1  # while waiting for an entry to be sent
 
 
 class OutboxConflict(OrbitError):
-    """The outbox has this key with other content."""
+    """The outbox already has an entry with this key and different content."""
 
     entry: OutboxEntry | None = None  # the entry that has the key, if it has the same destination
 
@@ -41,11 +41,13 @@ def database() -> str:
 
 
 def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEntry:
-    """Write a submission into the business's own transaction. The same key and content again is the same entry.
+    """Write a submission to the outbox in the current transaction. The same key and content reuse the entry.
 
-    Must be called inside `atomic()` on the database `using` (default: where the outbox is written). Relative times
-    count from acceptance by Orbit, not from here. Raises TransactionManagementError outside a transaction,
-    InvalidRequest for what Orbit could not take, OutboxConflict for a key with other content.
+    Call it inside `atomic()` on the database `using` (default: the outbox's database). Delays and deadlines count from
+    when Orbit accepts the task.
+
+    Raises TransactionManagementError outside a transaction, InvalidRequest for an invalid task, and OutboxConflict if
+    the key was used with different content.
     """
     alias = using or database()
     if not transaction.get_connection(alias).in_atomic_block:
@@ -63,10 +65,10 @@ def new_key() -> str:
 def add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> OutboxEntry:
-    """Write a submission into whatever transaction is open.
+    """Write a submission to the outbox, in the current transaction if there is one.
 
-    `is_new` promises that nobody has used the key. `backend` is the alias in TASKS whose relay must send the entry.
-    Raises InvalidRequest and OutboxConflict.
+    Set `is_new` only if the key has never been used. `backend` is the TASKS alias whose relay sends the entry. Raises
+    InvalidRequest or OutboxConflict.
     """
     return get_or_add(key, task, using=using, is_new=is_new, backend=backend)[0]
 
@@ -137,7 +139,7 @@ def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
 
 
 def reference_of(key: str) -> str:
-    """The project's id of a submission, derived from its key: it exists before Orbit has given the task an id."""
+    """Return a local ID derived from the key. It is available before Orbit assigns a task ID."""
     return _digest(key)[:32]  # as long as an id of Orbit
 
 
@@ -156,10 +158,10 @@ def find(reference: str) -> OutboxEntry | None:
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
-    """The task's id in Orbit, and what is left of `timeout` seconds.
+    """Wait until the entry is sent. Return the Orbit task ID and the remainder of `timeout`, in seconds.
 
-    Raises WaitTimeout, ApiError if Orbit refused the entry, and TransactionManagementError inside a transaction: an
-    entry is sent when that commits.
+    Raises WaitTimeout, or ApiError if Orbit rejected the entry. Raises TransactionManagementError inside a transaction,
+    because entries are sent only after the commit.
     """
     deadline = None if timeout is None else time.monotonic() + timeout
     while True:
@@ -176,9 +178,9 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
 
 
 def retry(entry: OutboxEntry) -> bool:
-    """Send a REFUSED entry again, with its key and content unchanged. Returns whether it was still refused.
+    """Requeue a REFUSED entry with the same key and content. Return whether it was still REFUSED.
 
-    For refusals whose cause was fixed elsewhere (a queue created, a right granted).
+    Use this after you fix the cause, for example by creating a queue or granting a permission.
     """
     now = timezone.now()
     # The entry's own database: another one may have an entry with the same number.
@@ -187,7 +189,7 @@ def retry(entry: OutboxEntry) -> bool:
 
 
 def encode_request(task: SubmitTask) -> str:
-    """The text that is stored. Raises InvalidRequest for what cannot be sent."""
+    """Serialize a request for storage. Raises InvalidRequest if it cannot be sent."""
     try:
         if len(encode_text(task.payload).encode()) > PAYLOAD_BYTES_MAX:
             raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")

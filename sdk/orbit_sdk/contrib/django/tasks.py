@@ -1,4 +1,4 @@
-"""Extends the tasks and results of `django.tasks` with keys, retries and outcomes that an operator settled."""
+"""Extends `django.tasks` tasks and results with idempotency keys, retries and reconciled outcomes."""
 
 from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
@@ -8,7 +8,7 @@ from orbit_sdk.contrib.django.compat import Task, TaskResult, TaskResultMismatch
 
 
 class OrbitTaskFailed(Exception):
-    """The task failed in a way that has no exception of the project's: its worker was lost, its payload did not fit."""
+    """The task failed without raising an exception, for example because of a lost worker or an invalid payload."""
 
 
 class OrbitTaskCanceled(Exception):
@@ -21,14 +21,16 @@ class OrbitTaskExpired(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrbitTask(Task):
-    """A task with Orbit's options.
+    """A Django task with Orbit's options.
 
-    `retry` is the number of attempts of work that is safe to repeat; without it a task starts once, and a person
-    settles what became of it if its worker was lost or it raised `Unknown`. `on_settled` is the task (or its module
-    path) that is enqueued then, with the same arguments, `outcome="SUCCEEDED"` or `"FAILED"` and, if it has such a
-    parameter, the `result` that the person gave. `key` is the identity of the next enqueue
-    (`task.using(key="order-1").enqueue(…)`): the same key is the same task. `resource_key` names what only so many
-    tasks may hold at once.
+    `retry` is the maximum number of attempts, and declares the task safe to repeat. Without it, the task starts at most
+    once. If its worker is lost or it raises `Unknown`, an operator must reconcile the outcome.
+
+    `on_settled` is a task (or its module path) to enqueue after that reconciliation. It receives the same arguments,
+    `outcome="SUCCEEDED"` or `"FAILED"`, and the operator's `result` if it has that parameter.
+
+    `key` is the idempotency key: `task.using(key="order-1").enqueue(…)` creates one task, however often it is called.
+    `resource_key` names a resource that only a limited number of tasks can hold at once.
     """
 
     key: str | None = None
@@ -39,7 +41,7 @@ class OrbitTask(Task):
     def using(
         self, *, key: str | None = None, retry: int | None = None, resource_key: str | None = None, **changes: Any
     ) -> Any:
-        """A copy with other options, Orbit's as well as Django's."""
+        """Return a copy of the task with different Django or Orbit options."""
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
         changed = Task.using(self, **changes)
         own = {"key": key, "retry": retry, "resource_key": resource_key}
@@ -68,27 +70,27 @@ class OrbitTask(Task):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OrbitTaskResult(TaskResult):
-    """A result that also says what Orbit knows of the task.
+    """A task result that includes the task's state in Orbit.
 
-    `metadata["orbit_state"]` is PENDING until the task has reached Orbit (REFUSED if Orbit would not have it, with the
-    reason in `["refusal"]`), then Orbit's own state; `["task_id"]` is the task's id there.
+    `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
+    task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
     """
 
     metadata: dict[str, Any] = field(default_factory=dict)
 
     def refresh(self) -> None:
-        """Read the task again."""
+        """Reload the task's state."""
         self._take_over(self.task.get_backend().get_result(self.id))
 
     async def arefresh(self) -> None:
         self._take_over(await self.task.get_backend().aget_result(self.id))
 
     def wait(self, timeout: float | None = None) -> Any:
-        """Wait until the task has ended, at most `timeout` seconds, and give this result, refreshed.
+        """Wait up to `timeout` seconds for the task to finish, and return this result, refreshed.
 
-        An outcome that nobody can know also ends the wait: `is_finished` is then still false. Raises WaitTimeout,
-        ApiError if Orbit refused the task, and TransactionManagementError inside the transaction that enqueued it: it
-        is sent when that commits.
+        It also returns if the outcome is unknown; `is_finished` is then false. Raises WaitTimeout, or ApiError if Orbit
+        rejected the task. Raises TransactionManagementError inside the transaction that enqueued the task, because the
+        task is sent only after the commit.
         """
         self.task.get_backend().wait_for(self.id, timeout)
         self.refresh()
@@ -104,6 +106,6 @@ class OrbitTaskResult(TaskResult):
 
 
 def let_other_backends_take_our_options() -> None:
-    """Django's ImmediateBackend and DummyBackend, for a project's tests, accept `@task(retry=3)` and ignore it."""
+    """Make Django's ImmediateBackend and DummyBackend accept and ignore options such as `@task(retry=3)`."""
     for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask

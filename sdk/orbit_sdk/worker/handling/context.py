@@ -32,7 +32,7 @@ Progress = tuple[int, str | None]  # percent and message
 
 
 class OfferedTask:
-    """The task of an attempt, as Orbit offered it. `priority`: larger is more urgent; 0 where AGED leaves it out."""
+    """The task being run. A larger `priority` is more urgent; it is 0 if an AGED namespace omits it."""
 
     task_id: str
     queue_id: str
@@ -64,7 +64,7 @@ class OfferedTask:
 
 
 class Context:
-    """One running attempt. Safe to use from the threads that its handler starts."""
+    """The context of a running attempt. It is safe to use from threads that the handler starts."""
 
     def __init__(
         self,
@@ -97,24 +97,24 @@ class Context:
 
     @property
     def attempt(self) -> int:
-        """Which start of the task this is, from 1."""
+        """The attempt number, starting at 1."""
         return self.task.attempt
 
     @property
     def priority(self) -> int:
-        """The task's frozen priority; larger is more urgent."""
+        """The task's priority, fixed at submission. A larger value is more urgent."""
         return self.task.priority
 
     # -- Stopping
 
     @property
     def cancelled(self) -> bool:
-        """Whether the attempt should stop: a cancel, a passed deadline or time-out, or a lost lease."""
+        """Whether the attempt should stop because of a cancellation, deadline, timeout or lost lease."""
         return self._cancel_reason is not None
 
     @property
     def cancel_reason(self) -> str | None:
-        """REQUESTED, DEADLINE, ATTEMPT_TIMEOUT (Orbit asks), LEASE_LOST (the task may run elsewhere), or None."""
+        """REQUESTED, DEADLINE, ATTEMPT_TIMEOUT, LEASE_LOST (the task may be running elsewhere), or None."""
         return self._cancel_reason
 
     def check_cancelled(self) -> bool:
@@ -122,12 +122,12 @@ class Context:
         return self._cancel_reason is not None
 
     def raise_if_cancelled(self) -> None:
-        """Leave the handler here if it should stop. Raises Cancelled, which is reported as CANCELED."""
+        """Raise Cancelled if the attempt should stop. The attempt is then reported as CANCELED."""
         if self._cancel_reason is not None:
             raise Cancelled(self._cancel_reason)
 
     def wait_cancelled(self, timeout: float | None = None) -> bool:
-        """Wait until the attempt should stop, at most `timeout` seconds: a sleep that ends early."""
+        """Sleep for up to `timeout` seconds, returning early if the attempt should stop."""
         with self._lock:
             if self._cancelled is None:
                 self._cancelled = threading.Event()
@@ -146,7 +146,7 @@ class Context:
 
     @property
     def deadline(self) -> datetime | None:
-        """When this attempt must have ended: the task's deadline or the attempt's time-out, whichever comes first."""
+        """The earlier of the task's deadline and the attempt's timeout."""
         moments = [] if self.task.deadline_at is None else [self.task.deadline_at]
         if self.task.attempt_timeout_ms is not None:
             started = datetime.fromtimestamp(self.started_at, UTC)
@@ -155,17 +155,18 @@ class Context:
 
     @property
     def remaining_seconds(self) -> float | None:
-        """Seconds until `deadline` by this machine's clock, not below 0; None without a deadline."""
+        """Seconds until `deadline` by the local clock, never negative. None if there is no deadline."""
         deadline = self.deadline
         return None if deadline is None else max(0.0, (deadline - datetime.now(UTC)).total_seconds())
 
     # -- Reporting
 
     def progress(self, percent: int, message: str | None = None) -> None:
-        """Report the progress (0 to 100). Sent with the next renewal of the lease, the first one at once; the
-        newest wins, so that it may be called in a loop.
+        """Report progress from 0 to 100.
 
-        Raises InvalidRequest for another percentage or more than 1000 characters.
+        The first report is sent immediately. After that, only the latest is sent with each lease renewal, so it is safe
+        to call in a loop. Raises InvalidRequest if the percentage is out of range or the message exceeds 1000
+        characters.
         """
         if type(percent) is not int or not 0 <= percent <= 100:
             raise InvalidRequest("percent", "must be an integer from 0 to 100")
@@ -177,9 +178,9 @@ class Context:
 
     @cached_property
     def log(self) -> logging.LoggerAdapter[logging.Logger]:
-        """A logger whose lines also appear on the task's page, from INFO up, however Python's logging is set up.
+        """A logger whose INFO and higher messages also appear on the task's admin page, whatever the logging setup.
 
-        Its records carry `task_id`, `attempt_id`, `attempt` and `handler`, and show the first two.
+        Records have `task_id`, `attempt_id`, `attempt` and `handler` attributes. Messages include the first two.
         """
         ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id}
         return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
@@ -196,19 +197,16 @@ class Context:
         refused: tuple[type[BaseException], ...] = (),
         **kwargs: Any,
     ) -> Any:
-        """Do a part of the work that no later attempt is to do again: `function(*args, **kwargs)`. In a coroutine:
-        `await ctx.step(…)`.
+        """Run `function(*args, **kwargs)` as a durable step. In a coroutine, use `await ctx.step(…)`.
 
-        Its result (any JSON value) is recorded under `name`; an attempt that finds it there does not call the function
-        and gets the result. Without `once` the function runs again if the worker is lost before its result was
-        recorded.
+        The result (any JSON value) is recorded under `name`. Later attempts get that result without calling the
+        function. Without `once`, the function runs again if the worker is lost before the result is recorded.
 
-        `once=True` is for what must not happen twice (charge a card): that it begins is recorded first. If nobody can
-        say whether it happened (the worker is lost meanwhile, the function raises), the task is UNKNOWN until a person
-        has decided. `refused` names the exceptions that say that nothing happened: they are passed on, and the step may
-        be tried again.
+        Use `once=True` for work that must not run twice, such as charging a card. The start is recorded first. If the
+        worker is then lost or the function raises, the task is UNKNOWN until an operator reconciles it. `refused` lists
+        exceptions that mean the step had no effect: they propagate, and the step can be retried.
 
-        Raises DuplicateStep for a name that this attempt has used already.
+        Raises DuplicateStep if this attempt has already used `name`.
         """
         steps = self._require_steps()
         if inspect.iscoroutinefunction(function) and not steps.in_coroutine:
@@ -216,18 +214,18 @@ class Context:
         return self._run(steps.step(name, function, args, kwargs, once=once, refused=refused))
 
     def sleep(self, name: str, duration: float | timedelta) -> Any:
-        """Resume after that time (seconds or a timedelta), without holding a slot meanwhile.
+        """Suspend the task for a duration (seconds or a timedelta) without holding a worker slot.
 
-        The attempt ends here and the handler restarts later, passing its recorded steps. A sleep under a second
-        just sleeps. In a coroutine: `await ctx.sleep(…)`.
+        The attempt ends here. The handler later restarts from the top and skips its recorded steps. A sleep shorter
+        than one second does not end the attempt. In a coroutine, use `await ctx.sleep(…)`.
         """
         return self._run(self._require_steps().sleep(name, float(seconds_of(duration))))
 
     def wait_for(self, name: str, *, timeout: float | timedelta | None = None, default: Any = NO_DEFAULT) -> Any:
-        """The payload of the signal of that name (`client.signal_task`), without holding a slot until it comes.
+        """Wait for a signal (see `client.signal_task`) without holding a worker slot, and return its payload.
 
-        When `timeout` (seconds or a timedelta) is over: `default` if one is given, else WaitTimeout. What happened
-        holds for every later attempt too. In a coroutine: `await ctx.wait_for(…)`.
+        After `timeout` (seconds or a timedelta), return `default` if given, or raise WaitTimeout. Later attempts see
+        the same outcome. In a coroutine, use `await ctx.wait_for(…)`.
         """
         seconds = None if timeout is None else float(seconds_of(timeout))
         return self._run(self._require_steps().wait_for(name, seconds, default))
@@ -258,7 +256,7 @@ class Context:
         return not forgotten
 
     def require_no_wait(self) -> None:
-        """Raises Fail if the handler returned although it had come to a wait."""
+        """Raise Fail if the handler returned even though it had been suspended."""
         if self._steps is not None and self._steps.wait:
             raise Fail("WAIT_CAUGHT", "an `except` caught what ends the attempt for a wait: catch Exception at most")
 
@@ -277,16 +275,18 @@ class Context:
         key: str | None = None,
         **options: Unpack[ChildOptions],
     ) -> Accepted:
-        """Submit a child of this task: into the same queue and with the parent's priority, unless given.
+        """Submit a child task. By default, it uses the parent's queue and priority.
 
-        A task of an App takes its arguments in place of the payload (or as `args`) and `kwargs`, and goes into its own
+        For an App task, pass its arguments in place of the payload (or as `args`) and in `kwargs`. It uses its own
         queue.
 
-        Its key is derived from the parent's task id and the number of this call (or `key`, which must then be unique
-        among the parent's children), so that a parent that runs again and publishes the same does not publish twice.
-        A submit whose outcome is not known is repeated. Raises ApiError when it is refused: FailedPrecondition if this
-        attempt is no longer the parent's current one, IdempotencyConflict if an earlier attempt published something
-        else under this key. Without `key`, a conflict that the handler does not catch fails the task with STEP_CHANGED.
+        The idempotency key is derived from the parent's task ID and the call's sequence number (or `key`, which must be
+        unique among the parent's children), so a retried parent does not create duplicates. A submission with an
+        unknown outcome is retried.
+
+        Raises ApiError if Orbit rejects the child: FailedPrecondition if this is no longer the parent's current
+        attempt, or IdempotencyConflict if an earlier attempt used the key with different content. Without `key`, an
+        uncaught conflict fails the task with STEP_CHANGED.
         """
         child_key = self._child_key(key)
         return self._publish(child_key, self.child(handler, payload, **options), is_numbered=key is None)
@@ -319,21 +319,23 @@ class Context:
         return error
 
     def child(self, handler: str | TaskDefinition, payload: Any = None, **options: Unpack[ChildOptions]) -> SubmitTask:
-        """A child for `gather`; the arguments are those of `publish`, except `key`. Nothing is submitted yet."""
+        """Describe a child task for `gather` without submitting it. Takes the arguments of `publish`, except `key`."""
         return build_child(self, handler, payload, options)
 
     def gather(
         self, children: Iterable[SubmitTask], *, return_exceptions: bool = False, name: str | None = None
     ) -> Any:
-        """Submit children (`ctx.child(…)`), wait for the end of all without holding a slot, and give their results in
-        order. In a coroutine: `await ctx.gather(…)`.
+        """Submit child tasks (`ctx.child(…)`), wait for all of them, and return their results in order.
 
-        Raises ChildFailed with all outcomes if one did not succeed; with `return_exceptions=True` a ChildFailed takes
-        the place of each that did not. `name` (default: `gather 1`, `gather 2`, …) is that of the step that
-        remembers them; where branches of a coroutine gather, each needs one. Needs a credential with tasks:submit and
-        tasks:read.
+        The task holds no worker slot while it waits. In a coroutine, use `await ctx.gather(…)`. The credential needs
+        `tasks:submit` and `tasks:read`.
 
-        Fails the task with STEP_CHANGED if an earlier attempt submitted other children for this gather.
+        If any child does not succeed, raises ChildFailed with all outcomes. With `return_exceptions=True`, a
+        ChildFailed is returned in place of each such child's result.
+
+        `name` names the step that records the children (default: `gather 1`, `gather 2`, …). It is required when
+        concurrent branches of a coroutine call `gather`. The task fails with STEP_CHANGED if an earlier attempt
+        submitted different children for this call.
         """
         site = call_site(inspect.currentframe()) if name is None else name
         return self._run(self._gather(adopt(self, children), return_exceptions, name, site))

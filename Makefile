@@ -13,17 +13,17 @@ endif
 	dist ranges deploy-test torture
 
 help:
-	@echo "make demo       from nothing to tasks running, in one minute; leaves nothing running"
-	@echo "make run        a node with the operators' site, until Ctrl-C"
-	@echo "make test       the whole suite on SQLite and on MariaDB   (ARGS='-k name' for pytest)"
-	@echo "make test-fast  the pure logic, and the main job on SQLite, in half a minute"
-	@echo "make test-django  Django projects on Django 5.2, 6.0 and 6.1; needs PostgreSQL and Python 3.12"
-	@echo "make torture    kills, freezes and cuts everything under load, and audits it   (ARGS='--minutes 10 --seed 1')"
-	@echo "make check      lint, types, layers, migrations, published schemas"
-	@echo "make doctor     what is missing on this machine, and how to fix it"
-	@echo "make format     lay out the code"
-	@echo "make dist       build the packages and test installing them from wheels and from git   (ARGS=wheels or ARGS=git)"
-	@echo "make ranges     test the SDK with the lowest and the newest versions of its dependencies"
+	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
+	@echo "make run          run a node with the admin site until Ctrl-C"
+	@echo "make test         run all tests on SQLite and MariaDB (ARGS='-k name' is passed to pytest)"
+	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
+	@echo "make test-django  test Django projects on Django 5.2, 6.0 and 6.1 (needs PostgreSQL and Python 3.12)"
+	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
+	@echo "make check        check lint, types, import layers, migrations and published schemas"
+	@echo "make doctor       report missing prerequisites and how to fix them"
+	@echo "make format       format the code"
+	@echo "make dist         build the packages and test installing them from wheels and from git (ARGS=wheels or ARGS=git)"
+	@echo "make ranges       test the SDK with the oldest and newest supported versions of its dependencies"
 
 demo:
 	@$(PYTHON) -m tools.demo

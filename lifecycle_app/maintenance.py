@@ -19,6 +19,7 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.error_codes import ROLLED_BACK_CODES
 from tasks_app.databases.transactions import error_code, is_lost
 from tasks_app.models import NodeState
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 
 NODES, MAINTENANCE = "nodes", "maintenance"
@@ -55,18 +56,18 @@ def _beat_and_sweep(owner: Owner) -> None:
 class LifecycleMaintenance:
     """`recover_first()` once, then `start()`; the outcome of recovery goes to `order`."""
 
-    def __init__(self, owner: Owner, order: StartOrder, *, roles: Collection[str]) -> None:
+    def __init__(self, owner: Owner, order: StartOrder, *, roles: Collection[str], load: Load = UNLOADED) -> None:
         self._owner = owner
         self._order = order
         self._roles = " ".join(sorted(roles))
         self._has_name = False  # the first beat that reaches the database takes it, however late that is
         self._refused: str | None = None  # why the database answers and does not take the heartbeat
         self._loops = [
-            Loop("heartbeat", HEARTBEAT_SECONDS, self._beat),
-            Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover),
+            Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
+            Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
         ]
         if settings.ORBIT.notify_url is not None and {NODES, MAINTENANCE} & set(roles):
-            self._loops.append(Loop("notify", NOTIFY_SECONDS, notifications.send_due, wake=wakeups.NOTIFY))
+            self._loops.append(Loop("notify", NOTIFY_SECONDS, notifications.send_due, wake=wakeups.NOTIFY, load=load))
 
     def recover_first(self) -> None:
         """The first heartbeat and the recovery of a start; after a failure the loop tries again."""

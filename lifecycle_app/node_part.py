@@ -13,6 +13,7 @@ from lifecycle_app.node_gateway.gateway import NodeGateway
 from lifecycle_app.node_gateway.tcp import TcpNodeServer
 from lifecycle_app.startup import StartOrder
 from tasks_app.runtime import readiness
+from tasks_app.runtime.overload import UNLOADED, Load
 
 
 class LifecyclePart:
@@ -34,14 +35,15 @@ class LifecyclePart:
         node_address: tuple[str, int] | None = None,
         shares_address: bool = False,
         connections_max: int = NODE_CONNECTIONS_MAX,
+        load: Load = UNLOADED,
     ) -> None:
         self.owner = owner
         self.order = StartOrder()
         self.address: tuple[str, int] | None = None  # where TCP listens, once it does
         self._node_address = node_address
         self._shares_address = shares_address
-        self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles)
-        self.gateway = NodeGateway(owner, self.order, connections_max) if NODES in roles else None
+        self._maintenance = LifecycleMaintenance(owner, self.order, roles=roles, load=load)
+        self.gateway = NodeGateway(owner, self.order, connections_max, load) if NODES in roles else None
         self._tcp: TcpNodeServer | None = None
 
     async def start(self) -> None:

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from tasks_app import ids
 from tasks_app.databases.transactions import reading
 from tasks_app.instants import US_PER_MS
-from tasks_app.runtime import overload
 from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.states import EventType, TaskState
 
 ROWS_MAX = 500
@@ -38,7 +38,8 @@ class TailEvent(NamedTuple):
 class EventTail:
     """The newest events of all namespaces. Only `read` runs in a thread, the rest in the event loop."""
 
-    def __init__(self) -> None:
+    def __init__(self, load: Load = UNLOADED) -> None:
+        self._load = load
         self._after: str | None = None
         self._seen: OrderedDict[str, None] = OrderedDict()
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
@@ -59,7 +60,7 @@ class EventTail:
         """
         with reading() as tx:
             now_us = tx.now_us
-            floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if overload.is_heavy else LOOK_BACK_US))
+            floor = ids.id_floor(now_us - (OVERLOAD_LOOK_BACK_US if self._load.is_heavy else LOOK_BACK_US))
             if self._after is None:
                 self._after = ids.id_floor(now_us)
                 return [], now_us

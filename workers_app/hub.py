@@ -17,7 +17,7 @@ from tasks_app import ids
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import process_now_us
 from tasks_app.runtime.hints import Hint, HintKind
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
@@ -46,13 +46,18 @@ class WorkersHub:
 
     name = "workers"
 
-    def __init__(self, *, node_id: str, relay: HintRelay, admit_claim: Admit) -> None:
+    def __init__(self, *, node_id: str, relay: HintRelay, admit_claim: Admit, load: Load) -> None:
         configuration = settings.ORBIT
         self.node_id = node_id
+        self.load = load
         self.is_draining = False
         self.clock = DatabaseClock()
         self.claim_pool = BoundedPool(
-            "orbit-claim", threads=configuration.claim_pool, waiting_max=CLAIM_WAITING_MAX, billed_as=Use.RUNNING_TASKS
+            "orbit-claim",
+            threads=configuration.claim_pool,
+            waiting_max=CLAIM_WAITING_MAX,
+            billed_as=Use.RUNNING_TASKS,
+            load=load,
         )
         # Handshakes, watching and the event tail have two threads of their own: they must not wait for what workers do.
         self.watch_pool = BoundedPool("orbit-watch", threads=2, waiting_max=WATCH_WAITING_MAX)
@@ -72,11 +77,11 @@ class WorkersHub:
             running_attempts=self._running_by_application,
         )
         self.commit_queues = CommitQueues(
-            threads=configuration.control_pool, combined_claim=self.dispatcher.combined_claim
+            threads=configuration.control_pool, combined_claim=self.dispatcher.combined_claim, load=load
         )
-        self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool)
+        self._yields = Yields(dispatcher=self.dispatcher, pool=self.claim_pool, load=load)
         self._relay = relay
-        self._tail = EventTail()
+        self._tail = EventTail(load)
         self._connections: dict[str, WorkerConnection] = {}
         self._by_namespace: defaultdict[str, dict[str, WorkerConnection]] = defaultdict(dict)
         self._by_session: dict[str, WorkerConnection] = {}

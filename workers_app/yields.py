@@ -13,6 +13,7 @@ from tasks_app.domain.tasks import sweeps, yields
 from tasks_app.domain.tasks.claims import ClaimOrder
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.runtime.hints import Hint
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
 from workers_app.background import Background, logging_errors
@@ -24,7 +25,8 @@ from workers_app.protocol.server_messages import RevokeReason
 class Yields:
     """Belongs to the event loop; only the transactions run in the claim pool, one per connection at a time."""
 
-    def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool) -> None:
+    def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool, load: Load = UNLOADED) -> None:
+        self._load = load
         self._dispatcher = dispatcher
         self._pool = pool
         self._background = Background()
@@ -89,7 +91,7 @@ class Yields:
     async def _bring_back(self, application_id: str) -> None:
         """Makes yielded tasks claimable as soon as their short delay is over; maintenance would come too late."""
         await asyncio.sleep(settings.ORBIT.yield_delay_ms * (1 + YIELD_JITTER_RATIO) / 1000)
-        await self._pool.run(sweeps.sweep_due, key=application_id)
+        await self._pool.run(lambda: sweeps.sweep_due(self._load), key=application_id)
 
 
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:

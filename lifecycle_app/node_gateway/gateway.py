@@ -20,8 +20,7 @@ from lifecycle_app.domain.storage_nodes import Connected
 from lifecycle_app.node_gateway.connection import REPLACED, NodeConnection
 from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrder
-from tasks_app.runtime import overload
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 
 CHECK_SECONDS = 1.0  # between two looks for replaced connections and ended credentials
@@ -34,12 +33,17 @@ class NodeGateway:
 
     current: ClassVar[NodeGateway | None] = None  # the open one, which WebSocket connections go to
 
-    def __init__(self, owner: Owner, order: StartOrder, connections_max: int) -> None:
+    def __init__(self, owner: Owner, order: StartOrder, connections_max: int, load: Load = UNLOADED) -> None:
+        self._load = load
         self.owner = owner
         self.order = order
         # A connection has at most one job there at a time.
         self.pool = BoundedPool(
-            "orbit-nodes", threads=POOL_THREADS, waiting_max=2 * limits.NODE_CONNECTIONS_MAX, billed_as=Use.REQUESTS
+            "orbit-nodes",
+            threads=POOL_THREADS,
+            waiting_max=2 * limits.NODE_CONNECTIONS_MAX,
+            billed_as=Use.REQUESTS,
+            load=load,
         )
         self.connections_max = min(limits.NODE_CONNECTIONS_MAX, connections_max)
         self._lock = threading.Lock()
@@ -142,7 +146,7 @@ class NodeGateway:
         looked_at = 0.0
         while not self._stopping.is_set():
             # Each scan covers all connections, and each new connection asks for one: in overload they share the next.
-            (self._stopping if overload.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
+            (self._stopping if self._load.is_heavy else wakeups.DELIVER).wait(limits.DELIVERY_SCAN_SECONDS)
             wakeups.DELIVER.clear()
             if self._stopping.is_set():
                 return

@@ -27,8 +27,9 @@ from orbit_project.serving.front.router import HttpFront
 from orbit_project.serving.processes.handover import Receiver
 from orbit_project.serving.server_limits import API_WAITING_PER_THREAD, PAGE_THREADS
 from orbit_project.serving.sockets.daphne_server import AsgiApplication, OrbitServer
+from orbit_project.serving.sockets.event_loop import SOCKETS
 from orbit_project.serving.stop_signals import on_stop_signal
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
 from workers_app.telemetry import measure_pools, register_pool
@@ -78,8 +79,10 @@ class Node:
     throttle: Throttle
 
     def __post_init__(self) -> None:
-        self._api_pool = _pool("orbit-api", self.configuration.api_pool, billed_as=Use.REQUESTS)
-        self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None)
+        load = self.throttle.load
+        SOCKETS.load = load
+        self._api_pool = _pool("orbit-api", self.configuration.api_pool, billed_as=Use.REQUESTS, load=load)
+        self._pages_pool = _pool("orbit-pages", PAGE_THREADS, billed_as=None, load=load)
         self._long_polls = LongPolls(self._api_pool, self.changed)
         self._front = HttpFront(
             api_pool=self._api_pool,
@@ -168,8 +171,10 @@ class Node:
             await asyncio.sleep(DRAIN_LOOK_SECONDS)
 
 
-def _pool(name: str, threads: int, *, billed_as: Use | None) -> BoundedPool:
-    pool = BoundedPool(name, threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=billed_as)
+def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> BoundedPool:
+    pool = BoundedPool(
+        name, threads=threads, waiting_max=threads * API_WAITING_PER_THREAD, billed_as=billed_as, load=load
+    )
     register_pool(pool)
     return pool
 

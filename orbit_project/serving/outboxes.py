@@ -37,6 +37,7 @@ from tasks_app.ids import is_id
 from tasks_app.models import Namespace
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import check_idempotency_key, digest, read_task
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 from tasks_app.wire.strict_json import parse_document
 
@@ -61,10 +62,10 @@ _PERMANENT: Final = (
 )
 
 
-def loops() -> list[Loop]:
+def loops(load: Load = UNLOADED) -> list[Loop]:
     """One for each outbox: a project whose database is down holds up no other."""
     places = settings.ORBIT.outboxes
-    return [Loop(f"outbox {place.namespace}", LOOK_SECONDS, Outbox(place).send) for place in places]
+    return [Loop(f"outbox {place.namespace}", LOOK_SECONDS, Outbox(place).send, load=load) for place in places]
 
 
 class Outbox:

@@ -20,6 +20,7 @@ from orbit_project.serving.sockets.daphne_server import AsgiApplication
 from orbit_project.serving.sockets.file_descriptors import connections_allowed
 from tasks_app import limits
 from tasks_app.domain.tenants.credentials import application_of
+from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop, stop_all
 from workers_app.consumers import WorkerConsumer
 from workers_app.hint_relay import HintRelay
@@ -66,7 +67,8 @@ def parse_roles(text: str) -> tuple[str, ...]:
 def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
     """The node that `settings.ORBIT` describes."""
     configuration = settings.ORBIT
-    relay, throttle = HintRelay(), Throttle()
+    load = Load()
+    relay, throttle = HintRelay(), Throttle(load)
     consumers: dict[str, AsgiApplication] = {}  # of WebSockets, by path
     address = configuration.node_addr
     lifecycle = LifecyclePart(
@@ -75,17 +77,18 @@ def compose(roles: Sequence[str], *, is_one_of_several: bool) -> Node:
         node_address=None if address is None else (address.host, address.port),
         shares_address=is_one_of_several,
         connections_max=connections_allowed(NODE_CONNECTIONS_MAX, beside=server_limits.CONNECTIONS_MAX),
+        load=load,
     )
-    figures = [counting(), *([metrics.storing()] if settings.METRICS_ARE_SHARED else [])]
+    figures = [counting(load), *([metrics.storing(load)] if settings.METRICS_ARE_SHARED else [])]
     parts: list[Part] = [lifecycle, LoopsPart("figures", figures)]
     if "nodes" in roles:
         consumers[NODES_PATH] = storage_node_socket
     if "workers" in roles:
-        hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim)
+        hub = WorkersHub(node_id=configuration.node_id, relay=relay, admit_claim=throttle.admit_claim, load=load)
         consumers[WORKERS_PATH] = WorkerConsumer.as_asgi(hub=hub)
         parts.append(hub)
     if "maintenance" in roles:
-        parts.append(LoopsPart("maintenance", [*loops(), *outboxes.loops()]))
+        parts.append(LoopsPart("maintenance", [*loops(load), *outboxes.loops(load)]))
 
     async def websocket_application(scope: dict[str, Any], receive: Any, send: Any) -> None:
         if scope["path"] in consumers:

@@ -1,12 +1,13 @@
-"""Holds the state of overload that a node's throttle shares with the code below it.
+"""Defines the state of overload that a node's throttle shares with the code below it.
 
-Thread pools report processor time here; `orbit_project/serving/admission/throttle.py` reads it and sets the rest. In a
-process without a throttle nothing is ever overloaded. docs/production/isolation.md says what tenants notice.
+docs/production/isolation.md says what tenants notice.
 """
 
 from collections import deque
 from collections.abc import Hashable
+from dataclasses import dataclass, field
 from enum import Enum
+from typing import Final
 
 
 class Use(Enum):
@@ -16,11 +17,20 @@ class Use(Enum):
     RUNNING_TASKS = "running tasks"
 
 
-processor_times: deque[tuple[Hashable, Use, float]] = deque(maxlen=10_000)  # caller, use, seconds
+@dataclass(slots=True, eq=False)
+class Load:
+    """The load of one node. Thread pools append to `processor_times`; the throttle reads that and sets the rest."""
 
-# The event loop stays late although busy callers are limited: backlogs are worked off more slowly.
-is_heavy = False
+    # (caller, use, seconds) of each finished job.
+    processor_times: deque[tuple[Hashable, Use, float]] = field(default_factory=lambda: deque(maxlen=10_000))
 
-# Callers, named only in heavy overload. Each set is replaced as a whole, so that any thread may read it.
-throttled: frozenset[Hashable] = frozenset()  # with requests beyond their share
-flooding: frozenset[Hashable] = frozenset()  # sending more than can wait: they get the least that keeps work moving
+    # The event loop stays late although busy callers are limited: backlogs are worked off more slowly.
+    is_heavy: bool = False
+
+    # Callers, named only in heavy overload. Each set is replaced as a whole, so that any thread may read it.
+    throttled: frozenset[Hashable] = frozenset()  # with requests beyond their share
+    flooding: frozenset[Hashable] = frozenset()  # sending more than can wait: they get the least that keeps work moving
+
+
+# The default outside a node, as in management commands. Never pass it to a throttle.
+UNLOADED: Final = Load()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from django.db import close_old_connections, connections
 
 from tasks_app.observability import telemetry
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import UNLOADED, Load
 
 JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # in one go; then others get their turn at the database
@@ -29,11 +29,18 @@ class Loop:
     """
 
     def __init__(
-        self, name: str, seconds: float, work: Callable[[], bool | None], *, wake: threading.Event | None = None
+        self,
+        name: str,
+        seconds: float,
+        work: Callable[[], bool | None],
+        *,
+        wake: threading.Event | None = None,
+        load: Load = UNLOADED,
     ) -> None:
         self.name = name
         self.seconds = seconds
         self._work = work
+        self._load = load
         self._wake = wake or threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"orbit-{name}", daemon=True)
@@ -69,7 +76,7 @@ class Loop:
                     began = time.monotonic()
                     if not self._work() or self._stopping.is_set():
                         break
-                    if overload.is_heavy:
+                    if self._load.is_heavy:
                         self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
             except Exception as error:  # whatever it is, the next try may work; the loop must not end
                 failures += 1

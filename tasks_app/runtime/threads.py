@@ -17,8 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from django.db import close_old_connections, connections
 
-from tasks_app.runtime import overload
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.shares import may_take
 
 T = TypeVar("T")
@@ -76,19 +75,22 @@ class BoundedPool:
     runs the fewest jobs, and among equals to the one served longest ago. No key gets more than its share
     (`tasks_app.runtime.shares`) of the threads or the queue, so neither hanging jobs nor a flood of one key block the
     others. A job without a key is the node's own work: it takes turns like a key, but has no such limit. With
-    `billed_as`, the processor time of a job counts against its key in the node's throttle.
+    `billed_as`, the processor time of a job counts against its key in `load`, which the node's throttle reads.
 
     `close_old_connections()` runs before every job, to replace a connection that the server dropped while the thread
     was idle, and after one that raised.
     """
 
-    def __init__(self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None) -> None:
+    def __init__(
+        self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None, load: Load = UNLOADED
+    ) -> None:
         if threads < 1 or waiting_max < 0:
             raise ValueError("a pool needs at least one thread and no negative queue")
         self.name = name
         self.threads = threads
         self.waiting_max = waiting_max
         self._billed_as = billed_as
+        self._load = load
         self._lock = threading.Lock()
         self._queues: dict[Hashable, _KeyQueue] = {}  # of keys with jobs, served longest ago first
         self._workers: list[threading.Thread] = []
@@ -158,7 +160,7 @@ class BoundedPool:
                 _perform(job)
             del taken, job  # a thread that waits must not keep the last result alive
             if self._billed_as is not None:
-                overload.processor_times.append((queue.key, self._billed_as, time.thread_time() - began))
+                self._load.processor_times.append((queue.key, self._billed_as, time.thread_time() - began))
             with self._lock:
                 self._running -= 1
                 queue.running -= 1
@@ -200,7 +202,7 @@ class BoundedPool:
             if (
                 queue.running >= THROTTLED_THREADS
                 and self._billed_as is Use.REQUESTS
-                and queue.key in overload.throttled
+                and queue.key in self._load.throttled
             ):
                 continue  # hundreds may have been queued before the overload was noticed
             if queue.waiting and (best is None or queue.running < best.running) and queue.may_hold(queue.running, free):

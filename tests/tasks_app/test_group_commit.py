@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Load
 from tasks_app.runtime.threads import BoundedPool
 from workers_app.connections.group_commit import Batcher, in_thread
 
@@ -93,11 +93,8 @@ async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: U
     assert [await stuck, await second] == [[2], [4]]
 
 
-async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(
-    unit: Unit, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(overload, "is_heavy", True)
-    lane = gatherer(unit, threads=3, patience_seconds=0.3)
+async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(unit: Unit) -> None:
+    lane = gatherer(unit, threads=3, patience_seconds=0.3, load=Load(is_heavy=True))
     unit.gate.clear()
     asked = asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a"))
     await asyncio.sleep(0.5)

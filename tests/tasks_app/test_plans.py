@@ -20,7 +20,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import Plan, PlanFiring
 from tasks_app.observability import telemetry
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Load
 from tasks_app.states import TaskState
 from tasks_app.wire.strict_json import parse_document
 from tests.support.waiting import eventually
@@ -411,7 +411,7 @@ def test_a_plan_that_is_far_behind_takes_turns_with_those_of_others(tenant: Tena
 
 
 def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(overload, "flooding", {tenant.application_id})
+    load = Load(flooding=frozenset({tenant.application_id}))
     monkeypatch.setattr(plan_firing, "TURN_SECONDS", 60)
     groups = [
         [make(owner, f"{name} {ms}", misfire="CATCH_UP", schedule={"interval_ms": ms}) for name in "abc"]
@@ -419,7 +419,7 @@ def test_an_application_that_floods_the_node_fires_one_frequent_plan_in_a_pass(t
     ]
     for plan in (plan for group in groups for plan in group):
         come_due(plan, ago_us=MINUTE + 30 * SECOND)
-    assert [fire_due(), fire_due()] == [6, 0]
+    assert [fire_due(load), fire_due(load)] == [6, 0]
     assert [sum(len(tasks_of(plan)) for plan in group) for group in groups] == [2, 6, 6]
 
 

@@ -9,8 +9,9 @@ from tasks_app.domain.tasks.claims import Offer
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
-from tasks_app.runtime import overload, set_aside
+from tasks_app.runtime import set_aside
 from tasks_app.runtime.hints import Hint, HintKind
+from tasks_app.runtime.overload import Load
 from tasks_app.states import Lane, TaskState
 from tests.support.waiting import eventually
 from tests.tasks_app import factories as f
@@ -164,11 +165,11 @@ def test_the_backlog_of_one_application_does_not_keep_another_waiting(tenant: Te
 
 
 def test_an_application_that_floods_the_node_has_a_smaller_part_of_each_batch(tenant: Tenant, monkeypatch):
-    monkeypatch.setattr(overload, "flooding", {tenant.application_id})
+    load = Load(flooding=frozenset({tenant.application_id}))
     monkeypatch.setattr(sweeps, "FLOODING_SHARE_MAX", 1)
     due(tenant, 3)
     due(make_tenant(), 3)
-    assert [sweeps.sweep_due().changed for _ in range(3)] == [1 + 3, 1, 1]
+    assert [sweeps.sweep_due(load).changed for _ in range(3)] == [1 + 3, 1, 1]
 
 
 def test_every_application_has_its_turn_where_there_are_more_than_fit_a_batch(database: None, monkeypatch):

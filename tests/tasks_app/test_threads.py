@@ -6,8 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tasks_app.runtime import overload
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 from tests.support.waiting import eventually
 
@@ -114,14 +113,14 @@ def test_closing_does_not_wait_for_a_unit_that_hangs(gate: threading.Event) -> N
 
 
 @pytest.mark.parametrize(("use", "threads"), [(Use.REQUESTS, 2), (Use.RUNNING_TASKS, 6)])
-def test_a_throttled_caller_has_fewer_threads_for_requests_only(gate: threading.Event, monkeypatch, use, threads):
-    monkeypatch.setattr(overload, "throttled", {"a"})
-    pool = BoundedPool("p", threads=8, waiting_max=20, billed_as=use)
+def test_a_throttled_caller_has_fewer_threads_for_requests_only(gate: threading.Event, use, threads):
+    load = Load(throttled=frozenset({"a"}))
+    pool = BoundedPool("p", threads=8, waiting_max=20, billed_as=use, load=load)
     units = [pool.submit(lambda: gate.wait(30), key="a") for _ in range(10)]
     assert pool.figures().running == threads
     gate.set()
     assert all(unit.result(10) for unit in units)
-    eventually(lambda: ("a", use) in [one[:2] for one in list(overload.processor_times)])
+    eventually(lambda: ("a", use) in [one[:2] for one in list(load.processor_times)])
 
 
 def test_units_of_one_key_that_hang_leave_a_thread_to_others(gate: threading.Event) -> None:

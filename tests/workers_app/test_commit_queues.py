@@ -11,7 +11,7 @@ import pytest
 from tasks_app.domain.tasks.claims import ClaimOrder, Offer
 from tasks_app.limits import RESULT_BYTES_MAX
 from tasks_app.rules.attempt_items import Answer, Result
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import TaskState
 from tests.tasks_app import factories
@@ -24,12 +24,13 @@ TOGETHER = 72  # 18 MiB of results; the server takes 16 MiB in one packet
 
 def test_the_processor_time_of_reports_is_billed_to_their_application() -> None:
     """Without it the throttle would never slow down the claims of a tenant whose running work overloads the node."""
-    commit_queues = CommitQueues(threads=1)
+    load = Load()
+    commit_queues = CommitQueues(threads=1, load=load)
     commit_queues.pool.submit(lambda: None, key="reports")
     commit_queues.renewal_pool.submit(lambda: None, key="renews")
     commit_queues.close(wait_seconds=10)
-    billed = {caller: use for caller, use, _ in overload.processor_times}
-    assert billed["reports"] is billed["renews"] is overload.Use.RUNNING_TASKS
+    billed = {caller: use for caller, use, _ in load.processor_times}
+    assert billed["reports"] is billed["renews"] is Use.RUNNING_TASKS
 
 
 @pytest.mark.slow

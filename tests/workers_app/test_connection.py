@@ -12,6 +12,7 @@ from django.db import IntegrityError, InterfaceError, OperationalError
 from tasks_app.databases.transactions import CommitOutcomeUnknown
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.rules.attempt_items import Answer, Item, Result
+from tasks_app.runtime.overload import Load
 from tasks_app.runtime.threads import PoolSaturated
 from tasks_app.states import Policy, TaskState
 from tests.support import wire
@@ -85,7 +86,7 @@ async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
         register=lambda *who: None, unregister=lambda connection_id: None, want=lambda *wanted, **more: None
     )
     node = SimpleNamespace(
-        node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(),
+        node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(), load=Load(),
         take_over=lambda session_id, connection: None, forget=lambda connection: None,
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
@@ -187,3 +188,7 @@ async def test_a_start_that_could_not_be_sent_goes_back(
     assert released == ["1" * 32]
     assert "offer" not in outlet.types
     assert connection.held.running == 0
+
+
+async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:
+    assert connection._attempts.load is connection._node.load

@@ -3,6 +3,7 @@
 import pytest
 
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
+from tasks_app.runtime.overload import Load
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 from workers_app.event_tail import EventTail
@@ -42,9 +43,8 @@ def test_each_event_is_told_once_however_often_it_is_read(tail: EventTail, tenan
 def test_an_overloaded_node_still_sees_an_event_that_was_committed_late(tenant: Tenant, monkeypatch, is_overloaded):
     factories.submit(tenant)
     (event,) = factories.rows_of("orbit_event")
-    monkeypatch.setattr("tasks_app.runtime.overload.is_heavy", is_overloaded)
     monkeypatch.setattr("tasks_app.databases.transactions.Tx.now_us", event.created_at + 500_000)
-    tail = EventTail()
+    tail = EventTail(Load(is_heavy=is_overloaded))
     tail.read()
     assert bool(news(tail)) is is_overloaded
 

@@ -10,7 +10,8 @@ from orbit_project.serving.maintenance import loops
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans import plans
 from tasks_app.models import Plan
-from tasks_app.runtime import overload, periodic
+from tasks_app.runtime import periodic
+from tasks_app.runtime.overload import Load
 from tasks_app.runtime.periodic import Loop
 from tests.support.waiting import eventually
 from tests.tasks_app.factories import Tenant, now, rows_of
@@ -114,9 +115,8 @@ def test_a_loop_with_much_to_do_pauses_between_its_parts_in_overload(
 ) -> None:
     pauses: list[float] = []
     work.batches = 3
-    loop = Loop("test", 0.01, work)
+    loop = Loop("test", 0.01, work, load=Load(is_heavy=True))
     monkeypatch.setattr(loop._stopping, "wait", pauses.append)
-    monkeypatch.setattr(overload, "is_heavy", True)
     run(loop)
     eventually(lambda: work.calls > 3)
     assert len(pauses) == 2, "after the last part there is nothing to pause for"

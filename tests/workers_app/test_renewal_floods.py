@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from tasks_app.rules.attempt_items import Answer, RenewItem, Result
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Load
 from tests.tasks_app import factories as f
 from workers_app.connections import attempt_messages
 from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX, AttemptMessages
@@ -19,12 +19,12 @@ from workers_app.database_clock import DatabaseClock
 def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_events(
     tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch, is_flooding: bool, seconds: list[float], events: int
 ) -> None:
-    monkeypatch.setattr(overload, "flooding", {tenant.application_id} if is_flooding else set())
+    load = Load(flooding=frozenset({tenant.application_id} if is_flooding else ()))
     task_id, offer = f.submit(tenant), f.run_one(tenant)
     attempt, held, queues = HeldAttempt.of(offer.task, is_delivered=True), HeldAttempts(), CommitQueues(threads=1)
     held.add(attempt)
     messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
-                               starter=f.starter(tenant), connection_id="c")  # fmt: skip
+                               starter=f.starter(tenant), connection_id="c", load=load)  # fmt: skip
     renewal = [RenewItem(f.held(offer), percent=7)]
     delays: list[float] = []
     both_wait = asyncio.Barrier(2)

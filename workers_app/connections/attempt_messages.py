@@ -25,7 +25,7 @@ from tasks_app.rules.attempt_items import (
     StartItem,
     StepItem,
 )
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
@@ -48,6 +48,7 @@ class AttemptMessages:
     principal: Principal
     starter: Starter
     connection_id: str
+    load: Load
     _delayed_answers: int = 0
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
@@ -72,7 +73,7 @@ class AttemptMessages:
 
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         for item in items:
-            item.with_event = self.principal.application_id not in overload.flooding
+            item.with_event = self.principal.application_id not in self.load.flooding
         results = await self._commit(self.queues.renew, items)
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
         is_flood = False
@@ -98,7 +99,7 @@ class AttemptMessages:
         messages. A worker measures its lease from the time of its request, so two consecutive delays must be well
         below one lease.
         """
-        is_longer = self.principal.application_id in overload.flooding and not self._delayed_answers
+        is_longer = self.principal.application_id in self.load.flooding and not self._delayed_answers
         self._delayed_answers += 1
         try:
             await asyncio.sleep(settings.ORBIT.lease_ms / 1000 / (4 if is_longer else 10))

@@ -31,7 +31,7 @@ from tasks_app.rules.attempt_items import (
     StartItem,
     StepItem,
 )
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 from workers_app.connections.group_commit import Batcher, Transaction, in_thread
 
@@ -46,9 +46,14 @@ LOCKED_PAUSE_SECONDS_MIN, LOCKED_PAUSE_SECONDS_MAX = 0.005, 0.25
 class CommitQueue(Generic[T]):
     """One kind of message for all connections. `transaction` answers each item, with LOCKED if its task is locked."""
 
-    def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool) -> None:
+    def __init__(self, transaction: Transaction[T, Result], *pools: BoundedPool, load: Load) -> None:
         self._batcher: Batcher[T, Result] = Batcher(
-            transaction, pools=pools, items_max=BATCH_ITEMS_MAX, requests_max=REQUESTS_MAX, splits=_may_retry_in_parts
+            transaction,
+            pools=pools,
+            items_max=BATCH_ITEMS_MAX,
+            requests_max=REQUESTS_MAX,
+            splits=_may_retry_in_parts,
+            load=load,
         )
 
     async def run(self, items: Sequence[T], *, application_id: str) -> Sequence[Result]:
@@ -78,20 +83,28 @@ CombinedClaim = Callable[[Mapping[str, int]], tuple[ClaimOrder, "asyncio.Future[
 class CommitQueues:
     """`threads` database threads for control work, and one more that only renewals use."""
 
-    def __init__(self, *, threads: int, combined_claim: CombinedClaim = lambda ended: None) -> None:
+    def __init__(
+        self, *, threads: int, combined_claim: CombinedClaim = lambda ended: None, load: Load = UNLOADED
+    ) -> None:
         self._combined_claim = combined_claim
-        self.pool = BoundedPool("orbit-control", threads=threads, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS)
+        self.pool = BoundedPool(
+            "orbit-control", threads=threads, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load
+        )
         self.renewal_pool = BoundedPool(
-            "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS
+            "orbit-renewal", threads=1, waiting_max=WAITING_MAX, billed_as=Use.RUNNING_TASKS, load=load
         )
-        self.start: CommitQueue[StartItem] = CommitQueue(_located(partial(attempts.start, wait=False)), self.pool)
+        self.start: CommitQueue[StartItem] = CommitQueue(
+            _located(partial(attempts.start, wait=False)), self.pool, load=load
+        )
         self.renew: CommitQueue[RenewItem] = CommitQueue(
-            _located(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool
+            _located(partial(attempts.renew, wait=False)), self.renewal_pool, self.pool, load=load
         )
-        self.step: CommitQueue[StepItem] = CommitQueue(_located(partial(steps.record, wait=False)), self.pool)
-        self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool)
+        self.step: CommitQueue[StepItem] = CommitQueue(
+            _located(partial(steps.record, wait=False)), self.pool, load=load
+        )
+        self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool, load=load)
         self.release: CommitQueue[Item] = CommitQueue(
-            in_thread(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool
+            in_thread(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool, load=load
         )
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:

@@ -24,6 +24,7 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
 from tasks_app.rules.attempt_items import Claimant, Result, Starter
+from tasks_app.runtime.overload import Load
 from tasks_app.states import Policy
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
@@ -59,6 +60,7 @@ class Node(Protocol):
     commit_queues: CommitQueues
     dispatcher: Dispatcher
     clock: DatabaseClock
+    load: Load
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
         """Gives the session to `connection`, and closes the connection that had it before."""
@@ -208,6 +210,7 @@ class WorkerConnection:
             held=self.held,
             queues=self._node.commit_queues,
             clock=self._node.clock,
+            load=self._node.load,
             principal=principal,
             starter=Starter(principal.credential_id, opened.session_id, hello.worker_name, knows_steps=hello.steps),
             connection_id=self.connection_id,

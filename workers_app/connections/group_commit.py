@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.shares import may_take
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
@@ -72,12 +72,14 @@ class Batcher(Generic[Item, Answer]):
         requests_max: int,
         splits: Callable[[BaseException], bool] = lambda error: False,
         patience_seconds: float = PATIENCE_SECONDS,
+        load: Load = UNLOADED,
     ) -> None:
         self._transaction = transaction
         self._pools = tuple(pools)
         self._items_max = items_max
         self._requests_max = requests_max
         self._splits = splits
+        self._load = load
         self._patience_seconds = patience_seconds
         self._queues: dict[Hashable, _Queue[Item, Answer]] = {}
         self._waiting = 0
@@ -98,7 +100,7 @@ class Batcher(Generic[Item, Answer]):
     def _flush(self, queue: _Queue[Item, Answer]) -> None:
         while queue.waiting:
             if queue.active:
-                patience = self._patience_seconds * (OVERLOAD_PATIENCE_RATIO if overload.is_heavy else 1)
+                patience = self._patience_seconds * (OVERLOAD_PATIENCE_RATIO if self._load.is_heavy else 1)
                 remaining = patience - (time.monotonic() - queue.last_started_at)
                 if remaining > 0:
                     self._flush_after(queue, remaining)

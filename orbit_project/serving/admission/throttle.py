@@ -7,7 +7,7 @@ else. So its work waits here, before it costs anything. Each caller may use the 
 - when the loop is late repeatedly the share drops to half a processor, and grows back slowly;
 - when it is very late, or a flood waits, the share drops further, to an equal part of that half for each tenant;
 - a caller within the share never waits; one beyond it is spaced out by what its work has cost lately;
-- one that sends more than can wait is flooding: it pays for its refusals, and `tasks_app.runtime.overload` names it.
+- one that sends more than can wait is flooding: it pays for its refusals, and the node's `Load` names it.
 
 Only new work waits. What workers report never does, because leases and time-outs keep running; its cost delays the
 tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
@@ -25,8 +25,7 @@ from enum import Enum
 from typing import Final
 
 from orbit_project.serving import server_limits, telemetry
-from tasks_app.runtime import overload
-from tasks_app.runtime.overload import Use
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 LOOK_SECONDS: Final = 0.05
@@ -77,9 +76,9 @@ class _Account:
     def is_within(self, share: float) -> bool:
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
-    def spend(self, share: float, now: float) -> None:
+    def spend(self, share: float, now: float, load: Load) -> None:
         """Pays in advance: by the time the real cost is known, a flood would have been let in."""
-        if self.caller in overload.flooding:
+        if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS
         cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
         saved = BURST_SECONDS if self.seconds < 2 * share * AVERAGE_SECONDS else 0
@@ -100,7 +99,8 @@ class _Account:
 class Throttle:
     """Admits work by caller: an application, or the address of a stranger. `run()` adjusts the share."""
 
-    def __init__(self) -> None:
+    def __init__(self, load: Load) -> None:
+        self.load = load
         self.share = math.inf
         self._accounts: dict[tuple[Hashable, Use], _Account] = {}
         self._looks_on_time = LATE_AGAIN_LOOKS
@@ -116,14 +116,14 @@ class Throttle:
         account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(caller, is_tenant))
         now = time.monotonic()
         if account.timer is None and account.next_at <= now:
-            account.spend(self.share, now)
+            account.spend(self.share, now, self.load)
             work()
             return None
         line = account.waiting.setdefault(kind, {})
         if kind in (Kind.REQUEST, Kind.HANDSHAKE) and (
             len(line) >= server_limits.THROTTLED_MAX or sum(line.values()) > server_limits.THROTTLED_BYTES_MAX
         ):
-            if overload.is_heavy:
+            if self.load.is_heavy:
                 if not account.flooding_looks:
                     telemetry.flooding(caller)
                 account.flooding_looks = REMEMBERED_LOOKS
@@ -145,7 +145,7 @@ class Throttle:
         account.timer = None
         work = account.take_next()
         if work is not None:
-            account.spend(self.share, time.monotonic())
+            account.spend(self.share, time.monotonic(), self.load)
             self._release_later(account)
             work()
 
@@ -181,10 +181,10 @@ class Throttle:
         self._publish()
 
     def _publish(self) -> None:
-        overload.is_heavy = self.share < HALF
-        accounts = [one for (_, use), one in self._accounts.items() if use is Use.REQUESTS and overload.is_heavy]
-        overload.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
-        overload.flooding = frozenset(account.caller for account in accounts if account.flooding_looks)
+        self.load.is_heavy = self.share < HALF
+        accounts = [one for (_, use), one in self._accounts.items() if use is Use.REQUESTS and self.load.is_heavy]
+        self.load.throttled = frozenset(account.caller for account in accounts if not account.is_within(self.share))
+        self.load.flooding = frozenset(account.caller for account in accounts if account.flooding_looks)
 
     def _book(self, *, decay: float) -> None:
         for name, account in list(self._accounts.items()):
@@ -196,8 +196,8 @@ class Throttle:
             account.is_reported &= self.share < math.inf
             if account.idle_looks > REMEMBERED_LOOKS and account.timer is None:
                 del self._accounts[name]
-        while overload.processor_times:
-            caller, use, seconds = overload.processor_times.popleft()
+        while self.load.processor_times:
+            caller, use, seconds = self.load.processor_times.popleft()
             if payer := self._accounts.get((caller, use)):
                 payer.seconds += seconds
                 payer.done += 1

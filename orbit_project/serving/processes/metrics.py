@@ -8,12 +8,13 @@ from typing import Final
 
 from prometheus_client import Counter, Gauge, Metric, ProcessCollector
 
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.periodic import Loop
 
 STORE_SECONDS = 2.0
 
 
-def storing() -> Loop:
+def storing(load: Load = UNLOADED) -> Loop:
     """Stores what the system says about this process where `/metrics` reads the metrics of all."""
     read = ProcessCollector(registry=None).collect
     metrics = {figure.name: _shared(figure) for figure in read()}
@@ -30,7 +31,7 @@ def storing() -> Loop:
                 metric.set(value)
 
     store()  # a scrape that comes before the loop's first round finds them too
-    return Loop("process figures", STORE_SECONDS, store)
+    return Loop("process figures", STORE_SECONDS, store, load=load)
 
 
 def _shared(figure: Metric) -> Counter | Gauge:

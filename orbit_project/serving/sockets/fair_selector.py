@@ -8,7 +8,7 @@ import selectors
 from collections import deque
 
 from orbit_project.serving.server_limits import OVERLOAD_SOCKETS_PER_TURN, SOCKETS_PER_TURN
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import UNLOADED
 
 Ready = tuple[selectors.SelectorKey, int]
 
@@ -18,6 +18,7 @@ class FairSelector(selectors.DefaultSelector):
 
     def __init__(self) -> None:
         super().__init__()
+        self.load = UNLOADED  # the node sets its own: the event loop exists before the node does
         self.callers: dict[int, str] = {}  # by descriptor; any other socket, such as the listener, has its own turns
         self._turn = 0
         self._served_in: dict[int, int] = {}  # descriptor -> the last full turn that it had
@@ -26,7 +27,7 @@ class FairSelector(selectors.DefaultSelector):
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
         # Short turns let answers pass sooner, but among hundreds the choice would take longer than the reading.
-        count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if overload.is_heavy else SOCKETS_PER_TURN
+        count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if self.load.is_heavy else SOCKETS_PER_TURN
         if len(ready) > count:
             # A socket that is always ready hides none of its caller's others.
             ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))

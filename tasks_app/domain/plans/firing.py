@@ -32,7 +32,7 @@ from tasks_app.instants import format_rfc3339, to_datetime
 from tasks_app.models import FiringStatus, Operation, Plan, PlanFiring
 from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import digest
-from tasks_app.runtime import overload
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.set_aside import SetAside, is_lock_error, short_lock_timeout
 from tasks_app.states import Action
 
@@ -64,7 +64,7 @@ class _DuePlan:
     now_us: int
 
 
-def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
+def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
     """Fires due plans, taking applications in turn, each with its most overdue plan first. Returns how many: at most
     `limit`, fewer if they take long. If there were any, call it again at once. Safe on any number of nodes at once.
 
@@ -74,11 +74,11 @@ def fire_due(*, limit: int = PLANS_PER_PASS) -> int:
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS
-    flooding = overload.flooding
+    flooding = load.flooding
     passed = _failing.resting()
     stuck: set[str] = set()  # namespaces in which a lock wait timed out: each further plan would wait too
     while fired < limit:
-        now, rows = _next_due(passed, limit - fired)
+        now, rows = _next_due(passed, limit - fired, load)
         if not rows:
             break
         for place, application_id, plan_id, namespace_id, version, activated_at, next_fire_at, raw in rows:
@@ -110,7 +110,7 @@ def _is_frequent(definition: str) -> bool:
     return bool(interval_ms) and int(interval_ms) < 60_000
 
 
-def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[Any, ...]]]:
+def _next_due(passed: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
     """(now, rows): of the plans that are due and not `passed`, the first of each application, then the second, …"""
     beside = f" AND p.plan_id NOT IN ({dialect.placeholders(passed)})" if passed else ""
     with reading() as tx:
@@ -127,7 +127,7 @@ def _next_due(passed: Collection[str], limit: int) -> tuple[int, Sequence[tuple[
             [now, *sorted(passed)],
         )
     # Nodes that took the applications in the same order would wait for each other at every plan.
-    return now, sorted(rows, key=lambda row: (row[0], row[1] in overload.flooding, random.random()))  # noqa: S311
+    return now, sorted(rows, key=lambda row: (row[0], row[1] in load.flooding, random.random()))  # noqa: S311
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,8 @@ from tasks_app.domain.tasks.rows import TaskRow, due_by_application, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application, ResourceKey
-from tasks_app.runtime import overload
 from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.set_aside import SetAside, is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
 
@@ -94,9 +94,9 @@ class _SweepState:
 _state = _SweepState()
 
 
-def sweep_due() -> Swept:
+def sweep_due(load: Load = UNLOADED) -> Swept:
     """Processes one batch of tasks whose `wake_at` has passed."""
-    due, more = _next_due()
+    due, more = _next_due(load)
     if due:
         crash_points.point("sweep.read")
     changed = sum(_sweep(part) for part in _state.parts(due))
@@ -105,7 +105,7 @@ def sweep_due() -> Swept:
     return Swept(len(due), changed, more)
 
 
-def _next_due() -> _Batch:
+def _next_due(load: Load) -> _Batch:
     """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first."""
     skipped = _state.tasks_to_skip()
     skipped_applications = _state.failing_applications.resting()
@@ -115,7 +115,7 @@ def _next_due() -> _Batch:
         if not turn:
             return _Batch([], more=False)
         equal_share = max(1, BATCH // len(turn))
-        shares = {application_id: min(equal_share, _share_max(application_id)) for application_id in turn}
+        shares = {application_id: min(equal_share, _share_max(application_id, load)) for application_id in turn}
         # Read extra rows, so that skipped tasks do not use up an application's share.
         skipped_counts = Counter(task.application_id for task in skipped)
         limits = {application_id: share + skipped_counts[application_id] for application_id, share in shares.items()}
@@ -158,10 +158,10 @@ def _within_shares(tasks: Sequence[_Due], shares: Mapping[str, int]) -> list[_Du
     return kept
 
 
-def _share_max(application_id: str) -> int:
-    if application_id in overload.flooding:
+def _share_max(application_id: str, load: Load) -> int:
+    if application_id in load.flooding:
         return FLOODING_SHARE_MAX
-    return OVERLOAD_SHARE_MAX if overload.is_heavy else BATCH
+    return OVERLOAD_SHARE_MAX if load.is_heavy else BATCH
 
 
 def _sweep(due: Sequence[_Due]) -> int:

@@ -9,6 +9,7 @@ import pytest
 
 from orbit_project.serving.server_limits import SOCKETS_PER_TURN
 from orbit_project.serving.sockets.fair_selector import FairSelector
+from tasks_app.runtime.overload import Load
 from tests.orbit_project.serving.conftest import TinyNode, head
 from tests.orbit_project.serving.test_websockets import handshake
 from tests.support.waiting import eventually
@@ -52,9 +53,9 @@ def test_callers_take_turns_however_many_of_their_sockets_are_ready(
 
 
 def test_turns_are_shorter_in_overload_and_still_go_around_all_callers(
-    selector: FairSelector, ready_socket: Callable[..., int], monkeypatch
+    selector: FairSelector, ready_socket: Callable[..., int]
 ) -> None:
-    monkeypatch.setattr("tasks_app.runtime.overload.is_heavy", True)
+    selector.load = Load(is_heavy=True)
     *_, quiet = (ready_socket(caller) for caller in [*"abcde" * 10, "quiet"])
     read = [one for _ in range(20) for one in turn(selector)]
     assert (len(read), read.count(quiet)) == (60, 10)

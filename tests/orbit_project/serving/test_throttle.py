@@ -3,7 +3,7 @@
 import asyncio
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -12,8 +12,7 @@ from websockets.sync.client import connect
 
 from orbit_project.serving import server_limits
 from orbit_project.serving.admission.throttle import LOOK_SECONDS, REMEMBERED_LOOKS, Kind, Throttle
-from tasks_app.runtime import overload
-from tasks_app.runtime.overload import Use, processor_times
+from tasks_app.runtime.overload import Load, Use
 from tasks_app.runtime.threads import PoolSaturated
 from tests.orbit_project.serving.conftest import StartNode, head
 
@@ -21,16 +20,15 @@ LATE = LOOK_SECONDS + 0.02
 
 
 @pytest.fixture
-def throttle() -> Iterator[Throttle]:
-    yield Throttle()
-    Throttle().look(LOOK_SECONDS)  # ends the overload for the tests that follow
+def throttle() -> Throttle:
+    return Throttle(Load())
 
 
 def run_late(throttle: Throttle, *, use: Use = Use.REQUESTS, **seconds_used: float) -> None:
     """Those callers have used so much, and the loop is late again and again. `address` is no tenant."""
     for caller, seconds in seconds_used.items():
         throttle.admit(caller, Kind.REQUEST, lambda: None, is_tenant=caller != "address")
-        processor_times.append((caller, use, seconds))
+        throttle.load.processor_times.append((caller, use, seconds))
     for _ in range(2):
         throttle.look(LATE)
 
@@ -58,14 +56,14 @@ async def test_the_share_falls_if_a_quiet_tenant_gains_by_it_and_below_half_in_a
     run_late(throttle, busy=1, **others)
     flood(throttle, lambda: None, requests)
     run_late(throttle)
-    assert (throttle.share, overload.is_heavy) == (share, share < 0.5)
+    assert (throttle.share, throttle.load.is_heavy) == (share, share < 0.5)
 
 
 def test_the_share_falls_below_half_while_the_loop_is_very_late(throttle: Throttle) -> None:
     """The flood may still be in the sockets. That looks come seldom must not make a quiet tenant seem busy."""
     run_late(throttle, busy=1, quiet=0)
     for _ in range(100):
-        processor_times.extend([("busy", Use.REQUESTS, 0.9), ("quiet", Use.REQUESTS, 0.05)])
+        throttle.load.processor_times.extend([("busy", Use.REQUESTS, 0.9), ("quiet", Use.REQUESTS, 0.05)])
         throttle.look(1.0)
     assert throttle.share == 0.25
 
@@ -73,7 +71,7 @@ def test_the_share_falls_below_half_while_the_loop_is_very_late(throttle: Thrott
 def test_one_long_delay_lowers_the_share_as_much_as_several_short_ones(throttle: Throttle) -> None:
     run_late(throttle, busy=1, **{f"quiet {n}": 0 for n in range(9)})
     throttle.look(0.3)
-    assert (throttle.share, overload.throttled, overload.flooding) == (0.05, {"busy"}, set())
+    assert (throttle.share, throttle.load.throttled, throttle.load.flooding) == (0.05, {"busy"}, set())
 
 
 async def test_a_caller_floods_from_a_refusal_in_overload_until_a_while_after_its_last(throttle: Throttle) -> None:
@@ -82,10 +80,10 @@ async def test_a_caller_floods_from_a_refusal_in_overload_until_a_while_after_it
         with pytest.raises(PoolSaturated):
             flood(throttle, lambda: None, 2 * server_limits.THROTTLED_MAX)
         run_late(throttle)
-        assert overload.flooding == flooding
+        assert throttle.load.flooding == flooding
     for _ in range(REMEMBERED_LOOKS // 2):
         run_late(throttle, quiet=0)
-    assert (overload.throttled, overload.flooding) == ({"busy"}, set())
+    assert (throttle.load.throttled, throttle.load.flooding) == ({"busy"}, set())
 
 
 def test_a_flood_that_was_admitted_and_waits_for_threads_is_one_too(throttle: Throttle) -> None:
@@ -126,7 +124,7 @@ async def test_what_running_work_costs_delays_claims_and_no_requests(throttle: T
         throttle.admit_claim("busy", partial(claims.append, number))
     assert claims == [0]
     throttle.look(0.3)
-    assert overload.is_heavy and not overload.throttled
+    assert throttle.load.is_heavy and not throttle.load.throttled
     assert flood(throttle, lambda: None, 20) == []
 
 

@@ -28,6 +28,7 @@ from orbit_project.serving.sockets.event_loop import SOCKETS
 from tasks_app import limits
 from tasks_app.api import long_polling
 from tasks_app.runtime import hints
+from tasks_app.runtime.overload import Load
 from workers_app.hint_relay import HintRelay
 
 PAGE = b"0123456789abcdef" * 4096  # 64 KiB
@@ -190,7 +191,7 @@ def main(threads: int = 4, silence: int = 30, drain: int = 20, proxies: str = ""
         changed=lambda held: {wait.key for wait in held if State.revision > wait.seen},
         application_of=lambda token: token if token.startswith("tenant-") else None,
         relay=HintRelay(),
-        throttle=throttle.Throttle(),
+        throttle=throttle.Throttle(Load()),
     )
     signal.signal(signal.SIGUSR1, lambda *_: State.released.set())
     node.run(listener, drain_seconds=drain, on_ready=lambda: print(f"ready on {port}"))

@@ -1,0 +1,70 @@
+"""Everything in a node that reacts to overload gets the `Load` that the node's throttle writes."""
+
+import json
+
+from tests.support.server import manage
+
+# Prints, for each reader, whether each of its instances or calls got the throttle's object.
+INSPECT_NODE = """
+import asyncio, gc, json
+from collections import defaultdict
+from unittest.mock import patch
+from orbit_project.serving.processes import metrics
+from orbit_project.serving.roles import ROLES, compose
+from tasks_app.runtime.overload import UNLOADED
+
+with patch("django.conf.settings.METRICS_ARE_SHARED", True), patch.object(metrics, "_shared"):
+    node = compose(ROLES, is_one_of_several=False)
+load = node.throttle.load
+assert load is not UNLOADED
+
+instances = defaultdict(list)
+for item in gc.get_objects():
+    instances[type(item).__name__].append(item)
+
+loads = {
+    "BoundedPool": [pool._load for pool in instances["BoundedPool"] if pool._billed_as is not None],
+    "FairSelector": [selector.load for selector in instances["FairSelector"]],
+    "WorkersHub": [hub.load for hub in instances["WorkersHub"]],
+}
+for name in ("Loop", "Batcher", "EventTail", "NodeGateway"):
+    loads[name] = [item._load for item in instances[name]]
+
+work = {loop.name: loop._work for loop in instances["Loop"]}
+with patch("tasks_app.domain.plans.firing.fire_due", return_value=0) as fire_due:
+    work["plans"]()
+    loads["fire_due"] = fire_due.call_args.args
+with patch("tasks_app.domain.tasks.sweeps.sweep_due") as sweep_due:
+    work["sweep"]()
+    loads["sweep_due"] = sweep_due.call_args.args
+with patch("tasks_app.domain.tasks.sweeps.sweep_due") as sweep_due:
+    asyncio.run(instances["Yields"][0]._bring_back("application"))
+    loads["Yields"] = sweep_due.call_args.args
+
+print(json.dumps({name: [one is load for one in found] for name, found in loads.items()}))
+"""
+READERS = (
+    "BoundedPool",
+    "FairSelector",
+    "WorkersHub",
+    "Loop",
+    "Batcher",
+    "EventTail",
+    "NodeGateway",
+    "fire_due",
+    "sweep_due",
+    "Yields",
+)
+
+
+def test_every_reader_gets_the_load_of_the_node() -> None:
+    """Builds a node with all roles. It is not started, so it connects to nothing."""
+    done = manage(
+        "sqlite:///unused.sqlite3",
+        *("shell", "--no-imports", "--command", INSPECT_NODE),
+        ORBIT_NOTIFY_URL="http://127.0.0.1/unused",
+        ORBIT_OUTBOXES="a/b=sqlite:///unused.sqlite3",
+    )
+    assert done.returncode == 0, done.stderr
+    has_the_load = {name: set(found) for name, found in json.loads(done.stdout).items()}
+    assert has_the_load == {name: {True} for name in READERS}

@@ -1,10 +1,11 @@
-"""A batch of eight is half refused by a quota of four; room is made, and the refused half is sent again, same keys.
+"""Submit a batch of eight tasks against a quota of four, free capacity, then retry the rejected half with the same
+keys.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/batch.py
 
-Each item ends in one of four answers. A refused one was not stored; sent again with its own key and content it is a new
-attempt at the same identity, never a second task. Anything unexpected ends with a status that is not 0.
+Each item gets one of four statuses. A rejected item is not stored, and retrying it with the same key and content never
+creates a duplicate. The script exits with a nonzero status on any unexpected result.
 """
 
 import secrets
@@ -25,7 +26,7 @@ def main() -> None:
     handler = f"file.convert.{run}"
     with OrbitClient.from_env() as orbit:
         queue = orbit.create_queue(f"batch-{run}", max_unfinished=ROOM)
-        # In a real program these are stored in your own database before they are sent.
+        # A real program stores these in its own database before sending them.
         tasks = [SubmitTask(queue.queue_id, handler, {"source_ref": f"objects/{n}"}) for n in range(ITEMS)]
         items = [BatchItem(key=f"conversion-{run}-{n:03}", task=task) for n, task in enumerate(tasks)]
         first = orbit.submit_tasks(items)
@@ -46,7 +47,7 @@ def main() -> None:
             second = orbit.submit_tasks(refused)
             assert outcomes(second) == ["ACCEPTED"] * len(refused), outcomes(second)
             wait_for_accepted(orbit, second)
-            # The whole batch once more, as after a lost answer: eight original receipts and not one task more.
+            # Resend the batch, as after a lost response. Orbit returns the original receipts and adds no tasks.
             again = orbit.submit_tasks(items)
             assert worker.close() == 0
 

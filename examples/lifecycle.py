@@ -1,10 +1,10 @@
-"""The lifecycle of a download, told step by step: what happens, and why it is safe.
+"""Walk through the lifecycle of a download, explaining each step and why it is safe.
 
     .venv/bin/python examples/lifecycle.py
 
-It needs nothing: it starts an Orbit node of its own on a database of its own, a stand-in for the upstream (which is not
-idempotent) and one for a storage node, plays the story, and leaves nothing behind. Anything unexpected ends with a
-status that is not 0. `docs/guides/operation-intents.md` says the rules.
+No setup is needed. The script starts its own Orbit node and database, a fake upstream service (which is not idempotent)
+and a fake storage node, and cleans up afterwards. It exits with a nonzero status on any unexpected result. See
+`docs/guides/operation-intents.md` for the rules.
 """
 
 import contextlib
@@ -24,10 +24,10 @@ from tools.lifecycle_fakes.storage_node import FakeStorageNode  # noqa: E402
 from tools.lifecycle_fakes.upstream import FakeUpstream, start  # noqa: E402
 from tools.node import Node, free_port, manage  # noqa: E402
 
-SCENE_SECONDS = 20  # once all processes run; on an idle machine it takes three
+SCENE_SECONDS = 20  # time limit, counted from when all processes are running
 FIRST, SECOND = 4711, 4712
 
-# An ordinary call takes milliseconds, also where the machine is busy; the one that is lost takes all of this.
+# A normal call takes milliseconds, even on a busy machine. The lost call waits for this whole timeout.
 UPSTREAM_TIMEOUT_MS = 2000
 
 
@@ -46,7 +46,7 @@ def main() -> None:
 
 
 def leave(number: int, frame: object) -> None:
-    """On a time-out or SIGTERM. The exception stops what `stage` started."""
+    """Handle a timeout or SIGTERM. The exception stops everything that `stage` started."""
     raise SystemExit(f"lifecycle: {signal.Signals(number).name}, the story was not played to its end")
 
 

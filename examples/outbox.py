@@ -1,10 +1,10 @@
-"""An order and the task that it wants are committed together, or neither is; a relay sends what was committed.
+"""Commit an order and its task in one transaction, then relay the committed tasks to Orbit.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/outbox.py
 
-The business has an SQLite file of its own. One order is rolled back, one answer of Orbit is lost: each committed order
-is one task, the other is none.
+The application uses its own SQLite file. One order is rolled back and one response from Orbit is lost. Each committed
+order still produces exactly one task, and the rolled-back order produces none.
 """
 
 import secrets
@@ -60,7 +60,7 @@ def play() -> None:
         except PaymentRefused:
             print(f"committed={ORDERS} rolled_back=1")
 
-        # The first request is carried out, and its answer lost: nothing is certain, so everything stays as it is.
+        # The first request succeeds but its response is lost, so the outbox entries stay unchanged.
         first = Relay(LosesOneAnswer(orbit)).run_once()
         assert (first.sent, first.later) == (0, ORDERS)
         OutboxEntry.objects.update(next_attempt_at=timezone.now())
@@ -75,7 +75,7 @@ def play() -> None:
 
 
 class PaymentRefused(Exception):
-    """Why the last order is rolled back."""
+    """Causes the last order to be rolled back."""
 
 
 class LosesOneAnswer:

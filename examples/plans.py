@@ -1,10 +1,10 @@
-"""A plan fires by itself, is changed, paused, triggered and refused; each step is said before it is done.
+"""Create a plan (a schedule), watch it fire, then change, pause and trigger it, and see a firing rejected.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/plans.py
 
-The plans are paused at the end, whatever happened: a plan that is left alone fires for ever. Anything unexpected ends
-with a status that is not 0.
+The plans are always paused at the end, because an active plan fires indefinitely. The script exits with a nonzero
+status on any unexpected result.
 """
 
 import secrets
@@ -93,7 +93,7 @@ def say(line: str) -> None:
 
 
 def until(look: Callable[[], T | None]) -> T:
-    """Poll `look` until it returns something. The alarm is the time-out."""
+    """Poll `look` until it returns a value. The alarm signal enforces the timeout."""
     while not (found := look()):
         time.sleep(0.1)
     return found

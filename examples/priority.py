@@ -1,11 +1,11 @@
-"""Three tasks are submitted with priorities 0, 9 and 4; a worker with one slot runs them 9, 4, 0.
+"""Submit three tasks with priorities 0, 9 and 4. A worker with one slot runs them in the order 9, 4, 0.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/priority.py
 
-The credential needs queues:manage, tasks:submit, tasks:read, workers:connect and workers:consume on all queues. Every
-run makes a queue and a handler of its own; the tasks stay as history. Anything unexpected ends with a status that is
-not 0.
+The credential needs queues:manage, tasks:submit, tasks:read, workers:connect and workers:consume on all queues. Each
+run creates its own queue and handler, and keeps the finished tasks. The script exits with a nonzero status on any
+unexpected result.
 """
 
 import secrets
@@ -17,11 +17,11 @@ from orbit_sdk import Context, OrbitClient, SubmitTask, TaskState, Worker
 SCENE_SECONDS = 25
 TASK_DEADLINE_MS = 20_000
 PRIORITIES = (0, 9, 4)
-BIG = 9_007_199_254_740_993  # no float holds it
+BIG = 9_007_199_254_740_993  # too large for a float to represent exactly
 
 
 def main() -> None:
-    signal.alarm(SCENE_SECONDS)  # whatever hangs, hangs no longer than this
+    signal.alarm(SCENE_SECONDS)  # overall timeout
     run = secrets.token_hex(4)
     handler = f"object.prepare.{run}"
     with OrbitClient.from_env() as orbit:

@@ -1,11 +1,13 @@
-"""An order is charged, labelled, photographed and approved; its worker is killed right after it has charged the card.
+"""Process an order in durable steps, killing the worker just after it charges the card.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/steps.py
 
-Nobody but the payment provider knows then whether the card was charged. The task waits, somebody looks into the
-provider's books and says so, and another worker goes on behind the charge. The credential needs queues:manage,
-tasks:submit, tasks:read, tasks:reconcile, tasks:signal, workers:connect and workers:consume on all queues.
+Only the payment provider then knows whether the card was charged. The task waits until an operator checks the
+provider's records and reconciles it. Another worker then resumes after the charge step.
+
+The credential needs queues:manage, tasks:submit, tasks:read, tasks:reconcile, tasks:signal, workers:connect and
+workers:consume on all queues.
 """
 
 import os
@@ -21,7 +23,7 @@ from typing import Any
 from orbit_sdk import Context, Decision, OrbitClient, RetryPolicy, SubmitTask, TaskState, Worker
 
 SCENE_SECONDS = 25
-# A worker that is killed is noticed when its lease ends: here two seconds after the start, and five of grace.
+# Orbit detects a killed worker when its lease expires: here after two seconds, plus a five-second grace period.
 ATTEMPT_TIMEOUT_MS = 2_000
 ORDER = {"id": 4711, "photos": ["front", "back", "inside"]}
 
@@ -45,7 +47,7 @@ def worker(queue_id: str, books: Path) -> Worker:
 
 
 def charge(books: Path, order: int) -> Any:
-    """The card is charged, and the worker does not live to say so."""
+    """Charge the card. The worker is killed before it can report the result."""
     with books.open("a") as provider:
         provider.write(f"payment-{order}\n")
     os.kill(os.getpid(), signal.SIGKILL)
@@ -56,7 +58,7 @@ def print_label(order: int) -> str:
 
 
 def main() -> None:
-    signal.alarm(SCENE_SECONDS)  # whatever hangs, hangs no longer than this
+    signal.alarm(SCENE_SECONDS)  # overall timeout
     run = secrets.token_hex(4)
     books = Path(tempfile.mkdtemp()) / "payments"
     with OrbitClient.from_env() as orbit:

@@ -1,13 +1,13 @@
-"""In a STRICT namespace an urgent task cuts in line: a reservation that has not started gives way, what runs is left
-alone.
+"""In a STRICT namespace, an urgent task displaces a reserved task that has not started. Running tasks continue.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/shop.json
     .venv/bin/python examples/strict_yield.py
 
-The first command of docs/start/python.md makes such a namespace and var/shop.json.
+To create such a namespace and var/shop.json, follow docs/start/python.md.
 
-A worker runs one task of priority 0 and holds three more. A task of priority 9 arrives: exactly one of the three goes
-back, the urgent one runs as soon as the slot is free, and the one that gave way runs later, in its one attempt.
+A worker runs one task of priority 0 and has reserved three more. When a task of priority 9 arrives, exactly one
+reservation is released. The urgent task runs as soon as the slot is free. The displaced task runs later, without using
+an extra attempt.
 """
 
 import secrets
@@ -64,7 +64,7 @@ def main() -> None:
 
 
 def wait_until(condition: Any) -> None:
-    """Until it holds; the alarm ends a wait that would be for ever."""
+    """Wait until the condition is true. The alarm signal enforces the timeout."""
     while not condition():
         time.sleep(0.05)
 

@@ -1,11 +1,11 @@
-"""Receives webhooks, checks their signatures, and passes them on to Slack and PagerDuty. Needs Python alone.
+"""Receive webhooks, verify their signatures, and forward them to Slack and PagerDuty. Needs only Python.
 
-    export WEBHOOK_SECRET=whsec_…                                # shown once, where the webhook is made
-    export SLACK_URL=https://hooks.slack.com/services/…          # of an "incoming webhook" of Slack; optional
+    export WEBHOOK_SECRET=whsec_…                                # shown once, when you create the webhook
+    export SLACK_URL=https://hooks.slack.com/services/…          # a Slack incoming webhook URL; optional
     export PAGERDUTY_KEY=…                                       # an integration key of the Events API v2; optional
     python3 examples/webhook_receiver.py 8099
 
-A message that Slack or PagerDuty did not take is answered with 502, and Orbit sends it again.
+If Slack or PagerDuty does not accept a message, the receiver responds with 502 and Orbit retries the delivery.
 """
 
 import base64
@@ -26,7 +26,7 @@ PAGERDUTY_URL = os.environ.get("PAGERDUTY_URL", "https://events.pagerduty.com/v2
 
 
 def is_genuine(secret: str, headers: Mapping[str, str], body: bytes) -> bool:
-    """Whether who knows the secret sent this body, within the last minutes. Any of the signatures may fit."""
+    """Return whether the body was signed with the secret in the last few minutes. One matching signature is enough."""
     try:
         message_id, timestamp = headers["webhook-id"], int(headers["webhook-timestamp"])
         signatures = headers["webhook-signature"].split()
@@ -41,7 +41,7 @@ def is_genuine(secret: str, headers: Mapping[str, str], body: bytes) -> bool:
 
 
 def pass_on(message: dict[str, Any]) -> None:
-    """Raises OSError where somebody did not take it."""
+    """Forward the message. Raises OSError if a destination does not accept it."""
     data = message["data"]
     text = f"{message['type']}: {data.get('handler')} in {data.get('application')} / {data.get('queue')}"
     if url := os.environ.get("SLACK_URL"):

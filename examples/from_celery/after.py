@@ -1,11 +1,10 @@
-"""The shop of `before.py` on Orbit: mail with retries and a delay, prices of an order joined, an export that stops when
-it is told to, books closed every night.
+"""The shop from `before.py`, ported to Orbit: retries, delays, joined results, cancellation and a nightly schedule.
 
     export ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json
     .venv/bin/python examples/from_celery/after.py
 
-A real project runs `orbit worker after:app` beside its web processes; here one process is both, so that the page
-`docs/start/from-celery.md` can be tried with one command.
+A real project runs `orbit worker after:app` alongside its web processes. Here one process does both, so you can try
+`docs/start/from-celery.md` with one command.
 """
 
 import secrets
@@ -20,10 +19,10 @@ app = App(Config(default_queue="shop-orders"))
 
 
 class MailServerBusy(Exception):
-    """Comes and goes."""
+    """A temporary mail server error."""
 
 
-# `retry=3` is three attempts of work that is safe to repeat, also after a lost worker; without it there is one, ever.
+# `retry=3` allows three attempts, even after a lost worker. Without it, the task starts at most once.
 @app.task(queue="shop-mail", priority=Priority.HIGH, retry=RetryPolicy.safe(3, initial_backoff_ms=200))
 def send_mail(ctx: Context, to: str, order: int) -> str:
     try:
@@ -46,7 +45,7 @@ def total(prices: list[int]) -> int:
 @app.task
 def export(ctx: Context, orders: int) -> int:
     for _ in range(orders):
-        ctx.raise_if_cancelled()  # nothing kills it from outside: it leaves here
+        ctx.raise_if_cancelled()  # cancellation is cooperative: the task stops here
         ctx.wait_cancelled(0.1)
     return orders
 
@@ -63,15 +62,15 @@ def deliver(to: str, text: str, *, attempt: int) -> str:
 
 
 def place_order(order: int) -> int:
-    # The key is the order's: this function may crash and run again, and still each mail is one task.
+    # The key is derived from the order, so running this again after a crash creates no duplicate tasks.
     send_mail.apply_async(("a@b.com", order), delay=0.5, priority=Priority.CRITICAL, key=f"order-{order}/mail")
     handles = [price.apply_async((order, line), key=f"order-{order}/price-{line}") for line in range(3)]
-    prices = [handle.get(timeout=20) for handle in handles]  # no chord: whoever wants to join them waits for them
+    prices = [handle.get(timeout=20) for handle in handles]  # wait for each result
     return total.apply_async((prices,), key=f"order-{order}/total").get(timeout=20)
 
 
 def schedule_close_books() -> str:
-    """What stood in `beat_schedule`: made once, kept by Orbit, fired once however many nodes there are. Its id."""
+    """Create the plan that replaces `beat_schedule`, and return its ID. It fires once across all nodes."""
     orbit = app.client
     nightly = close_books.request()
     definition = orbit.plan_definition(nightly, cron="0 3 * * *", timezone="Europe/Berlin", overlap="SKIP")

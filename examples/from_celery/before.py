@@ -1,4 +1,4 @@
-"""A small shop on Celery, for reading beside `after.py`: it is not run here.
+"""A small shop on Celery, to compare with `after.py`. This file is not run.
 
 celery -A before worker --queues shop-orders,shop-mail --concurrency 4
 celery -A before beat
@@ -21,7 +21,7 @@ app.conf.update(
 
 
 class MailServerBusy(Exception):
-    """Comes and goes."""
+    """A temporary mail server error."""
 
 
 @app.task(priority=5, autoretry_for=(MailServerBusy,), retry_backoff=True, max_retries=2)

@@ -1,4 +1,4 @@
-"""A shop whose work is never lost: `python manage.py migrate`, then `runserver` and `orbit` in two terminals."""
+"""An example shop. Run `python manage.py migrate`, then `runserver` and `orbit` in two terminals."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""Orders in the shop's admin; the outbox stands beside them."""
+"""Registers orders in the shop's admin site, where the outbox also appears."""
 
 from django.contrib import admin
 

@@ -1,4 +1,4 @@
-"""Stands in for a bank: it writes down each charge, takes a minute over large ones, and declines what is too much."""
+"""A fake bank. It records each charge, takes a minute for large ones, and declines those over its limit."""
 
 import time
 
@@ -14,7 +14,7 @@ class Declined(Exception):
 
 
 def charge(order_id: int, total: int) -> str:
-    """The number of the receipt. Raises Declined."""
+    """Charge the amount and return the receipt number. Raises Declined."""
     if total > LIMIT:
         raise Declined
     with LEDGER.open("a") as ledger:

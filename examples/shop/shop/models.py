@@ -4,7 +4,7 @@ from django.db import models
 
 
 class Order(models.Model):
-    """`payment` is PENDING until the shop knows what the bank did."""
+    """An order. `payment` is PENDING until the outcome of the charge is known."""
 
     email = models.EmailField()
     total = models.PositiveIntegerField()

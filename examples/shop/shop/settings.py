@@ -1,4 +1,4 @@
-"""Settings as `django-admin startproject` writes them, shortened. Two entries are Orbit's."""
+"""A shortened version of the `django-admin startproject` settings, with two entries for Orbit."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What the shop does after an order, outside the web request."""
+"""Background tasks that run after an order is placed."""
 
 from django.core.mail import send_mail
 
@@ -10,7 +10,7 @@ from shop.models import Order
 
 @task(retry=3)
 def confirm(order_id):
-    """Safe to repeat: a customer bears a second mail."""
+    """Safe to retry: a duplicate email is harmless."""
     order = Order.objects.get(pk=order_id)
     send_mail("Your order", f"Order {order.pk}: {order.total}", None, [order.email])
 
@@ -24,7 +24,7 @@ def write_invoice(order_id):
 
 @task(on_settled="shop.tasks.charge_settled")
 def charge(order_id):
-    """Must not run twice, so it has no `retry`: if nobody knows what the bank did, a person looks."""
+    """Must not run twice, so it has no `retry`. If the outcome is unknown, an operator reconciles it."""
     order = Order.objects.get(pk=order_id)
     try:
         receipt = bank.charge(order.pk, order.total)
@@ -37,6 +37,6 @@ def charge(order_id):
 
 @task(retry=5)
 def charge_settled(order_id, outcome, result=None):
-    """Also what Orbit enqueues once somebody has looked."""
+    """Record the outcome of a charge. Orbit also enqueues this after an operator reconciles one."""
     payment = "PAID" if outcome == "SUCCEEDED" else "FAILED"
     Order.objects.filter(pk=order_id).update(payment=payment, receipt=result or "")

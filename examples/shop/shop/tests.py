@@ -1,4 +1,4 @@
-"""`python manage.py test`: the whole way of an order, without a node or a worker."""
+"""Tests the whole order flow without a node or a worker. Run with `python manage.py test`."""
 
 from unittest.mock import patch
 

@@ -1,4 +1,4 @@
-"""`POST /orders/` takes an order, `GET /orders/1/` shows it."""
+"""`POST /orders/` places an order, and `GET /orders/1/` shows it."""
 
 from django.contrib import admin
 from django.db import transaction
@@ -14,7 +14,7 @@ from shop.models import Order
 @require_POST
 @transaction.atomic
 def place_order(request):
-    """The order and its three tasks are committed together, or none of them is."""
+    """Commit the order and its three tasks in one transaction."""
     order = Order.objects.create(email=request.POST["email"], total=int(request.POST["total"]))
     tasks.confirm.enqueue(order.pk)
     tasks.write_invoice.enqueue(order.pk)

@@ -26,8 +26,8 @@ def checked_duration(seconds: float) -> float:
     return seconds
 
 
-Key = Annotated[str, Option(help="Your idempotency key.")]
-Queue = Annotated[str | None, Option(help="Name or id.")]
+Key = Annotated[str, Option(help="Idempotency key.")]
+Queue = Annotated[str | None, Option(help="Queue name or ID.")]
 Limit = Annotated[int, Option(min=1, max=200)]
-Cursor = Annotated[str | None, Option(help="Where the page before ended.")]
-NewPriority = Annotated[int | None, Option(help="Kept unless given.")]
+Cursor = Annotated[str | None, Option(help="Cursor from the previous page.")]
+NewPriority = Annotated[int | None, Option(help="New priority (default: unchanged).")]

@@ -15,11 +15,11 @@ from orbit_sdk.encoding.terminal_text import escape_line, escape_text
 from orbit_sdk.errors import ApiError, ConfigError, InvalidRequest, OrbitError, WaitTimeout, _Refusal
 from orbit_sdk.version import VERSION
 
-HELP = """Orbit on the command line.
+HELP = """The Orbit command-line client.
 
-Needs ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN). Of two priorities the larger is the more urgent.
---json, before or after the command, prints the API's data as it is.
-Exit codes: 0 ok, 1 refused, 2 wrong usage, 3 the outcome is not known.
+Set ORBIT_URL and ORBIT_CREDENTIALS_FILE (or ORBIT_TOKEN). A larger priority is more urgent.
+--json, before or after the command, prints the raw API data.
+Exit codes: 0 success, 1 rejected, 2 usage error, 3 unknown outcome.
 """
 
 # Typer does not export UsageError, and its module depends on Typer's version.
@@ -61,9 +61,9 @@ def _version(value: bool) -> None:
 
 @app.callback()
 def root(
-    json: Annotated[bool, typer.Option("--json", help="For programs; before or after the command.")] = False,
+    json: Annotated[bool, typer.Option("--json", help="Print JSON. Can go before or after the command.")] = False,
     timeout: Annotated[
-        float, typer.Option(min=0.1, callback=checked_duration, metavar="SECONDS", help="For one request.")
+        float, typer.Option(min=0.1, callback=checked_duration, metavar="SECONDS", help="Timeout for each request.")
     ] = 30.0,
     version: Annotated[
         bool, typer.Option("--version", is_eager=True, callback=_version, help="Print the version.")

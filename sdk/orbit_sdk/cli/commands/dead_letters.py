@@ -14,14 +14,14 @@ from orbit_sdk.cli.session import session
 from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.states import BatchStatus, TaskState
 
-app = Typer(help="Dead letters: look at them, replay them.", no_args_is_help=True)
+app = Typer(help="List and replay dead letters (failed tasks).", no_args_is_help=True)
 
 ROUND = 100  # tasks per request: each is a transaction of its own on the server
 
 
 @app.command("list")
 def list_(queue: Queue = None, handler: str | None = None, limit: Limit = 50, cursor: Cursor = None) -> None:
-    """One page of dead letters, newest first."""
+    """List one page of dead letters, newest first."""
     tasks = session.one_page.list_tasks(queue=queue, handler=handler, dead=True, page_size=limit, cursor=cursor)
     rows = [(*summary_row(task), task.error and task.error.code) for task in tasks]
     session.show_page((*LIST_HEADERS, "error"), rows)
@@ -30,16 +30,18 @@ def list_(queue: Queue = None, handler: str | None = None, limit: Limit = 50, cu
 @app.command()
 def replay(
     queue: Queue = None,
-    all_: Annotated[bool, Option("--all", help="Every dead letter of the queue.")] = False,
-    limit: Annotated[int | None, Option(min=1, max=500, help="The oldest so many.")] = None,
+    all_: Annotated[bool, Option("--all", help="Replay every dead letter in the queue.")] = False,
+    limit: Annotated[int | None, Option(min=1, max=500, help="Replay at most this many, oldest first.")] = None,
     handler: str | None = None,
-    state: Annotated[list[TaskState] | None, Option(case_sensitive=False, help="FAILED unless given.")] = None,
+    state: Annotated[
+        list[TaskState] | None, Option(case_sensitive=False, help="States to replay (default: FAILED).")
+    ] = None,
     priority: NewPriority = None,
     key: Annotated[
-        str | None, Option(help="Your idempotency key: the same key covers the same tasks. With --limit.")
+        str | None, Option(help="Idempotency key; the same key selects the same tasks. Needs --limit.")
     ] = None,
 ) -> None:
-    """Submit dead letters of a queue again, oldest first. A task is replayed once, however often this is run."""
+    """Resubmit a queue's dead letters, oldest first. Each is replayed only once, even if you repeat this command."""
     if queue is None:
         raise BadParameter("give --queue")
     if all_ == (limit is not None):

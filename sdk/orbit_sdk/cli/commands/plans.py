@@ -12,11 +12,13 @@ from orbit_sdk.cli.session import session
 from orbit_sdk.cli.tables import cell_text
 from orbit_sdk.models.plans import Plan
 
-app = Typer(help="Plans: schedules that submit tasks by themselves.", no_args_is_help=True)
+app = Typer(help="Manage plans (schedules that submit tasks).", no_args_is_help=True)
 
-PlanId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The plan's id.")]
-DefinitionFile = Annotated[Path, Option("-f", "--file", help="The definition, a JSON file; - is standard input.")]
-Note = Annotated[str | None, Option(help="Kept with the plan.")]
+PlanId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The plan ID.")]
+DefinitionFile = Annotated[
+    Path, Option("-f", "--file", help="JSON file with the plan definition; - reads standard input.")
+]
+Note = Annotated[str | None, Option(help="A note to store with the plan.")]
 
 
 def _show(plan: Plan) -> None:
@@ -42,7 +44,7 @@ def _warn_about_steps(definition: dict[str, Any]) -> None:
 
 @app.command("list")
 def list_(limit: Limit = 50, cursor: str | None = None) -> None:
-    """One page of plans."""
+    """List one page of plans."""
     rows = []
     for plan in session.one_page.list_plans(page_size=limit, cursor=cursor):
         next_time = plan.next_fire_times[0] if plan.next_fire_times else None
@@ -52,13 +54,13 @@ def list_(limit: Limit = 50, cursor: str | None = None) -> None:
 
 @app.command()
 def show(plan_id: PlanId) -> None:
-    """A plan and its next five firings."""
+    """Show a plan and its next five firings."""
     _show(session.client.get_plan(plan_id))
 
 
 @app.command()
 def create(name: str, file: DefinitionFile) -> None:
-    """Make a plan; its first version is active at once."""
+    """Create a plan. Its first version is active immediately."""
     definition = read_plan_file(file)
     _show(session.client.create_plan(name, definition))
     _warn_about_steps(definition)
@@ -66,7 +68,7 @@ def create(name: str, file: DefinitionFile) -> None:
 
 @app.command("add-version")
 def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
-    """Make the next version; it fires only once it is activated."""
+    """Create a new version. It does not fire until you activate it."""
     definition = read_plan_file(file)
     version = session.client.create_plan_version(plan_id, definition)
     session.show(f"version {version.version}")
@@ -75,7 +77,7 @@ def add_version(plan_id: PlanId, file: DefinitionFile) -> None:
 
 @app.command()
 def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
-    """The versions of a plan."""
+    """List the versions of a plan."""
     found = session.one_page.list_plan_versions(plan_id, page_size=limit, cursor=cursor)
     session.show_page(("version", "created"), [(version.version, version.created_at) for version in found])
 
@@ -84,35 +86,35 @@ def versions(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
 def activate(
     plan_id: PlanId,
     version: Annotated[int, Argument(min=1)],
-    revision: Annotated[str | None, Option(help="The one you saw; the current one if left out.")] = None,
+    revision: Annotated[str | None, Option(help="Expected revision (default: the current one).")] = None,
 ) -> None:
-    """Let a version fire."""
+    """Activate a version."""
     seen = revision or session.client.get_plan(plan_id).revision
     _show(session.client.activate_plan(plan_id, version, seen))
 
 
 @app.command()
 def pause(plan_id: PlanId, note: Note = None) -> None:
-    """Stop firing; times that pass meanwhile never count."""
+    """Pause a plan. Firings due while it is paused do not run later."""
     _show(session.client.pause_plan(plan_id, note=note))
 
 
 @app.command()
 def resume(plan_id: PlanId, note: Note = None) -> None:
-    """Fire again."""
+    """Resume a paused plan."""
     _show(session.client.resume_plan(plan_id, note=note))
 
 
 @app.command()
 def trigger(plan_id: PlanId, key: Key) -> None:
-    """Fire once, now."""
+    """Fire a plan once, now."""
     accepted = session.client.trigger_plan(key, plan_id)
     session.show(f"accepted {accepted.task_id}")
 
 
 @app.command()
 def firings(plan_id: PlanId, limit: Limit = 50, cursor: Cursor = None) -> None:
-    """What a plan fired, refused and missed ones included."""
+    """List a plan's firings, including refused and missed ones."""
     rows = [
         (firing.fire_time, firing.version, firing.status, firing.task_id, (firing.error or {}).get("code"))
         for firing in session.one_page.list_plan_firings(plan_id, page_size=limit, cursor=cursor)

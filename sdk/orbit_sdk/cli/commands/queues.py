@@ -15,18 +15,18 @@ from orbit_sdk.cli.tables import laid_out
 from orbit_sdk.models.queues import Queue, QueueStats
 from orbit_sdk.states import TaskState
 
-app = Typer(help="Make, pause and resume queues.", no_args_is_help=True)
+app = Typer(help="Create, list, pause and resume queues.", no_args_is_help=True)
 
 _COUNTS = ("waiting", "scheduled", "reserved", "running", "unknown", "failed")
 STATUS_HEADERS = ("queue", *_COUNTS, "oldest wait", "held back by")
-QueueName = Annotated[str, Argument(metavar="QUEUE", help="Name or id.")]
+QueueName = Annotated[str, Argument(metavar="QUEUE", help="Queue name or ID.")]
 Status = list[tuple[Queue, QueueStats]]
 
 
 def status(
     by_priority: Annotated[bool, Option("--by-priority", help="Backlog per priority, most urgent first.")] = False,
-    watch: Annotated[bool, Option("--watch", help="Again and again, until Ctrl-C.")] = False,
-    queue: Annotated[list[str] | None, Option(help="Only these; may be given more than once.")] = None,
+    watch: Annotated[bool, Option("--watch", help="Refresh until you press Ctrl-C.")] = False,
+    queue: Annotated[list[str] | None, Option(help="Show only this queue. Can be repeated.")] = None,
     every: Annotated[
         float, Option(min=0.2, callback=checked_duration, metavar="SECONDS", help="The refresh interval of --watch.")
     ] = 2.0,
@@ -83,7 +83,7 @@ def _row(queue: Queue, stats: QueueStats) -> tuple[object, ...]:
 
 @app.command("list")
 def list_(limit: Limit = 200, cursor: Cursor = None) -> None:
-    """One page of queues."""
+    """List one page of queues."""
     rows = [
         (q.name, q.queue_id, "yes" if q.paused else "no", q.max_unfinished, q.max_running, q.weight, q.default_priority)
         for q in session.one_page.list_queues(page_size=limit, cursor=cursor)
@@ -96,10 +96,10 @@ def create(
     name: str,
     max_unfinished: Annotated[int | None, Option(min=0)] = None,
     max_running: Annotated[int | None, Option(min=0)] = None,
-    weight: Annotated[int | None, Option(help="STRICT namespaces.")] = None,
-    default_priority: Annotated[int | None, Option(help="STRICT namespaces.")] = None,
+    weight: Annotated[int | None, Option(help="Scheduling weight (STRICT namespaces).")] = None,
+    default_priority: Annotated[int | None, Option(help="Default task priority (STRICT namespaces).")] = None,
 ) -> None:
-    """Make a queue."""
+    """Create a queue."""
     queue = session.client.create_queue(
         name, max_unfinished=max_unfinished, max_running=max_running, weight=weight, default_priority=default_priority
     )
@@ -107,7 +107,9 @@ def create(
 
 
 @app.command()
-def pause(queue: QueueName, reason: Annotated[str | None, Option(help="Shown to all.")] = None) -> None:
+def pause(
+    queue: QueueName, reason: Annotated[str | None, Option(help="Reason to show with the paused queue.")] = None
+) -> None:
     """Stop starting tasks. The queue still accepts new ones."""
     paused = session.client.pause_queue(queue, reason=reason)
     session.show(f"{paused.name} is paused")
@@ -115,6 +117,6 @@ def pause(queue: QueueName, reason: Annotated[str | None, Option(help="Shown to 
 
 @app.command()
 def resume(queue: QueueName) -> None:
-    """Go on."""
+    """Resume a paused queue."""
     resumed = session.client.resume_queue(queue)
     session.show(f"{resumed.name} is running")

@@ -21,7 +21,7 @@ SKEW_SECONDS_MAX = 5.0
 
 
 def env() -> None:
-    """Print the exports that programs need. The token itself is never printed."""
+    """Print shell exports for connecting to Orbit. The token itself is never printed."""
     credentials = session.credentials
     exports = {URL_VARIABLE: credentials.url}
     if credentials.path is not None:
@@ -53,9 +53,9 @@ class Finding:
 
 
 def doctor() -> None:
-    """Look whether all is in place, and say what to do.
+    """Check the setup and suggest fixes.
 
-    Each line is OK, or FIX with what to do; exits with 1 if there is anything to fix.
+    Each check prints OK, or FIX with instructions. Exits with 1 if anything needs fixing.
     """
     findings = list(_examine())
     session.show("\n".join(map(str, findings)), data={"items": [vars(finding) for finding in findings]})

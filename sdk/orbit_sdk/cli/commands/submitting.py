@@ -16,24 +16,24 @@ from orbit_sdk.models.batches import BatchItemResult
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import BatchStatus
 
-Key = Annotated[str | None, Option("--key", help="Your idempotency key: store it, repeat it until it is known.")]
+Key = Annotated[str | None, Option("--key", help="Idempotency key. Store it, and reuse it when you retry.")]
 Wait = Annotated[
-    float | None, Option("--wait", min=0, callback=checked_wait, metavar="SECONDS", help="Then wait for the end.")
+    float | None, Option("--wait", min=0, callback=checked_wait, metavar="SECONDS", help="Wait for the task to finish.")
 ]
-TaskFile = Annotated[Path, Option("-f", "--file", help="A JSON file; - is standard input.")]
+TaskFile = Annotated[Path, Option("-f", "--file", help="JSON file to read; - reads standard input.")]
 BATCH_HEADERS = ("status", "task", "code", "message")
 
 
 def call(
     task: Annotated[str, Argument(metavar="MODULE.TASK", help="A function decorated with @app.task.")],
-    args: Annotated[str, Option(help="Its arguments, a JSON array.")] = "[]",
-    kwargs: Annotated[str, Option(help="Its keyword arguments, a JSON object.")] = "{}",
-    priority: Annotated[int | None, Option(help="Larger is more urgent.")] = None,
-    delay_ms: Annotated[int | None, Option(help="Earliest start, from now.")] = None,
+    args: Annotated[str, Option(help="Positional arguments, as a JSON array.")] = "[]",
+    kwargs: Annotated[str, Option(help="Keyword arguments, as a JSON object.")] = "{}",
+    priority: Annotated[int | None, Option(help="Task priority; larger is more urgent.")] = None,
+    delay_ms: Annotated[int | None, Option(help="Delay before the task can start.")] = None,
     key: Key = None,
     wait: Wait = None,
 ) -> None:
-    """Send a task of an App with arguments."""
+    """Submit an App task with arguments."""
     if key is None:
         raise BadParameter("give --key: the identity of this piece of business is yours to keep")
     found = load_task(task)
@@ -49,9 +49,9 @@ def call(
 
 
 def submit(file: TaskFile, key: Key = None, wait: Wait = None) -> None:
-    """Submit the task of a file.
+    """Submit a task from a file.
 
-    It is the API's task object, with `queue` (a name) or `queue_id`.
+    The file holds the API's task object, with `queue` (a name) or `queue_id`.
     """
     _submit(*read_task_file(file, key), wait)
 
@@ -66,12 +66,12 @@ def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
 
 
 def batch(file: TaskFile) -> None:
-    """Submit 1 to 32 independent tasks of a file.
+    """Submit 1 to 32 independent tasks from a file.
 
     The file is a JSON list, or has one item on each line.
 
-    Each has its own answer. Exits with 0 if all were accepted, 1 if some were refused, 3 if some are not known or were
-    not tried: repeat the same file then.
+    Each task has its own result. Exits with 0 if all were accepted, 1 if some were rejected, or 3 if some are unknown
+    or were not attempted. After exit code 3, submit the same file again.
     """
     items = read_batch_file(file)
     results = session.client.submit_tasks(items).items

@@ -13,11 +13,11 @@ from orbit_sdk.encoding.jsoncodec import encode_text
 from orbit_sdk.models.tasks import Attempt, Task, TaskSummary, Waiting
 from orbit_sdk.states import Decision, TaskState
 
-app = Typer(help="Read and steer one task.", no_args_is_help=True)
+app = Typer(help="Inspect and manage tasks.", no_args_is_help=True)
 
-TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The task's id.")]
-Reason = Annotated[str, Option(help="Goes into the audit.")]
-Revision = Annotated[str | None, Option(help="The revision that you saw; the current one if left out.")]
+TaskId = Annotated[str, Argument(metavar="ID", callback=normalized_id, help="The task ID.")]
+Reason = Annotated[str, Option(help="Reason to record in the audit log.")]
+Revision = Annotated[str | None, Option(help="Expected revision (default: the current one).")]
 LAST_LINES_SECONDS: Final = 1.0  # log lines are sent apart from the outcome, and may arrive after it
 LIST_HEADERS = ("task", "queue", "handler", "priority", "state", "attempts", "created")
 
@@ -92,20 +92,22 @@ def summary_row(task: TaskSummary) -> tuple[object, ...]:
 
 @app.command()
 def show(task_id: TaskId) -> None:
-    """Everything about a task, why it waits included."""
+    """Show a task's details, including why it is waiting."""
     session.show(_task_text(session.client.get_task(task_id)))
 
 
 @app.command("list")
 def list_(
     queue: Queue = None,
-    state: Annotated[list[TaskState] | None, Option(case_sensitive=False, help="May be given more than once.")] = None,
+    state: Annotated[
+        list[TaskState] | None, Option(case_sensitive=False, help="Filter by state. Can be repeated.")
+    ] = None,
     handler: str | None = None,
     priority: int | None = None,
     limit: Limit = 50,
     cursor: Cursor = None,
 ) -> None:
-    """One page of tasks, newest first."""
+    """List one page of tasks, newest first."""
     tasks = session.one_page.list_tasks(
         queue=queue, states=state or (), handler=handler, priority=priority, page_size=limit, cursor=cursor
     )
@@ -116,7 +118,7 @@ def list_(
 def wait(
     task_id: TaskId, timeout: Annotated[float | None, Option(min=0, callback=checked_wait, metavar="SECONDS")] = None
 ) -> None:
-    """Wait for the end: 0 SUCCEEDED, 1 any other end, 3 when time ran out or the outcome is UNKNOWN."""
+    """Wait for a task to finish. Exits with 0 if SUCCEEDED, 1 for other final states, 3 on timeout or UNKNOWN."""
     wait_and_exit(task_id, timeout)
 
 
@@ -125,7 +127,7 @@ def cancel(
     task_id: TaskId,
     reason: str | None = None,
     revision: Revision = None,
-    children: Annotated[bool, Option("--children", help="The tasks that it submitted too.")] = False,
+    children: Annotated[bool, Option("--children", help="Also cancel its descendants.")] = False,
 ) -> None:
     """Cancel a task; a running one is asked to stop."""
     seen = revision or session.client.get_task(task_id).revision
@@ -135,7 +137,7 @@ def cancel(
 
 @app.command()
 def events(task_id: TaskId) -> None:
-    """What happened to a task."""
+    """List a task's events."""
     found = list(session.client.task_events(task_id, page_size=200))
     rows = [(e.created_at, e.type, e.state, e.revision, encode_text(e.data) if e.data else "") for e in found]
     all_pages = {"items": [event.raw for event in found]} if len(found) > 200 else None
@@ -159,7 +161,7 @@ def _attempt_row(attempt: Attempt) -> tuple[object, ...]:
 
 @app.command()
 def tree(task_id: TaskId) -> None:
-    """A task, the tasks that it submitted, and theirs."""
+    """Show a task and its descendants."""
 
     def family(task: TaskSummary) -> dict[str, Any]:
         children = list(session.client.list_tasks(parent_task_id=task.task_id, page_size=200))
@@ -176,7 +178,7 @@ def tree(task_id: TaskId) -> None:
 
 @app.command()
 def steps(task_id: TaskId) -> None:
-    """What a task has recorded, in order."""
+    """List a task's recorded steps, in order."""
     found = session.client.task_steps(task_id)
     rows = [(step.name, step.state, step.done_at or step.begun_at, encode_text(step.result)) for step in found]
     session.show_table(("step", "state", "when", "result"), rows)
@@ -184,9 +186,10 @@ def steps(task_id: TaskId) -> None:
 
 @app.command()
 def logs(
-    task_id: TaskId, follow: Annotated[bool, Option("--follow", "-f", help="Go on until the task ends.")] = False
+    task_id: TaskId,
+    follow: Annotated[bool, Option("--follow", "-f", help="Follow the log until the task ends.")] = False,
 ) -> None:
-    """What the handler wrote."""
+    """Show a task's log."""
     client, shown, polled_after_end = session.client, 0, False
     task = client.get_task(task_id)
     while True:
@@ -211,13 +214,13 @@ def logs(
 @app.command()
 def reconcile(
     task_id: TaskId,
-    decision: Annotated[Decision, Option(case_sensitive=False, help="What really happened, or RETRY.")],
+    decision: Annotated[Decision, Option(case_sensitive=False, help="The actual outcome, or RETRY.")],
     reason: Reason,
-    revision: Annotated[str, Option(help="The revision that you saw and decided on.")],
-    result: Annotated[str | None, Option(help="The result, as JSON (with SUCCEEDED, or of the step).")] = None,
-    step: Annotated[str | None, Option(help="With CONTINUE: the open step that did happen.")] = None,
+    revision: Annotated[str, Option(help="The revision that you based the decision on.")],
+    result: Annotated[str | None, Option(help="JSON result of the task (SUCCEEDED) or step (CONTINUE).")] = None,
+    step: Annotated[str | None, Option(help="With CONTINUE: the open step to record as done.")] = None,
 ) -> None:
-    """Settle a task whose outcome is UNKNOWN."""
+    """Resolve a task whose outcome is UNKNOWN."""
     value = None if result is None else parse_json(result, "--result")
     task = session.client.reconcile_task(task_id, revision, decision, reason, result=value, step=step)
     session.show(f"{task.task_id} {task.state}")
@@ -226,11 +229,11 @@ def reconcile(
 @app.command()
 def signal(
     task_id: TaskId,
-    name: Annotated[str, Argument(help="What the task waits for.")],
+    name: Annotated[str, Argument(help="The signal name.")],
     key: Key,
-    payload: Annotated[str | None, Option(help="Any JSON value.")] = None,
+    payload: Annotated[str | None, Option(help="The signal payload, as JSON.")] = None,
 ) -> None:
-    """Send a named message to a task."""
+    """Send a signal to a task."""
     value = None if payload is None else parse_json(payload, "--payload")
     task = session.client.signal_task(key, task_id, name, value)
     session.show(f"{task.task_id} was given the signal {name}")
@@ -238,14 +241,14 @@ def signal(
 
 @app.command()
 def replay(task_id: TaskId, key: Key, priority: NewPriority = None) -> None:
-    """Submit a failed, expired or cancelled task again, as a new one."""
+    """Resubmit a failed, expired or canceled task as a new task."""
     accepted = session.client.replay_task(key, task_id, priority=priority)
     session.show(f"{task_id} replayed as {accepted.task_id}")
 
 
 @app.command()
 def dismiss(task_id: TaskId, reason: Reason, revision: Revision = None) -> None:
-    """Take a failed task out of the dead letters."""
+    """Remove a failed task from the dead letters."""
     seen = revision or session.client.get_task(task_id).revision
     task = session.client.dismiss_task(task_id, seen, reason)
     session.show(f"{task.task_id} dismissed")

@@ -25,17 +25,17 @@ class _EscapingFormatter(logging.Formatter):
 
 
 def worker(
-    target: Annotated[str, Argument(metavar="MODULE:APP", help="An App or a Worker of yours.")],
-    queue: Annotated[list[str] | None, Option(help="Only these queues (of an App).")] = None,
-    concurrency: Annotated[int | None, Option(min=1, max=1000, help="Handlers at once (of an App).")] = None,
-    prefetch: Annotated[int | None, Option(min=1, max=1000, help="Attempts held at once (of an App).")] = None,
+    target: Annotated[str, Argument(metavar="MODULE:APP", help="Import path of your App or Worker.")],
+    queue: Annotated[list[str] | None, Option(help="Consume only these queues (App only).")] = None,
+    concurrency: Annotated[int | None, Option(min=1, max=1000, help="Tasks to run at once (App only).")] = None,
+    prefetch: Annotated[int | None, Option(min=1, max=1000, help="Attempts to hold at once (App only).")] = None,
     normal_reserved_slots: Annotated[
-        int | None, Option(min=0, help="Slots kept free of urgent tasks (of an App).")
+        int | None, Option(min=0, help="Slots reserved for priority 0 or lower (App only).")
     ] = None,
-    name: Annotated[str | None, Option(help="Shown to operators (of an App).")] = None,
-    reload: Annotated[bool, Option("--reload", help="Restart when a Python file here changes.")] = False,
+    name: Annotated[str | None, Option(help="Worker name shown to operators (App only).")] = None,
+    reload: Annotated[bool, Option("--reload", help="Restart when a Python file in this directory changes.")] = False,
 ) -> None:
-    """Run a worker until SIGTERM or Ctrl-C; then it drains. 1 if attempts had to be left to their leases."""
+    """Run a worker until SIGTERM or Ctrl-C, then drain. Exits with 1 if any attempts were left unfinished."""
     if reload and RELOADED not in os.environ:
         command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))

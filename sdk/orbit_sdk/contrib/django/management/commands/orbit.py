@@ -37,20 +37,24 @@ CONNECT_SECONDS = 2.0
 
 class Command(BaseCommand):
     help = (
-        "Send what the project enqueued to Orbit and work on it, until SIGTERM or Ctrl-C; then drain. With DEBUG, and "
-        f"if nothing says where Orbit is, start a node of its own in {connection.FOLDER}/ too, and restart when the "
-        "code changes."
+        "Relay enqueued tasks to Orbit and run them. On SIGTERM or Ctrl-C, drain and exit. With DEBUG and no "
+        f"Orbit server configured, also start a local node in {connection.FOLDER}/ and restart when the code "
+        "changes."
     )
 
     starts_node = True  # in development, if no Orbit is configured
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        parser.add_argument("--backend", default="default", help="alias in TASKS")
-        parser.add_argument("--concurrency", type=int, default=DEFAULT_CONCURRENCY, help="tasks at once")
-        parser.add_argument("--prefetch", type=int, help="attempts held at once (default: concurrency)")
+        parser.add_argument("--backend", default="default", help="backend alias in TASKS")
+        parser.add_argument(
+            "--concurrency", type=int, default=DEFAULT_CONCURRENCY, help="number of tasks to run at once"
+        )
+        parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: concurrency)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
-        parser.add_argument("--no-relay", action="store_true", help="leave the outbox to another process or the node")
+        parser.add_argument(
+            "--no-relay", action="store_true", help="do not relay the outbox; another process or the node does it"
+        )
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():

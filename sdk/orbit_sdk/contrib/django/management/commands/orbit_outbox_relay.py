@@ -27,16 +27,22 @@ PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
 
 
 class Command(BaseCommand):
-    help = "Send committed submissions of the outbox to Orbit. Survives being killed at any point."
+    help = "Send committed outbox entries to Orbit. Safe to kill at any point."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         add = parser.add_argument
         add("--backend", help="alias in TASKS whose entries are sent (default: the main OrbitBackend)")
-        add("--database", help="alias in DATABASES of the outbox (default: where the routers write it)")
+        add("--database", help="alias in DATABASES that holds the outbox (default: chosen by the routers)")
         add("--batch", type=int, default=BATCH_ITEMS_MAX, help=f"entries per request, 1 to {BATCH_ITEMS_MAX}")
-        add("--interval", type=float, default=LOOK_SECONDS, metavar="SECONDS", help="between polls of an empty outbox")
-        add("--once", action="store_true", help="send what is due and exit")
-        add("--retry-refused", action="store_true", help="first make refused entries pending again")
+        add(
+            "--interval",
+            type=float,
+            default=LOOK_SECONDS,
+            metavar="SECONDS",
+            help="time between polls of an empty outbox",
+        )
+        add("--once", action="store_true", help="send the entries that are due, then exit")
+        add("--retry-refused", action="store_true", help="requeue refused entries before sending")
         add(
             "--prune-after",
             type=float,

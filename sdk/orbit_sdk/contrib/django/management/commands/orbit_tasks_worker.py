@@ -4,5 +4,5 @@ from orbit_sdk.contrib.django.management.commands import orbit
 
 
 class Command(orbit.Command):
-    help = "Send the outbox and run the project's tasks until SIGTERM, then drain."
+    help = "Relay the outbox and run the project's tasks. On SIGTERM, drain and exit."
     starts_node = False

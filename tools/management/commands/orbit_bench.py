@@ -10,7 +10,7 @@ WORKLOADS = ("accept", "batch", "processes", "drain", "key", "pickup", "children
 
 
 class Command(BaseCommand):
-    help = "Measures accept, drain, pick-up and claims on a private MariaDB, beside raw SQL in the same run."
+    help = "Benchmark submission, drain, pick-up and claims on a private MariaDB, compared with raw SQL."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
@@ -21,8 +21,8 @@ class Command(BaseCommand):
             metavar="WORKLOAD",
             help=f"{', '.join(WORKLOADS)}; default: all",
         )
-        parser.add_argument("--quick", action="store_true", help="a short look instead of the published run")
-        parser.add_argument("--output", default="var/bench", help="directory of results.json and results.md")
+        parser.add_argument("--quick", action="store_true", help="run a short benchmark, not the full one")
+        parser.add_argument("--output", default="var/bench", help="directory for results.json and results.md")
 
     def handle(self, *args: Any, **options: Any) -> None:
         # Imported here because it needs the development dependencies, which `--help` does not.

@@ -16,14 +16,14 @@ REPORT_EVERY: Final = 50_000
 
 class Command(BaseCommand):
     help = (
-        "Fill an empty database with a week of ten made-up tenants: tasks in every state, dead letters, unknown "
-        "outcomes, a starving priority, a full queue, a paused one, plans, silent nodes. The same seed and end give "
-        "the same tasks. A database that holds anything is refused."
+        "Fill an empty database with sample data for ten tenants: tasks in every state, dead letters, unknown "
+        "outcomes, a starving priority, a full queue, a paused one, plans, silent nodes. The data covers one week. "
+        "The same --seed and --until produce the same tasks. Fails if the database is not empty."
     )
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--tasks", type=int, default=20_000, help=f"{TASKS_MIN} to {TASKS_MAX} (default 20000)")
-        parser.add_argument("--seed", type=int, default=1, help="another seed, another week (default 1)")
+        parser.add_argument("--seed", type=int, default=1, help="random seed (default 1)")
         parser.add_argument("--until", help="end of the week, RFC 3339 (default: now)")
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -19,7 +19,7 @@ from lifecycle_app.statuses import DisplayStatus
 from lifecycle_app.telemetry import logger
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.instants import to_datetime
 
@@ -35,7 +35,7 @@ def apply_report(node: Connected, report: TaskReport) -> AckResult | None:
     run = partial(_apply_once, node=node, report=report)
     try:
         # A lost answer to COMMIT needs no look-up of its own: applied again, a report finds its receipt.
-        result = unit_with_insert(run, unique="report_receipt_unique", on_unknown=lambda: run_transaction(run))
+        result = run_insert_transaction(run, unique="report_receipt_unique", on_unknown=lambda: run_transaction(run))
     except DATABASE_ERRORS:
         logger.exception("a report could not be applied; it is not acknowledged", extra={"storage_node": node.name})
         return None

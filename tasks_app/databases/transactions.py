@@ -259,7 +259,7 @@ _BROKEN = re.compile(
 )
 
 
-def unit_with_insert(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
+def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
     """`run_transaction` for an `fn` that looks for a row and inserts it if there is none. If another transaction
     inserts it in between, which breaks the constraint `unique`, `fn` runs again and finds it."""
     while True:

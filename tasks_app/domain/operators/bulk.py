@@ -11,7 +11,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from tasks_app import ids
-from tasks_app.databases.transactions import AWAY, Tx, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import AWAY, Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, given_reason, require_own_namespace
@@ -65,7 +65,7 @@ def confirm(
         return made.bulk_id
 
     # The same form may be sent twice at once.
-    return unit_with_insert(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
+    return run_insert_transaction(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
 
 
 def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ...]]:

@@ -14,7 +14,7 @@ from django.db.models import F, QuerySet
 
 from tasks_app import errors, ids, limits
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import Tx, reading, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import Tx, reading, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, check_definition, stored_definition
@@ -92,7 +92,7 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         _audit(tx, actor, "plan.create", plan, data={"name": name})
         return _view(plan, definition)
 
-    return unit_with_insert(run, unique="plan_name_unique")
+    return run_insert_transaction(run, unique="plan_name_unique")
 
 
 def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, *, actor: Actor) -> PlanVersion:

@@ -18,8 +18,8 @@ from tasks_app.databases.transactions import (
     CommitOutcomeUnknown,
     Tx,
     run_idempotent_transaction,
+    run_insert_transaction,
     run_transaction,
-    unit_with_insert,
 )
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -284,7 +284,9 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
         return selection
 
     try:
-        selection = unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
+        selection = run_insert_transaction(
+            run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run)
+        )
     except CommitOutcomeUnknown as error:
         raise errors.Unavailable() from error
     crash_points.point("replay_many.frozen")

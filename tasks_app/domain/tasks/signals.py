@@ -5,7 +5,7 @@ import json
 
 from tasks_app import ids
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import steps, waits
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, wrong_state
@@ -47,7 +47,7 @@ def signal(
         ledger.flush()
         crash_points.point("signal.before_commit")
 
-    unit_with_insert(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
+    run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     crash_points.point("signal.committed")
     telemetry.SIGNALS.inc()
 

@@ -7,7 +7,7 @@ from typing import Any, Final
 from django.db.models import F
 
 from tasks_app import ids, limits
-from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits.quotas import columns_of
@@ -64,7 +64,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
             raise limit_reached("queues", message, maximum=most, current=count)
         return queue
 
-    return unit_with_insert(run, unique="queue_name_unique")
+    return run_insert_transaction(run, unique="queue_name_unique")
 
 
 def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Actor) -> Queue:

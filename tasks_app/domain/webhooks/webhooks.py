@@ -8,7 +8,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from tasks_app import ids, instants
-from tasks_app.databases.transactions import Tx, run_transaction, unit_with_insert
+from tasks_app.databases.transactions import Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.operators.rights import Operator, Right, allowed, require_own_namespace
 from tasks_app.domain.tasks.event_feed import head_position
@@ -84,7 +84,7 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
         data = _audited(columns)
         audit.write(tx, operator.actor, "webhook.make", "webhook", key, namespace_id=namespace_id, data=data)
 
-    unit_with_insert(run, unique="PRIMARY")
+    run_insert_transaction(run, unique="PRIMARY")
     return secret
 
 

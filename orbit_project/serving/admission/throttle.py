@@ -13,7 +13,7 @@ Only new work waits. What workers report never does, because leases and time-out
 tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
 connection may be another tenant's.
 
-Measurements: docs/internals/decisions/fair-shares.md. Everything here belongs to the event loop.
+Reasons: docs/internals/decisions/fair-shares.md. Everything here belongs to the event loop.
 """
 
 import asyncio

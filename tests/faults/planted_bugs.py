@@ -68,7 +68,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "an acceptance is not audited",
                 "audit entries of its acceptance",
-                f"{TASKS}/submission.py",
+                f"{TASKS}/inserts.py",
                 '        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),\n',
                 "",
             ),

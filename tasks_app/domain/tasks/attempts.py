@@ -59,10 +59,10 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
         return []
     for _ in range(_BUDGET_RACES_MAX):
         with contextlib.suppress(_BudgetSpent):
-            results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=True).run())
+            results = run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, use_budgets=True))
             break
     else:  # Every try lost the race for a start budget, so tasks with a start rate are answered LIMITED.
-        results = run_idempotent_transaction(lambda tx: _Starts(tx, items, wait=wait, use_budgets=False).run())
+        results = run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, use_budgets=False))
     crash_points.point("start.committed")
     return results
 
@@ -81,33 +81,47 @@ class _StartLimits:
     spent: int = 0
 
 
+def _start_in(tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool) -> list[Result]:
+    """Locks the tasks, reads their limits and the starters' credentials in the same round trip, and starts them."""
+    task_ids = sorted({item.held.task_id for item in items})
+    starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
+    credentials = [principal_query(tx, starter.credential_id) for starter in starters]
+    tasks = LockedTasks(tx, task_ids, wait=wait, also=[_limits_query(task_ids), *credentials])
+    limit_rows, *principals = tasks.also_read
+    consumers = {starter: consumer_of(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
+    queues: dict[str, _StartLimits] = {}
+    applications: dict[str, _StartLimits] = {}
+    for queue_id, application_id, paused, *gate_columns in limit_rows:
+        queue, application = gates_from(gate_columns)
+        queues[queue_id] = _start_limits(tx, queue, use_budgets=use_budgets, paused=paused)
+        applications[application_id] = _start_limits(tx, application, use_budgets=use_budgets)
+    return _Starts(tx, tasks, consumers, queues, applications).run(items)
+
+
+def _start_limits(tx: Tx, gate: Gate, *, use_budgets: bool, paused: bool = False) -> _StartLimits:
+    starts_left = None
+    if gate.budget is not None:
+        starts_left = gate.budget.left(tx.now_us) if use_budgets else 0
+    return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
+
+
 class _Starts:
-    """One transaction that starts attempts."""
+    """Starts the attempts of tasks that are already locked, within the limits of their queues and applications."""
 
-    def __init__(self, tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool) -> None:
-        self._tx, self._items, self._use_budgets = tx, items, use_budgets
+    def __init__(
+        self,
+        tx: Tx,
+        tasks: LockedTasks,
+        consumers: Mapping[Starter, Principal | None],
+        queues: Mapping[str, _StartLimits],
+        applications: Mapping[str, _StartLimits],
+    ) -> None:
+        self._tx, self._tasks, self._consumers = tx, tasks, consumers
+        self._queues, self._applications = queues, applications
         self._ledger = Ledger(tx)
-        task_ids = sorted({item.held.task_id for item in items})
-        starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
-        credentials = [principal_query(tx, starter.credential_id) for starter in starters]
-        self._tasks = LockedTasks(tx, task_ids, wait=wait, also=[_limits_query(task_ids), *credentials])
-        limit_rows, *principals = self._tasks.also_read
-        self._consumers = {starter: consumer_of(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
-        self._queues: dict[str, _StartLimits] = {}
-        self._applications: dict[str, _StartLimits] = {}
-        for queue_id, application_id, paused, *gate_columns in limit_rows:
-            queue, application = gates_from(gate_columns)
-            self._queues[queue_id] = self._limits(queue, paused=paused)
-            self._applications[application_id] = self._limits(application)
 
-    def _limits(self, gate: Gate, *, paused: bool = False) -> _StartLimits:
-        starts_left = None
-        if gate.budget is not None:
-            starts_left = gate.budget.left(self._tx.now_us) if self._use_budgets else 0
-        return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
-
-    def run(self) -> list[Result]:
-        tx, items = self._tx, self._items
+    def run(self, items: Sequence[StartItem]) -> list[Result]:
+        tx = self._tx
         with_steps = {
             row.task_id: item.starter.session_id
             for item in items
@@ -381,23 +395,39 @@ def _apply_ending(
     ledger: Ledger, row: TaskRow, ending: Ending, item: FinishItem | None, *, lower_priority: bool
 ) -> None:
     """Moves a RUNNING task to the state in `ending`. `item` is the worker's report, if there is one."""
-    error, error_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
-    # Orbit's own error may replace the worker's, which becomes its cause.
-    if ending.error_code and (error is None or ending.state is TaskState.FAILED or ending.error_code == STEP_UNKNOWN):
-        error_code = ending.error_code
-        details = steps.open_step_as_details(row.task_id) if error_code == STEP_UNKNOWN else None
-        error = error_json(error_code, _ERROR_MESSAGES[error_code], details, cause=error)
+    error, error_code = _error_to_store(row, ending, item)
     changes: dict[str, Any] = {"losses": ending.losses, "error": error, "error_code": error_code}
     if ending.state is TaskState.SUCCEEDED:
-        changes |= {"result": (item and item.result) or "null", "error": None, "error_code": None}
+        result = item.result if item is not None else None
+        changes |= {"result": result or "null", "error": None, "error_code": None}
     elif ending.retry_at is not None:
         changes |= {"available_at": ending.retry_at, "cancel_requested_at": None}
-        if lower_priority and row.tier == -row.priority and row.priority > STRICT_PRIORITY_MIN:
-            changes |= {"priority": row.priority - 1, "tier": -(row.priority - 1)}
+        if lower_priority:
+            changes |= _one_priority_lower(row)
     data: dict[str, Any] = {"attempt": row.attempts}
     if error_code is not None:
         data["error_code"] = error_code
     ledger.move(row, ending.state, event=ending.event, data=data, changes=changes)
+
+
+def _error_to_store(row: TaskRow, ending: Ending, item: FinishItem | None) -> tuple[str | None, str | None]:
+    """Returns the task's error, as JSON, and its code. If Orbit's own error is used, the worker's becomes its cause."""
+    reported, reported_code = (item.error_json(), item.error.code) if item and item.error else (None, None)
+    own_code = ending.error_code
+    prefer_own = reported is None or ending.state is TaskState.FAILED or own_code == STEP_UNKNOWN
+    if not own_code or not prefer_own:
+        return reported, reported_code
+    details = steps.open_step_as_details(row.task_id) if own_code == STEP_UNKNOWN else None
+    return error_json(own_code, _ERROR_MESSAGES[own_code], details, cause=reported), own_code
+
+
+def _one_priority_lower(row: TaskRow) -> dict[str, int]:
+    """Returns the changes that lower a task's priority by one, or none if it cannot be lowered."""
+    is_ordered_by_priority = row.tier == -row.priority  # the claim index sorts by tier, lowest first
+    if not is_ordered_by_priority or row.priority <= STRICT_PRIORITY_MIN:
+        return {}
+    priority = row.priority - 1
+    return {"priority": priority, "tier": -priority}
 
 
 def _queues_lowering_priority(tx: Tx, queue_ids: Collection[str]) -> set[str]:
@@ -447,6 +477,12 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
 
 def _release_backoff(tx: Tx, row: TaskRow) -> dict[str, Any]:
     """Returns the changes that delay a task that is claimed and released repeatedly. It keeps its place."""
-    unstarted_claims = row.fencing_token - row.attempts - row.yields  # every claim takes a new token
-    delay_us = waits.restart_interval_us(unstarted_claims - _UNSTARTED_CLAIMS_FREE + waits.IDLE_RESTARTS_FREE)
-    return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us} if delay_us else {}
+    # Every claim takes a new token, so the tokens that led to neither an attempt nor a yield count the other claims.
+    unstarted_claims = row.fencing_token - row.attempts - row.yields
+    excess_claims = unstarted_claims - _UNSTARTED_CLAIMS_FREE
+    # The delay grows like that of idle restarts, which begins after `IDLE_RESTARTS_FREE` of them.
+    delay_us = waits.restart_interval_us(waits.IDLE_RESTARTS_FREE + excess_claims)
+    if not delay_us:
+        return {}
+    # Claims do not see the YIELDED lane. The task returns to its own lane at `visible_at`.
+    return {"lane": Lane.YIELDED.value, "visible_at": tx.now_us + delay_us}

@@ -4,13 +4,15 @@ One transaction checks every condition: the queue is not paused, the queue and t
 and their start rates, the worker has the handler, the deadline has not passed, and the resource key has a free permit.
 The counters are updated last. If they would exceed a limit, the whole claim is rolled back.
 
-Tasks are ordered by one index. A claim does one seek for each (queue, lane, handler) that the session can serve and
-merges the results (docs/internals/decisions/claim-index.md). It reads ids without locks, locks those rows with SKIP
-LOCKED, and changes them with a guarded update.
+A claim reads candidates from the claim index without locks (`claim_index.py`), locks those rows with SKIP LOCKED, and
+changes them with a guarded update. Two columns of that index appear here:
+
+- `tier` sorts first. It is the negated priority in a STRICT namespace, so a task with a tier below 0 is "urgent".
+  In an AGED namespace it is 0.
+- `lane` says whether a READY task is claimable: OPEN (no resource key) and KEYED (its key has a free permit).
 """
 
 import contextlib
-from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -24,6 +26,7 @@ from tasks_app.databases.transactions import Query, Tx, reading, run_transaction
 from tasks_app.domain.limits import resource_keys as resources
 from tasks_app.domain.limits.gates import GATE_COLUMNS, HAS_FREE_PERMIT_SQL, Gate, gates_from
 from tasks_app.domain.limits.quotas import RunningLimit, StartBudget
+from tasks_app.domain.tasks import claim_index
 from tasks_app.domain.tasks.attempts import consumer_of, move_to_running
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
@@ -34,7 +37,6 @@ from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Claimant, Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
-_DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
 _ROUNDS_MAX = 64  # index reads per claim; each skips the tasks that had expired or were locked in earlier rounds
 _RETRIES_MAX = 4  # tries of a claim that keeps losing the race for the last permit
 
@@ -59,8 +61,6 @@ class Candidate(NamedTuple):
     queue_id: str
 
 
-_Seek = tuple[str, int, int]  # queue, lane, handler
-_Ranges = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there, sorted
 _Rows = Sequence[tuple[Any, ...]]
 # (candidates, limit, weights by queue, how many of `limit` may have a priority above 0)
 Allocate = Callable[[Sequence[Candidate], int, Mapping[str, int], int], list[Candidate]]
@@ -219,47 +219,85 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
 
     With `wait=False`, a task is skipped if another transaction has locked its resource key.
     """
-    tx = ledger.tx
-    urgent_left = order.limit if order.urgent_limit is None else order.urgent_limit
-    capacity, index_rows = _first_read(ledger, order, urgent_left)
+    urgent_limit = order.limit if order.urgent_limit is None else order.urgent_limit
+    capacity, index_rows = _first_read(ledger, order, urgent_limit)
     if capacity.limit < 1:
         return ClaimOutcome((), capacity.reason or EmptyReason.NO_WORK, capacity.retry_at)
-    permits: dict[int, int | None] = {}  # free permits by resource key; None if another transaction locked the key
-    tried: set[str] = set()  # the tasks that earlier rounds tried to lock
-    reserved: list[Offer] = []
+    rounds = _ClaimRounds(ledger, order, capacity, urgent_limit, wait=wait)
     for _ in range(_ROUNDS_MAX):
-        wanted = capacity.limit - len(reserved)
-        if tried:
-            candidates = _candidates(tx, order, capacity, wanted, urgent_left, tried)
-        else:
-            candidates = _eligible(index_rows, capacity.open_queues, wanted, urgent_left, tried)
-        chosen = order.allocate(candidates, wanted, capacity.weights, urgent_left)
+        candidates = rounds.next_candidates(index_rows)
+        chosen = rounds.choose(candidates)
         if not chosen:
             break
-        tried.update(candidate.task_id for candidate in chosen)
-        locked, consumer = _lock(tx, order, chosen)
-        _lock_resource_keys(tx, locked, permits, wait=wait)
+        rounds.lock_and_take(chosen)
+        if rounds.wanted < 1 or rounds.took_all(candidates):
+            break
+    return rounds.outcome()
+
+
+class _ClaimRounds:
+    """The progress of one claim. It needs a further round when candidates turn out to be locked, expired or held."""
+
+    def __init__(
+        self, ledger: Ledger, order: ClaimOrder, capacity: _Capacity, urgent_limit: int, *, wait: bool
+    ) -> None:
+        self._ledger, self._order, self._capacity, self._wait = ledger, order, capacity, wait
+        self._urgent_left = urgent_limit
+        self._permits: dict[int, int | None] = {}  # free permits by resource key; None if locked by someone else
+        self._tried: set[str] = set()  # the tasks that this claim has tried to lock
+        self._taken: list[Offer] = []
+
+    @property
+    def wanted(self) -> int:
+        """How many more tasks the claim may take."""
+        return self._capacity.limit - len(self._taken)
+
+    def next_candidates(self, first_rows: _Rows) -> list[Candidate]:
+        """The first round uses `first_rows`, which were read with the limits. Later rounds read the index again."""
+        if not self._tried:
+            return _eligible(first_rows, self._capacity.open_queues, self.wanted, self._urgent_left, self._tried)
+        return _candidates(self._ledger.tx, self._order, self._capacity, self.wanted, self._urgent_left, self._tried)
+
+    def choose(self, candidates: Sequence[Candidate]) -> list[Candidate]:
+        return self._order.allocate(candidates, self.wanted, self._capacity.weights, self._urgent_left)
+
+    def lock_and_take(self, chosen: Sequence[Candidate]) -> None:
+        """Locks the chosen tasks and their resource keys, then expires, takes or skips each task."""
+        tx = self._ledger.tx
+        self._tried.update(candidate.task_id for candidate in chosen)
+        locked, consumer = _lock(tx, self._order, chosen)
+        _lock_resource_keys(tx, locked, self._permits, wait=self._wait)
         for offer in locked:
             task = offer.task
             if task.is_past_deadline(tx.now_us):
-                ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
-            elif capacity.by_queue.get(task.queue_id, 0) > 0 and _take_permit(tx, task, permits):
-                may_start = consumer is not None and consumer.in_scope(task.queue_id) and not capacity.has_budgets
-                # Recorded steps are delivered with the answer to `start`.
-                at_once = may_start and task.retry_mode == RetryMode.SAFE and not task.steps
-                _take(ledger, order, task, starter=order.starter if at_once else None)
-                capacity.by_queue[task.queue_id] -= 1
-                urgent_left -= task.priority > 0
-                reserved.append(offer)
-        # If every candidate was reserved, the queues are empty. Skipped candidates may have hidden others.
-        if len(reserved) >= capacity.limit or len(reserved) == len(tried) == len(candidates):
-            break
-    return ClaimOutcome(
-        tuple(reserved),
-        None if reserved else EmptyReason.NO_WORK,
-        look_again=None in permits.values(),
-        is_unlimited=not (capacity.has_limits or capacity.has_budgets or permits),
-    )
+                self._ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
+            elif self._capacity.by_queue.get(task.queue_id, 0) > 0 and _take_permit(tx, task, self._permits):
+                starter = self._order.starter if self._may_start_at_once(task, consumer) else None
+                _take(self._ledger, self._order, task, starter=starter)
+                self._capacity.by_queue[task.queue_id] -= 1
+                if task.priority > 0:
+                    self._urgent_left -= 1
+                self._taken.append(offer)
+
+    def _may_start_at_once(self, task: TaskRow, consumer: Principal | None) -> bool:
+        """Only a separate `start` spends start budgets and delivers recorded steps."""
+        may_consume = consumer is not None and consumer.in_scope(task.queue_id)
+        needs_start_message = self._capacity.has_budgets or bool(task.steps)
+        return may_consume and not needs_start_message and task.retry_mode == RetryMode.SAFE
+
+    def took_all(self, candidates: Sequence[Candidate]) -> bool:
+        """Whether every candidate was taken, so the queues are empty. A skipped one may have hidden others."""
+        none_skipped = len(self._taken) == len(self._tried)
+        all_tried = len(self._tried) == len(candidates)
+        return none_skipped and all_tried
+
+    def outcome(self) -> ClaimOutcome:
+        return ClaimOutcome(
+            tuple(self._taken),
+            None if self._taken else EmptyReason.NO_WORK,
+            look_again=None in self._permits.values(),
+            is_unlimited=not (self._capacity.has_limits or self._capacity.has_budgets or self._permits),
+        )
 
 
 class _QueueRow(NamedTuple):
@@ -347,65 +385,36 @@ def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:
 
 def _first_read(ledger: Ledger, order: ClaimOrder, urgent_left: int) -> tuple[_Capacity, _Rows]:
     """Reads the limits and, in the same round trip, the first index rows, as if all queues were open."""
-    tx, ranges = ledger.tx, _ranges(order, order.queue_ids)
-    if seeks := _direct_seeks(ranges):
-        gates, index_rows = tx.queries(_gates_query(tx, order), _index_query(tx, seeks, order.limit, urgent_left, 0))
+    tx, ranges = ledger.tx, claim_index.ranges_of(order.claimant, order.queue_ids)
+    if seeks := claim_index.direct_seeks(ranges):
+        first_rows = claim_index.rows_query(tx, seeks, order.limit, urgent_left, 0)
+        gates, index_rows = tx.queries(_gates_query(tx, order), first_rows)
         return _capacity(ledger, order, gates), index_rows
-    gates, *bounds = tx.queries(_gates_query(tx, order), *_bounds_queries(tx, ranges))
+    gates, *bounds = tx.queries(_gates_query(tx, order), *claim_index.bounds_queries(tx, ranges))
     capacity = _capacity(ledger, order, gates)
-    seeks = _seeks_with_work(tx, capacity, ranges, bounds)
-    return capacity, tx.rows(*_index_query(tx, seeks, capacity.limit, urgent_left, 0)) if seeks else []
+    seeks = claim_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    return capacity, tx.rows(*claim_index.rows_query(tx, seeks, capacity.limit, urgent_left, 0)) if seeks else []
 
 
 def _candidates(
     tx: Tx, order: ClaimOrder, capacity: _Capacity, wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
     """Reads the first `wanted` claimable tasks of every open queue, except those that were already `tried`."""
-    ranges = _ranges(order, capacity.open_queues)
+    ranges = claim_index.ranges_of(order.claimant, capacity.open_queues)
     if not ranges:
         return []
-    seeks = _direct_seeks(ranges) or _seeks_with_work(tx, capacity, ranges, tx.queries(*_bounds_queries(tx, ranges)))
-    index_rows = tx.rows(*_index_query(tx, seeks, wanted, urgent_left, len(tried))) if seeks else []
+    seeks = claim_index.direct_seeks(ranges)
+    if not seeks:
+        bounds = tx.queries(*claim_index.bounds_queries(tx, ranges))
+        seeks = claim_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    index_rows = tx.rows(*claim_index.rows_query(tx, seeks, wanted, urgent_left, len(tried))) if seeks else []
     return _eligible(index_rows, capacity.open_queues, wanted, urgent_left, tried)
-
-
-def _ranges(order: ClaimOrder, queue_ids: Sequence[str]) -> _Ranges:
-    lanes = (Lane.OPEN.value, Lane.KEYED.value) if order.claimant.resource_keys else (Lane.OPEN.value,)
-    refs = sorted(order.claimant.handler_refs)
-    return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
-
-
-def _direct_seeks(ranges: _Ranges) -> list[_Seek]:
-    """Returns a seek for every handler in every range, or none if there are more than `_DIRECT_SEEKS_MAX`."""
-    if sum(map(len, ranges.values())) > _DIRECT_SEEKS_MAX:
-        return []
-    return [(*place, handler_ref) for place, handler_refs in ranges.items() for handler_ref in handler_refs]
-
-
-def _index_query(tx: Tx, seeks: Sequence[_Seek], wanted: int, urgent_left: int, tried: int) -> Query:
-    """Selects the first rows of each seek: `wanted` rows, plus as many as were already tried."""
-    index = dialect.force_index(tx.connection, "task_to_claim")
-    select = (
-        f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
-        " WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref = %s{urgency}"
-        " ORDER BY tier, dispatch_at, available_at, task_id LIMIT %s"
-    )
-    selects: list[str] = []
-    params: list[Any] = []
-    # With few urgent slots left, urgent and normal work are read separately: one must not hide the other.
-    kinds = [("", wanted)] if urgent_left >= wanted else [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
-    for seek in seeks:
-        for urgency, limit in kinds:
-            if limit > 0:
-                selects.append(select.format(urgency=urgency))
-                params += [*seek, limit + tried]
-    return dialect.union_all(tx.connection, selects) if len(selects) > 1 else selects[0], params
 
 
 def _eligible(
     index_rows: _Rows, open_queues: Sequence[str], wanted: int, urgent_left: int, tried: set[str]
 ) -> list[Candidate]:
-    """Filters the rows of `_index_query` to untried tasks of open queues, in order and capped per queue."""
+    """Filters the rows of `claim_index.rows_query` to untried tasks of open queues, in order and capped per queue."""
     found: list[Candidate] = []
     seen = {(queue_id, urgent): 0 for queue_id in open_queues for urgent in (True, False)}
     for candidate in map(Candidate._make, sorted(index_rows)):
@@ -416,35 +425,6 @@ def _eligible(
         if seen[kind] <= (min(wanted, urgent_left) if candidate.tier < 0 else wanted):
             found.append(candidate)
     return found
-
-
-def _bounds_queries(tx: Tx, ranges: _Ranges) -> list[Query]:
-    """For each range, the lowest and the highest handler with READY rows."""
-    rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
-    return [
-        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, handler_refs[0], handler_refs[-1]])
-        for place, handler_refs in ranges.items()
-    ]
-
-
-def _seeks_with_work(tx: Tx, capacity: _Capacity, ranges: _Ranges, bounds: Sequence[_Rows]) -> list[_Seek]:
-    """Returns the seeks in open queues that have READY rows. `bounds` are the results of `_bounds_queries(ranges)`.
-
-    Each round trip narrows all ranges from both ends, so the cost does not depend on the number of tasks. If at most
-    one handler has work, no further query is needed.
-    """
-    seeks: list[_Seek] = []
-    while True:
-        left: _Ranges = {}
-        for (place, handler_refs), ((lowest, highest),) in zip(ranges.items(), bounds, strict=True):
-            if lowest is not None and place[0] in capacity.by_queue:
-                found = handler_refs[bisect_left(handler_refs, lowest) : bisect_right(handler_refs, highest)]
-                seeks += [(*place, ref) for ref in sorted({*found[:1], *found[-1:]}) if ref in (lowest, highest)]
-                if between := found[bisect_right(found, lowest) : bisect_left(found, highest)]:
-                    left[place] = between
-        if not left:
-            return seeks
-        ranges, bounds = left, tx.queries(*_bounds_queries(tx, left))
 
 
 def _lock(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> tuple[list[Offer], Principal | None]:

@@ -6,39 +6,27 @@ not depend on the time, and then does the following in one transaction:
 1. Check the credential and its scope again.
 2. Return the earlier receipt if the idempotency key is known.
 3. Check the times and the parent task.
-4. Insert the task, its idempotency record, its event and its audit entry.
+4. Insert the task, its idempotency record, its event and its audit entry (`inserts.py`).
 5. Update the quota counters.
 
 A caller gets a receipt only after that transaction has committed.
 """
 
-import json
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from django.db import IntegrityError
 
 from tasks_app import errors, ids
 from tasks_app.databases import crash_points, dialect
-from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
-from tasks_app.databases.transactions import (
-    CommitOutcomeUnknown,
-    Query,
-    Refused,
-    Tx,
-    insert_statement,
-    run_transaction,
-    violated,
-)
-from tasks_app.domain import audit
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Query, Refused, Tx, run_transaction, violated
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks import registry
 from tasks_app.domain.tasks.children import is_flow
+from tasks_app.domain.tasks.inserts import NewTask, insert_tasks
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.registry import Handler
 from tasks_app.domain.tasks.rows import TaskRow, lock
@@ -46,10 +34,9 @@ from tasks_app.domain.tenants.credentials import Principal, authorize, current_q
 from tasks_app.errors import OrbitError
 from tasks_app.limits import PAYLOAD_BYTES_MAX
 from tasks_app.models import IdempotencyRecord, Operation
-from tasks_app.observability import tallies, telemetry
+from tasks_app.observability import telemetry
 from tasks_app.rules.submission_request import SubmitRequest, resolve_times, semantic_fault, time_fault
-from tasks_app.runtime.hints import Hint, HintKind, publish
-from tasks_app.states import Action, EventType, Lane, Policy, TaskState
+from tasks_app.states import Action, Policy, TaskState
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +155,17 @@ class _ReferencesMissing(Exception):
 
 
 def _accept_with_retries(principal: Principal, checked: Sequence[_Checked]) -> list[Outcome]:
-    """Runs the transaction again after each lost race or missing reference, until every outcome is known."""
+    """Runs the transaction until it gives an outcome for at least the first submission.
+
+    Only an exception rolls a transaction back, so each reason to run it again is one:
+
+    - A concurrent request committed one of the keys. The next try finds its receipt.
+    - A handler or resource key is new. It is registered in a transaction of its own first.
+    - The transaction as a whole was refused. The next try has only the first submission, which then gets its own
+      outcome. The caller of `accept_some` submits the rest again.
+
+    A COMMIT that gets no reply is not retried here: `_resolve_unknown_commit` finds out what happened.
+    """
     while True:
         try:
             outcomes = _try_accept(principal, checked, on_unknown=partial(_resolve_unknown_commit, principal, checked))
@@ -237,7 +234,7 @@ def _accept_in(tx: Tx, principal: Principal, checked: Sequence[_Checked]) -> lis
     if all(isinstance(outcome, OrbitError) for outcome in outcomes):
         raise _AllRefused(outcomes)
     if new:
-        _insert(tx, snapshot, list(new.values()), taken)
+        _insert(tx, snapshot, list(new.values()))
         for submission, task in new.values():
             if submission.after_rows is not None:
                 submission.after_rows(tx, task)
@@ -350,7 +347,8 @@ def _check_submission(tx: Tx, snapshot: _Snapshot, submission: Submission, fault
     if (fault := time_fault(request, tx.now_us)) is not None:
         raise fault
     _require_parent_in_scope(snapshot, request)
-    task = _new_task(tx, submission, _priority(tx, snapshot, request))
+    parent = _require_running_parent(tx, snapshot, request)
+    task = _new_task(tx, submission, _priority(snapshot, request, parent))
     if submission.before_rows is not None:
         submission.before_rows(tx, task)
     if (fault := queue.refusal()) is not None:
@@ -399,33 +397,40 @@ def _require_parent_in_scope(snapshot: _Snapshot, request: SubmitRequest) -> Non
         raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
 
 
-def _priority(tx: Tx, snapshot: _Snapshot, request: SubmitRequest) -> int:
-    """Returns the requested priority, or else that of the parent, the queue or the namespace.
+def _require_running_parent(tx: Tx, snapshot: _Snapshot, request: SubmitRequest) -> TaskRow | None:
+    """Returns the parent task, or None if the request names none.
 
     Raises FailedPrecondition if the parent is not running under the given fencing token, or is a flow being canceled.
     """
-    if request.parent_task_id is not None:
-        parent = snapshot.parents.get(request.parent_task_id)
-        if (
-            parent is None
-            or parent.namespace_id != snapshot.principal.namespace_id
-            or parent.state is not TaskState.RUNNING
-            or str(parent.fencing_token) != request.parent_fencing_token
-            or not parent.has_lease(tx.now_us)
-        ):
-            reason = "is not the current token of a running parent"
-            message = "the parent is not running under this fencing token"
-            raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
-        if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
-            message = "the parent is a flow that is being canceled"
-            raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
-        default = parent.priority
-    elif snapshot.principal.policy is Policy.AGED:
-        default = 0
-    else:
-        of_queue = snapshot.queues[request.queue_id].default_priority
-        default = snapshot.principal.default_priority if of_queue is None else of_queue
-    return default if request.priority is None else request.priority
+    if request.parent_task_id is None:
+        return None
+    parent = snapshot.parents.get(request.parent_task_id)
+    if (
+        parent is None
+        or parent.namespace_id != snapshot.principal.namespace_id
+        or parent.state is not TaskState.RUNNING
+        or str(parent.fencing_token) != request.parent_fencing_token
+        or not parent.has_lease(tx.now_us)
+    ):
+        reason = "is not the current token of a running parent"
+        message = "the parent is not running under this fencing token"
+        raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
+    if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+        message = "the parent is a flow that is being canceled"
+        raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
+    return parent
+
+
+def _priority(snapshot: _Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:
+    """Returns the requested priority, or else that of the parent, the queue or the namespace."""
+    if request.priority is not None:
+        return request.priority
+    if parent is not None:
+        return parent.priority
+    if snapshot.principal.policy is Policy.AGED:
+        return 0
+    of_queue = snapshot.queues[request.queue_id].default_priority
+    return snapshot.principal.default_priority if of_queue is None else of_queue
 
 
 def _new_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
@@ -452,86 +457,24 @@ def _new_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
     )
 
 
-def _insert(
-    tx: Tx, snapshot: _Snapshot, new: Sequence[tuple[Submission, TaskView]], by_queue: Mapping[str, int]
-) -> None:
-    """Inserts the tasks with one statement per table. Raises _ReferencesMissing before anything is written."""
-    principal, tasks = snapshot.principal, [task for _, task in new]
-    handlers = _handler_refs_of(snapshot, tasks)
-    waiting = resource_keys.Changes()
-    hints: list[Hint] = []
-    rows = []
-    for submission, task in new:
-        handler_ref = submission.handler_ref or handlers[task.handler, task.handler_version]
-        resource_ref = None if task.resource_key is None else snapshot.resources[task.resource_key]
-        rows.append(_rows_of(tx, principal, submission, task, handler_ref, resource_ref))
-        if task.state is TaskState.READY:
-            if resource_ref is not None:
-                waiting.note(resource_ref, held=0, group=(task.queue_id, handler_ref))
-            hints.append(
-                Hint(HintKind.WORK_ADDED, namespace_id=principal.namespace_id, queue_id=task.queue_id,
-                     task_id=task.task_id, handler_ref=handler_ref, priority=task.priority)
-            )  # fmt: skip
-    records, task_rows, events, entries = zip(*rows, strict=True)
-    # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
-    sorted_records = sorted(records, key=itemgetter(RECORD_COLUMNS.index("idempotency_key")))
-    first = [
-        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, sorted_records),
-        insert_statement("orbit_task", TASK_INSERT_COLUMNS, task_rows),
+def _insert(tx: Tx, snapshot: _Snapshot, new: Sequence[tuple[Submission, TaskView]]) -> None:
+    """Inserts the accepted tasks. Raises _ReferencesMissing before anything is written."""
+    handlers = _handler_refs_of(snapshot, [task for _, task in new])
+    new_tasks = [
+        NewTask(
+            task=task,
+            operation=submission.operation,
+            key=submission.key,
+            digest=submission.digest,
+            actor=submission.actor or snapshot.principal.actor,
+            traceparent=submission.traceparent,
+            replayed_from=submission.replayed_from,
+            handler_ref=submission.handler_ref or handlers[task.handler, task.handler_version],
+            resource_ref=None if task.resource_key is None else snapshot.resources[task.resource_key],
+        )
+        for submission, task in new
     ]
-    then = [
-        insert_statement("orbit_event", EVENT_COLUMNS, events),
-        insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
-    ]
-    if children := [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]:
-        then.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
-    counters, check = quotas.counter_statements(
-        {queue_id: (count, 0) for queue_id, count in by_queue.items()}, {principal.application_id: (len(new), 0)}
-    )
-    if waiting:
-        # A task with a resource key gets its lane while the key is locked, which takes extra round trips.
-        tx.script(first)
-        resource_keys.settle(tx, waiting)
-        first = []
-    inserts = [*first, *then]
-    row_counts = tx.script([*inserts, *counters])
-    check(row_counts[len(inserts) :])
-
-    def announce() -> None:
-        publish(*hints)
-        for task in tasks:
-            tallies.count(EventType.ACCEPTED, task.queue_id, handlers[task.handler, task.handler_version])
-
-    tx.after_commit(announce)
-
-
-def _rows_of(
-    tx: Tx, principal: Principal, submission: Submission, task: TaskView, handler_ref: int, resource_ref: int | None
-) -> tuple[Sequence[Any], Sequence[Any], Sequence[Any], Sequence[Any]]:
-    """Returns the rows to insert: the idempotency record, the task, its event and its audit entry."""
-    now, namespace_id, operation, retry = tx.now_us, principal.namespace_id, submission.operation.value, task.retry
-    columns = {
-        "task_id": task.task_id, "namespace_id": namespace_id, "application_id": principal.application_id,
-        "queue_id": task.queue_id, "handler_ref": handler_ref, "resource_ref": resource_ref,
-        "payload_version": task.payload_version, "payload": task.payload,
-        "priority": task.priority, "tier": 0 if principal.policy is Policy.AGED else -task.priority,
-        "state": str(task.state), "revision": 1,
-        "lane": (Lane.OPEN if resource_ref is None or task.state is not TaskState.READY else Lane.HELD).value,
-        "attempts": 0, "losses": 0, "fencing_token": 0, "yields": 0, "yieldable": True,
-        "retry_mode": retry.mode, "max_attempts": retry.max_attempts, "multiplier": retry.multiplier,
-        "initial_backoff_ms": retry.initial_backoff_ms, "max_backoff_ms": retry.max_backoff_ms,
-        "available_at": task.available_at, "deadline_at": task.deadline_at, "created_at": now, "updated_at": now,
-        "attempt_timeout_ms": task.attempt_timeout_ms, "traceparent": submission.traceparent,
-        "replayed_from": submission.replayed_from, "plan_id": task.plan_id, "parent_task_id": task.parent_task_id,
-    }  # fmt: skip
-    actor, data = submission.actor or principal.actor, json.dumps({"priority": task.priority})
-    event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, columns["state"], now, data)
-    return (
-        (ids.new_id(now), namespace_id, operation, submission.key, submission.digest, task.task_id, task.queue_id, now),
-        [columns[name] for name in TASK_INSERT_COLUMNS],
-        (ids.new_id(now), namespace_id, *event),
-        audit.entry(tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1),
-    )
+    insert_tasks(tx, snapshot.principal, new_tasks, handlers)
 
 
 def _handler_refs_of(snapshot: _Snapshot, tasks: Sequence[TaskView]) -> dict[Handler, int]:

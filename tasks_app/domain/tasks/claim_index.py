@@ -1,0 +1,89 @@
+"""Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md).
+
+The index groups tasks by queue, lane and handler, and keeps each group in claim order. A "seek" reads the start of one
+group. A "range" is all the groups of one queue and lane. `claims.py` explains lanes and tiers, and merges the rows.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.rules.attempt_items import Claimant
+from tasks_app.states import Lane
+
+_DIRECT_SEEKS_MAX = 4  # with more index seeks than this, a claim first finds out which of them have rows
+
+Seek = tuple[str, int, int]  # queue, lane, handler
+Ranges = dict[tuple[str, int], Sequence[int]]  # queue, lane -> the handlers that may have work there, sorted
+
+
+def ranges_of(claimant: Claimant, queue_ids: Sequence[str]) -> Ranges:
+    """Returns the ranges of these queues that the session can serve, each with all of its handlers."""
+    lanes = (Lane.OPEN.value, Lane.KEYED.value) if claimant.resource_keys else (Lane.OPEN.value,)
+    refs = sorted(claimant.handler_refs)
+    return {(queue_id, lane): refs for queue_id in queue_ids for lane in lanes if refs}
+
+
+def direct_seeks(ranges: Ranges) -> list[Seek]:
+    """Returns a seek for every handler in every range, or none if there are more than `_DIRECT_SEEKS_MAX`."""
+    if sum(map(len, ranges.values())) > _DIRECT_SEEKS_MAX:
+        return []
+    return [(*place, handler_ref) for place, handler_refs in ranges.items() for handler_ref in handler_refs]
+
+
+def rows_query(tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int) -> Query:
+    """Selects the first rows of each seek: `wanted` rows, plus as many as were already tried."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
+    select = (
+        f"SELECT tier, dispatch_at, available_at, task_id, queue_id FROM orbit_task{index}"
+        " WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref = %s{urgency}"
+        " ORDER BY tier, dispatch_at, available_at, task_id LIMIT %s"
+    )
+    selects: list[str] = []
+    params: list[Any] = []
+    # With few urgent slots left, urgent and normal work are read separately: one must not hide the other.
+    kinds = [("", wanted)] if urgent_left >= wanted else [(" AND tier < 0", urgent_left), (" AND tier >= 0", wanted)]
+    for seek in seeks:
+        for urgency, limit in kinds:
+            if limit > 0:
+                selects.append(select.format(urgency=urgency))
+                params += [*seek, limit + tried]
+    return dialect.union_all(tx.connection, selects) if len(selects) > 1 else selects[0], params
+
+
+def bounds_queries(tx: Tx, ranges: Ranges) -> list[Query]:
+    """For each range, the lowest and the highest handler with READY rows."""
+    rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
+    return [
+        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, handler_refs[0], handler_refs[-1]])
+        for place, handler_refs in ranges.items()
+    ]
+
+
+def seeks_with_work(
+    tx: Tx, open_queues: Collection[str], ranges: Ranges, bounds: Sequence[Sequence[tuple[Any, ...]]]
+) -> list[Seek]:
+    """Returns the seeks in open queues that have READY rows. `bounds` are the results of `bounds_queries(ranges)`.
+
+    In each range, the lowest and the highest handler have work, and the next round trip asks about those between them.
+    The cost therefore does not depend on the number of tasks. If at most one handler has work, no query is needed.
+    """
+    seeks: list[Seek] = []
+    while True:
+        undecided: Ranges = {}
+        for ((queue_id, lane), handler_refs), ((lowest, highest),) in zip(ranges.items(), bounds, strict=True):
+            if lowest is None or queue_id not in open_queues:
+                continue
+            # A bound may be a handler that this session does not have.
+            seeks += [(queue_id, lane, ref) for ref in sorted({lowest, highest}) if ref in handler_refs]
+            if between := _strictly_between(handler_refs, lowest, highest):
+                undecided[queue_id, lane] = between
+        if not undecided:
+            return seeks
+        ranges, bounds = undecided, tx.queries(*bounds_queries(tx, undecided))
+
+
+def _strictly_between(sorted_refs: Sequence[int], lowest: int, highest: int) -> Sequence[int]:
+    return sorted_refs[bisect_right(sorted_refs, lowest) : bisect_left(sorted_refs, highest)]

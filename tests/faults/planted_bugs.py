@@ -116,8 +116,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "one more may hold a resource key",
                 "resource key .* limit",
                 "tasks_app/domain/limits/resource_keys.py",
-                "return None if row is None else (int(row[0]), int(row[1]))",
-                "return None if row is None else (int(row[0]), int(row[1]) + 1)",
+                "return _KeyRow(int(held), int(limit))",
+                "return _KeyRow(int(held), int(limit) + 1)",
             ),
             Bug(
                 "an expired task stays in the count",

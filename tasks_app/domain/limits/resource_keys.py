@@ -11,6 +11,7 @@ rechecks a key whose waiters had to be skipped.
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from django.db.models import Exists, OuterRef
 
@@ -86,7 +87,7 @@ def mark_waiting_keys(tx: Tx, namespace_id: str) -> None:
 def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int | None:
     """Locks the key and returns its free permits; with `skip_locked`, None if another transaction has locked it."""
     row = _key_row(tx, resource_ref, skip_locked=skip_locked)
-    return None if row is None else max(0, row[1] - row[0])
+    return None if row is None else max(0, row.limit - row.held)
 
 
 def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
@@ -101,21 +102,29 @@ def hold_back(tx: Tx, task_id: str) -> None:
     _set_lane(tx, [task_id], Lane.KEYED, Lane.HELD)
 
 
-def _lock_key(tx: Tx, resource_ref: int) -> tuple[int, int]:
+class _KeyRow(NamedTuple):
+    held: int
+    limit: int
+
+
+def _lock_key(tx: Tx, resource_ref: int) -> _KeyRow:
     row = _key_row(tx, resource_ref)
     assert row is not None, "a resource key that tasks refer to is never deleted"
     return row
 
 
-def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> tuple[int, int] | None:
-    """(permits held, limit), locked."""
+def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow | None:
+    """Locks the key and returns how many permits are held and how many it has."""
     row = tx.row(
         "SELECT held, (SELECT resource_limit FROM orbit_namespace n WHERE n.namespace_id = k.namespace_id)"
         " FROM orbit_resource_key k WHERE resource_ref = %s"
         f"{dialect.for_update(tx.connection, skip_locked=skip_locked)}",
         [resource_ref],
     )
-    return None if row is None else (int(row[0]), int(row[1]))
+    if row is None:
+        return None
+    held, limit = row
+    return _KeyRow(int(held), int(limit))
 
 
 def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:

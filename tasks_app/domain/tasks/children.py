@@ -71,7 +71,7 @@ class Parents:
     def _overdue(self) -> list[str]:
         """The next parents in turn whose watched child has ended."""
         rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
-        self._after = max(row[1] for row in rows) if len(rows) == SWEEP_ROWS else ""
+        self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
 

@@ -65,6 +65,7 @@ _COLUMNS: Final = (
     " t.attempts, t.losses, t.yields, t.finished_at, t.cancel_requested_at, t.replayed_from, t.replayed_as, {result},"
     " t.error"
 )
+_RETRY_COLUMNS: Final = slice(16, 21)  # from `retry_mode` to `multiplier`; they become `TaskView.retry`
 _WHOLE: Final = _COLUMNS.format(payload="t.payload", result="t.result")
 _JOINS: Final = (
     " JOIN orbit_handler h ON h.handler_ref = t.handler_ref"
@@ -73,7 +74,8 @@ _JOINS: Final = (
 
 
 def _view(row: Sequence[Any]) -> TaskView:
-    values = [*row[:16], RetryPolicy(*row[16:21]), *row[21:]]
+    values = list(row)
+    values[_RETRY_COLUMNS] = [RetryPolicy(*row[_RETRY_COLUMNS])]
     return TaskView(*values)
 
 

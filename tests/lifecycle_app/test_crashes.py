@@ -188,7 +188,7 @@ def test_no_crash_point_is_left_out():
     named = {
         name
         for path in (ROOT / "lifecycle_app").rglob("*.py")
-        for name in re.findall(r'faults\.point\("([^"]+)"\)', path.read_text())
+        for name in re.findall(r'crash_points\.point\("([^"]+)"\)', path.read_text())
     }
     assert named == {point.partition(":")[0] for story in STORIES.values() for point, _ in story}
 

@@ -165,9 +165,10 @@ def packaging() -> Iterator[Entry]:
 
 
 def variables() -> Iterator[Entry]:
-    from orbit_project.configuration import VARIABLES
+    module = next(Path("orbit_project").rglob("configuration.py"))  # its package differs between releases
+    declared = importlib.import_module(".".join(module.with_suffix("").parts)).VARIABLES
 
-    for variable in VARIABLES.values() if isinstance(VARIABLES, dict) else VARIABLES:
+    for variable in declared.values() if isinstance(declared, dict) else declared:
         yield f"setting {variable.name}", []
     yield "environment sdk", matches(r'"(ORBIT_[A-Z_]+)"', ["sdk/orbit_sdk"])
 

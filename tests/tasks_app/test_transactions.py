@@ -213,7 +213,7 @@ def test_what_the_server_rolled_back_is_run_again_as_a_whole_and_tells_once(tena
 @pytest.mark.parametrize(("seconds", "runs"), [(30, transactions.TRIES_MAX), (0, 1)])
 def test_the_tries_are_bounded_in_number_and_time_and_the_cause_is_told(tenant: Tenant, monkeypatch, seconds, runs):
     monkeypatch.setattr(transactions, "_backoff_seconds", lambda attempt: 0.0)
-    monkeypatch.setattr(transactions, "UNIT_SECONDS_MAX", seconds)
+    monkeypatch.setattr(transactions, "TRANSACTION_SECONDS_MAX", seconds)
     body = Body(tenant, *[1213] * 100)
     with pytest.raises(OperationalError, match="1213"):
         run_transaction(body)

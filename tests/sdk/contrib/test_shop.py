@@ -40,6 +40,7 @@ class Shop:
             "ORBIT_RESERVATION_MS": "2000",
             "ORBIT_SCAN_CYCLE_MS": "500",
             "ORBIT_FINISH_GRACE_MS": "1000",
+            "ORBIT_URL": f"http://127.0.0.1:{free_port()}",  # left over in the shell: the worker must not use it
             "PYTHONUNBUFFERED": "1",
         }
         self.log = folder / "orbit.log"

@@ -26,7 +26,7 @@ from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks, orbit_backend
 from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.contrib.django.unserved import UnservedTasks
-from orbit_sdk.credentials import FILE_VARIABLE
+from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
@@ -77,7 +77,7 @@ class Command(BaseCommand):
         with DevelopmentNode(folder.parent.name, self._report) as node:
             self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             command = [sys.executable, *get_child_arguments()[1:]]
-            run_reloading(command, folder.parent, {FILE_VARIABLE: str(credentials)})
+            run_reloading(command, folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
 
     def _report(self, message: str) -> None:
         self.stdout.write(f"orbit: {message}")

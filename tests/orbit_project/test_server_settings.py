@@ -124,10 +124,10 @@ def test_constraints_are_enforced_and_recognized_under_unusual_defaults(url: str
     bootstrap(url, application="second", namespace="main")
     script = (
         "from django.db import IntegrityError\n"
-        "from tasks_app.databases.transactions import unit, violated\n"
+        "from tasks_app.databases.transactions import run_transaction, violated\n"
         "for change in ('name = \"same\"', 'running = -1'):\n"
         "    try:\n"
-        "        unit(lambda tx: tx.execute('UPDATE orbit_application SET ' + change))\n"
+        "        run_transaction(lambda tx: tx.execute('UPDATE orbit_application SET ' + change))\n"
         "    except IntegrityError as error:\n"
         "        print(violated(error))\n"
     )

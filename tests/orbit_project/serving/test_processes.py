@@ -29,7 +29,7 @@ Start = Callable[..., RunningOrbit]
 TWO = ("--processes", "2")
 IMPATIENT = """
 import manage
-from orbit_project.serving import supervisor
+from orbit_project.serving.processes import supervisor
 supervisor.LOOK_SECONDS, supervisor.LOOKS_IN_SILENCE_MAX = 0.5, 4
 manage.main()
 """

@@ -157,7 +157,7 @@ class Migration(migrations.Migration):
                 (
                     "position",
                     BigIntegerField(
-                        db_comment="place in the namespace's feed, given after commit (docs/internals/decisions/event-feed.md)",
+                        db_comment="place in the namespace's feed, given after commit (docs/decisions/event-feed.md)",
                         null=True,
                     ),
                 ),

@@ -61,7 +61,7 @@ class Event(models.Model):
     data = LongTextField(null=True, db_comment="JSON object, by type")
     position = models.BigIntegerField(
         null=True,
-        db_comment="place in the namespace's feed, given after commit (docs/internals/decisions/event-feed.md)",
+        db_comment="place in the namespace's feed, given after commit (docs/decisions/event-feed.md)",
     )
 
     class Meta:

@@ -1,10 +1,12 @@
-"""Lists the forms in which earlier releases of the SDK submitted the call of a Django task.
+"""Lists the different requests that can represent the same call of a Django task.
 
-They had no `id` in the payload, or another priority level, so a key that is repeated after an upgrade conflicts with
-its own first use. `orbit_sdk.contrib.django.submissions` does the same for the project's own relay.
+A call's payload has an `id` only if it went through the outbox. Its priority level depends on the SDK's release and on
+whether the process knew the namespace's policy. A repeated key can therefore conflict with its own first use.
+`orbit_sdk.contrib.django.submissions` lists the same forms for the SDK's relay.
 """
 
 import json
+from bisect import bisect_right
 from collections.abc import Mapping
 from typing import Final
 
@@ -12,10 +14,11 @@ from tasks_app.wire.strict_json import parse_document
 
 _PAYLOAD_MEMBERS: Final = {"id", "args", "kwargs", "priority"}
 _DJANGO_PRIORITIES: Final = range(-100, 101)
+_LEVEL_STARTS: Final = (1, 2, 5, 10, 20, 30, 50, 75, 95)  # the lowest Django priority of the levels 1 to 9
 
 
-def earlier_forms(request: str) -> list[str]:
-    """Outbox requests that mean the same call as `request`. Empty if it is not that of a Django task."""
+def equivalent_forms(request: str) -> list[str]:
+    """Return the outbox requests that mean the same call as `request`. Empty if it is not a Django task."""
     nodes = parse_document(request).members()
     if not nodes["payload"].raw.startswith("{"):
         return []
@@ -24,12 +27,21 @@ def earlier_forms(request: str) -> list[str]:
         return []
     members = {name: node.raw for name, node in nodes.items()}
     without_id = {name: raw for name, raw in payload.items() if name != "id"}
-    level = round(priority * 9 / 100)
     return [
-        _object({**members, "payload": _object(shape), "priority": str(candidate)})
+        _object({**members, "payload": _object(shape), "priority": str(level)})
         for shape in (without_id, payload)
-        for candidate in dict.fromkeys((max(0, level), level))  # in an AGED and in a STRICT namespace
+        for level in possible_levels(priority)
     ]
+
+
+def possible_levels(priority: int) -> list[int]:
+    """Return every level that the SDK can have chosen for a Django priority. See the SDK's `priorities.py`."""
+    linear = round(priority * 9 / 100)  # the mapping of earlier releases
+    level = bisect_right(_LEVEL_STARTS, abs(priority))
+    strict = level if priority >= 0 else -level
+    unknown_policy = max(level, 2) if priority > 0 else 0
+    aged = 1 if priority == 0 else unknown_policy
+    return list(dict.fromkeys([max(0, linear), linear, aged, strict, unknown_policy]))
 
 
 def _object(members: Mapping[str, str]) -> str:

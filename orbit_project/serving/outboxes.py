@@ -1,8 +1,10 @@
 """Sends the outboxes of Django projects from inside a node, so that a project needs no process for it.
 
-`ORBIT_OUTBOXES` says where they are. The table is that of `orbit_sdk.contrib.django`, and the rules are those of its
-own relay: an entry leaves PENDING only by an answer that is certain, and its key makes it one task however often it is
-sent. Only the entries of the project's main `TASKS` alias are sent. The project may be on any release of the SDK.
+`ORBIT_OUTBOXES` lists the projects' databases. The table belongs to `orbit_sdk.contrib.django`, whose own relay follows
+the same rules (docs/internals/decisions/two-relays.md). An entry stays PENDING until its outcome is known, and its
+idempotency key prevents duplicates when it is sent again.
+
+Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK.
 """
 
 import itertools
@@ -16,7 +18,7 @@ from django.db.utils import ConnectionHandler
 
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxPlace
-from orbit_project.serving.outbox_forms import earlier_forms
+from orbit_project.serving.outbox_forms import equivalent_forms
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
@@ -42,7 +44,7 @@ from tasks_app.runtime.periodic import Loop
 from tasks_app.wire.strict_json import parse_document
 
 ENTRIES: Final = 32
-LOOK_SECONDS: Final = 0.2
+POLL_SECONDS: Final = 0.2
 LONGEST_DELAY_SECONDS: Final = 60
 KEPT: Final = timedelta(days=30)
 PRUNE_SECONDS: Final = 60.0
@@ -51,7 +53,7 @@ BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
 ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches, so that no entry starves
 TABLE: Final = "orbit_outbox_outboxentry"
-# The outcome is known and will not change by itself: a person has to look.
+# Errors that a retry would not fix. The entry becomes REFUSED.
 _PERMANENT: Final = (
     InvalidArgument,
     PayloadTooLarge,
@@ -63,9 +65,9 @@ _PERMANENT: Final = (
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
-    """One for each outbox: a project whose database is down holds up no other."""
+    """Return one loop per outbox, so that a project whose database is down does not delay the others."""
     places = settings.ORBIT.outboxes
-    return [Loop(f"outbox {place.namespace}", LOOK_SECONDS, Outbox(place).send, load=load) for place in places]
+    return [Loop(f"outbox {place.namespace}", POLL_SECONDS, Outbox(place).send, load=load) for place in places]
 
 
 class Outbox:
@@ -84,7 +86,7 @@ class Outbox:
 
     def send(self) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more."""
-        # Not the node's own database, so nobody else looks after the connection.
+        # Django does not manage this connection, because it is not in DATABASES.
         self._databases["default"].close_if_unusable_or_obsolete()
         if self._has_destinations():
             own, order = "AND destination = ''", next(self._orders)
@@ -145,8 +147,8 @@ class Outbox:
                 self._record(entry_id, attempts, outcome if same_call is None else same_call)
 
     def _same_call(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Outcome | None:
-        """The outcome if an earlier release submitted the same call under this key, which is taken. Else None."""
-        for form in earlier_forms(request):
+        """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
+        for form in equivalent_forms(request):
             try:
                 submission = self._submission(principal, known, key, form)
             except InvalidArgument:  # a priority that this namespace does not have
@@ -164,17 +166,20 @@ class Outbox:
         return operator_of(found.namespace_id)
 
     def _submission(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Submission:
-        """The entry as if it had come over HTTP. Raises OrbitError if it is not a valid request."""
+        """Validate an entry as the HTTP API would. Raises OrbitError if it is not a valid request."""
         check_idempotency_key([key])
-        members = {name: node.raw for name, node in parse_document(request).members().items()}
-        queue = json.loads(members.pop("queue"))
+        document = parse_document(request)
+        members = {name: node.raw for name, node in document.members().items()} if document.kind == "object" else {}
+        queue = json.loads(members.pop("queue", "null"))
+        if not isinstance(queue, str):
+            raise InvalidArgument.about("queue", "must be the name or the id of a queue")
         members["queue_id"] = json.dumps(_queue_id(principal, known, queue))
         text = ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items())
         submit = read_task(parse_document(f"{{{text}}}"))
         return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
     def _record(self, entry_id: int, attempts: int, outcome: Outcome) -> None:
-        """Guarded by the state: what another relay has ended meanwhile stays ended."""
+        """Store the outcome, unless another relay has already marked the entry SENT or REFUSED."""
         if not isinstance(outcome, OrbitError):
             telemetry.outbox_entry("sent")
             changes: dict[str, Any] = {"state": "SENT", "task_id": outcome.receipt.task_id}
@@ -203,7 +208,7 @@ class Outbox:
 
 
 def _queue_id(principal: Principal, known: dict[str, str], name: str) -> str:
-    """The id of the named queue, which is created with its first task. An id is never taken for a new name."""
+    """Return the id of a queue, creating the queue if necessary. An unknown id never becomes a new queue's name."""
     if name not in known and is_id(name):
         return name
     if name not in known:

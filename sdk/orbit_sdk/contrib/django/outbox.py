@@ -19,7 +19,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
-from orbit_sdk.encoding.typed_json import read
+from orbit_sdk.encoding.typed_json import Misfit, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
 from orbit_sdk.limits import AGED_PRIORITY_MAX, PAYLOAD_BYTES_MAX
@@ -199,9 +199,16 @@ def encode_request(task: SubmitTask) -> str:
 
 
 def decode_request(text: str) -> SubmitTask:
-    """The reverse of `encode_request`. Numbers in the payload keep every digit."""
-    payload = decode(text, numbers=Numbers.LITERAL)["payload"]
-    task: SubmitTask = read(SubmitTask, {**decode(text), "payload": payload}, "task")
+    """The reverse of `encode_request`. Numbers in the payload keep every digit. Raises InvalidRequest."""
+    try:
+        members = decode(text)
+        if isinstance(members, dict) and "payload" in members:
+            members["payload"] = decode(text, numbers=Numbers.LITERAL)["payload"]
+        task: SubmitTask = read(SubmitTask, members, "task")
+    except InvalidJson as error:
+        raise InvalidRequest("task", str(error)) from None
+    except Misfit as error:
+        raise InvalidRequest(error.place, error.reason) from None
     return task
 
 

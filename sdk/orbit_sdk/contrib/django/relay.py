@@ -1,12 +1,11 @@
-"""Sends the entries of the outbox, 32 at a time, and removes only what Orbit has confirmed.
+"""Sends outbox entries to Orbit in batches of up to 32, and deletes sent entries when they expire.
 
-An entry leaves PENDING only by an answer that is certain. Whatever else happens (no answer, an unknown commit, a crash
-between answer and update) it stays, and goes again with the same key and the same content: Orbit gives the original
-receipt. Several relays may run; they may send the same entry, and make one task of it. No transaction is open while
-the network is used.
+An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
+with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send
+one entry without creating duplicates. No transaction is open during a request.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
-`orbit_project.serving.outboxes` follows the same rules inside a node.
+`orbit_project.serving.outboxes` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
 """
 
 import itertools
@@ -34,16 +33,16 @@ from orbit_sdk.models.batches import BatchItem
 _log = logging.getLogger("orbit_sdk.outbox")
 FIRST_DELAY_SECONDS = 1.0
 LONGEST_DELAY_SECONDS = 60.0
-LOOK_SECONDS = 0.2  # how often an empty outbox is polled
-FAILURE_SECONDS = 2.0  # after the project's database or Orbit refused the relay itself
+POLL_SECONDS = 0.2  # how often an empty outbox is polled
+FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 PRUNE_SECONDS = 60.0
 PRUNE_ENTRIES = 500
 BY_PRIORITY = ("-priority", "next_attempt_at", "id")
 BY_AGE = ("next_attempt_at", "id")
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
-KEPT = timedelta(days=30)  # results can be read as long; Orbit keeps its tasks as long unless told otherwise
-_ENTRY_BYTES = 512  # around an entry's request in the batch: key, member names, the queue's id
-# Refusals that a repeat would not change. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
+KEPT = timedelta(days=30)  # how long results stay readable; the same as Orbit's default retention
+_ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
+# Errors that a retry would not fix. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
 _FINAL_CODES = {
     "INVALID_ARGUMENT",
     "PAYLOAD_TOO_LARGE",
@@ -84,7 +83,7 @@ class Relay:
         self,
         stopping: threading.Event,
         *,
-        interval: float = LOOK_SECONDS,
+        interval: float = POLL_SECONDS,
         kept: timedelta = KEPT,
         report: Callable[[RoundResult | OrbitError], None] = lambda outcome: None,
     ) -> None:
@@ -123,7 +122,7 @@ class Relay:
         return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
     def run_once(self) -> RoundResult:
-        """Send one batch of what is due. Raises OrbitError only where Orbit refuses the relay itself (401, 403)."""
+        """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
         entries = self._due()
         done = RoundResult(seen=len(entries))
         if entries:
@@ -200,7 +199,7 @@ class Relay:
         done.later += 1
 
     def _update(self, entry: OutboxEntry, **changes: object) -> None:
-        """Guarded by the state: what another relay has ended meanwhile stays ended."""
+        """Update the entry, unless another relay has already marked it SENT or REFUSED."""
         self._entries.filter(pk=entry.pk, state=OutboxState.PENDING).update(**changes, updated_at=timezone.now())
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:

@@ -18,7 +18,7 @@ from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.connection import find_credentials
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors, in_background
-from orbit_sdk.contrib.django.relay import KEPT, LOOK_SECONDS, Relay, RoundResult
+from orbit_sdk.contrib.django.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
@@ -37,7 +37,7 @@ class Command(BaseCommand):
         add(
             "--interval",
             type=float,
-            default=LOOK_SECONDS,
+            default=POLL_SECONDS,
             metavar="SECONDS",
             help="time between polls of an empty outbox",
         )
@@ -64,7 +64,7 @@ class Command(BaseCommand):
             kept = KEPT if kept is None else kept
             with in_background(partial(relay.run, interval=options["interval"], kept=kept, report=self._report)):
                 while not signals:
-                    time.sleep(LOOK_SECONDS)
+                    time.sleep(POLL_SECONDS)
 
     def _send_due(self, relay: Relay, kept: timedelta | None, signals: list[int]) -> None:
         while not signals:

@@ -1,0 +1,108 @@
+"""The SDK's outbox relay and the node's follow the same rules (docs/internals/decisions/two-relays.md)."""
+
+from collections.abc import Callable
+from datetime import timedelta
+
+import pytest
+from django.conf import settings
+from django.utils import timezone
+
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving import outbox_forms, outboxes
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django import outbox, priorities, relay
+from orbit_sdk.contrib.django.models import OutboxEntry
+from orbit_sdk.limits import BATCH_ITEMS_MAX
+from orbit_sdk.testing import InMemoryOrbit
+from tasks_app.models import Namespace
+from tests.tasks_app.factories import make_tenant
+
+pytestmark = pytest.mark.database
+SendBatch = Callable[[], object]
+QUEUE_LIMIT = 2
+
+
+@pytest.fixture(params=["sdk", "node"])
+def send(request: pytest.FixtureRequest, transactional_db: None) -> SendBatch:
+    """Sends one batch to a namespace whose queue `main` takes QUEUE_LIMIT tasks."""
+    if request.param == "sdk":
+        orbit = InMemoryOrbit(queues=["work"])
+        orbit.create_queue("main", max_unfinished=QUEUE_LIMIT)
+        return relay.Relay(orbit).run_once
+    tenant = make_tenant(queue={"max_unfinished": QUEUE_LIMIT})
+    namespace = Namespace.objects.select_related("application").get(namespace_id=tenant.namespace_id)
+    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    return outboxes.Outbox(place).send
+
+
+def outcomes() -> dict[str, tuple[str, str]]:
+    return {entry.key: (entry.state, entry.error_code) for entry in OutboxEntry.objects.all()}
+
+
+@pytest.mark.parametrize(
+    "request_text",
+    [
+        '{"queue":"work","handler":"h","payload":null,"priority":99}',
+        '{"queue":"work","handler":"h","payload":null,"unknown":1}',
+        '{"handler":"h","payload":null}',
+        '{"queue":[],"handler":"h","payload":null}',
+        '{"queue":',
+        "[]",
+    ],
+)
+def test_an_invalid_entry_is_refused_and_does_not_block_the_others(send: SendBatch, request_text: str) -> None:
+    for key in ("invalid", "valid"):
+        outbox.add(key, SubmitTask("work", "h", None))
+    OutboxEntry.objects.filter(key="invalid").update(request=request_text)
+
+    send()
+
+    assert outcomes() == {"invalid": ("REFUSED", "INVALID_ARGUMENT"), "valid": ("SENT", "")}
+
+
+def test_an_entry_for_a_full_queue_is_postponed(send: SendBatch) -> None:
+    for number in range(QUEUE_LIMIT):
+        outbox.add(f"fits{number}", SubmitTask("main", "h", None))
+        send()
+    outbox.add("excess", SubmitTask("main", "h", None))
+    before = timezone.now()
+
+    send()
+
+    entry = OutboxEntry.objects.get(key="excess")
+    assert (entry.state, entry.attempts) == ("PENDING", 1)
+    assert entry.next_attempt_at >= before + timedelta(seconds=0.5)
+
+
+@pytest.mark.parametrize("first_has_id", [True, False])
+def test_a_repeated_key_is_accepted_for_the_same_call_only(send: SendBatch, first_has_id: bool) -> None:
+    def write(key: str, *, argument: int, level: int, has_id: bool) -> None:
+        call = {"args": [argument], "kwargs": {}, "priority": 0}
+        payload = {"id": outbox.reference_of(key), **call} if has_id else call
+        outbox.add(key, SubmitTask("work", "shop.tasks.add", payload, priority=level))
+
+    # Django's default priority is level 1 in a process that knows that the namespace is AGED, and 0 in any other.
+    for key in ("same", "other"):
+        write(key, argument=1, level=1, has_id=first_has_id)
+    send()
+    first_task_id = OutboxEntry.objects.get(key="same").task_id
+    OutboxEntry.objects.all().delete()
+    write("same", argument=1, level=0, has_id=True)
+    write("other", argument=2, level=0, has_id=True)
+
+    send()
+
+    assert outcomes() == {"same": ("SENT", ""), "other": ("REFUSED", "IDEMPOTENCY_CONFLICT")}
+    assert OutboxEntry.objects.get(key="same").task_id == first_task_id
+
+
+def test_both_try_the_same_levels_for_every_django_priority() -> None:
+    for priority in range(-100, 101):
+        assert set(outbox_forms.possible_levels(priority)) == set(priorities.possible_levels(priority)), priority
+
+
+def test_both_have_the_same_batch_size_order_and_periods() -> None:
+    assert outboxes.ENTRIES == BATCH_ITEMS_MAX
+    assert [order == outboxes.BY_AGE for order in outboxes.ORDERS] == [order == relay.BY_AGE for order in relay.ORDERS]
+    for name in ("POLL_SECONDS", "LONGEST_DELAY_SECONDS", "KEPT", "PRUNE_SECONDS", "PRUNE_ENTRIES"):
+        assert getattr(outboxes, name) == getattr(relay, name), name

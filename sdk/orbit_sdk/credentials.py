@@ -115,7 +115,7 @@ class Credentials:
         if self.token.startswith(("'", '"')):  # `docker run --env-file` keeps them
             raise ConfigError("the token must not be in quotation marks")
         if _TOKEN.fullmatch(self.token) is None:
-            raise ConfigError("the token must be printable ASCII without blanks (it is not shown here)")
+            raise ConfigError("the token must be printable ASCII without spaces (it is not shown here)")
 
     def queue_id(self, queue: str, *, place: str = "queue") -> str:
         """The id of a queue given by name or id. Raises InvalidRequest for a name that the credentials file lacks."""
@@ -124,9 +124,9 @@ class Credentials:
         if is_id(queue):
             return queue
         if not self.queues:
-            raise InvalidRequest(place, f"{queue!r} is not a queue id, and names need a credentials file")
+            raise InvalidRequest(place, f"{queue!r} is not a queue id; using a queue name requires a credentials file")
         known = ", ".join(sorted(self.queues))
-        raise InvalidRequest(place, f"{queue!r} is neither a queue id nor one of the names known here: {known}")
+        raise InvalidRequest(place, f"{queue!r} is not a queue id or a known queue name; known names: {known}")
 
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue, or its id where the name is not known."""
@@ -154,7 +154,7 @@ class Credentials:
         except (InvalidJson, Misfit) as error:
             raise ConfigError(f"the credentials file {place}: {str(error).removeprefix('.')}") from None
         if not (address := _trimmed(url) or file.url):
-            raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} names no url")
+            raise ConfigError(f"set {URL_VARIABLE}: the credentials file {place} contains no url")
         return cls(**{**vars(file), "url": address, "path": place})
 
     @classmethod

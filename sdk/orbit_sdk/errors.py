@@ -71,8 +71,8 @@ class WaitTimeout(OrbitError, TimeoutError):
         self.task_id = task_id
         self.state = state
         self.held_back_by = held_back_by
-        why = f", held back by {held_back_by}" if held_back_by else ""
-        super().__init__(f"task {task_id} is {state} after {seconds:g} s{why}")
+        reason = f" (waiting on: {held_back_by})" if held_back_by else ""
+        super().__init__(f"task {task_id} is still {state} after {seconds:g} s{reason}")
 
 
 class OutcomeUnknown(OrbitError):
@@ -93,7 +93,7 @@ class UnverifiableResponse(OutcomeUnknown):
         self.status = status
         self.request_id = request_id
         place = f" (status {status})" if status is not None else ""
-        super().__init__(f"the answer cannot be verified{place}: {reason}")
+        super().__init__(f"the response cannot be verified{place}: {reason}")
 
 
 ERROR_CLASSES: dict[str, type[ApiError]] = {}  # by code

@@ -143,7 +143,7 @@ def test_the_first_priority_given_counts(
 def test_a_queues_priority_has_two_names(orbit: InMemoryOrbit) -> None:
     assert QueueConfig(priority=3) == QueueConfig(default_priority=3)
     assert QueueConfig(default_priority=0).priority == 0
-    with pytest.raises(ConfigError, match="the same"):
+    with pytest.raises(ConfigError, match="set only one"):
         QueueConfig(priority=3, default_priority=0)
 
 

@@ -85,7 +85,7 @@ def test_a_key_that_breaks_the_rule_is_not_sent(api: FakeApi, client: OrbitClien
         ({"payload": {"lines": [1, {"at": datetime.now(UTC)}]}}, r"^payload\.lines\[1\]\.at: a datetime"),
         ({"payload": "x" * (384 * 1024)}, "at most 393216"),
         ({"available_at": datetime(2026, 1, 1)}, "time zone"),  # noqa: DTZ001 (that is the point)
-        ({"available_at": datetime.now(UTC), "delay_ms": 1}, "together"),
+        ({"available_at": datetime.now(UTC), "delay_ms": 1}, "cannot be combined"),
         ({"priority": True}, "integer"),
         ({"priority": 1.0}, "integer"),
         ({"delay_ms": "5"}, "integer"),
@@ -401,7 +401,7 @@ def test_waiting_gives_up_in_time_and_says_what_holds_the_task(api: FakeApi, cli
     with pytest.raises(WaitTimeout) as over:
         client.wait_task(TASK, timeout=0.3)
 
-    assert str(over.value).endswith("is READY after 0.3 s" + (f", held back by {reason}" if reason else ""))
+    assert str(over.value).endswith("is still READY after 0.3 s" + (f" (waiting on: {reason})" if reason else ""))
     assert (over.value.state, over.value.held_back_by) == ("READY", reason)
     assert isinstance(over.value, TimeoutError)
     assert len(api.seen) < 10, "a server that does not hold its answer back must not be flooded"
@@ -488,7 +488,7 @@ def test_each_verb_sends_its_request_in_both_clients(
 def test_an_answer_about_another_one_is_not_believed(api: FakeApi, client: OrbitClient, act: Any, status: int) -> None:
     api.success(OBJECTS, status)
 
-    with pytest.raises(UnverifiableResponse, match="was asked for"):
+    with pytest.raises(UnverifiableResponse, match="was requested"):
         act(client)
 
 

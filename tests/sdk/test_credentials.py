@@ -71,7 +71,7 @@ def test_what_is_missing_in_the_environment_is_named(environ: dict[str, str], mi
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"url": ...}, "names no url"),
+        ({"url": ...}, "contains no url"),
         ({"token": ...}, "token"),
         ({"token": "with blank"}, "printable"),
         ({"queues": {"reports": "no id"}}, "queues"),
@@ -104,7 +104,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
 def test_a_name_that_the_file_lacks_is_refused_with_the_known_ones(tmp_path: Path) -> None:
     credentials = Credentials.from_file(write_file(tmp_path))
 
-    with pytest.raises(InvalidRequest, match="'report' is neither .*: reports"):
+    with pytest.raises(InvalidRequest, match="'report' is not a queue id or .*: reports"):
         credentials.queue_id("report")
 
 
@@ -112,7 +112,7 @@ def test_without_a_file_a_queue_is_given_by_its_id() -> None:
     credentials = Credentials("http://h", TOKEN)
 
     assert credentials.queue_id(QUEUE) == QUEUE
-    with pytest.raises(InvalidRequest, match="need a credentials file"):
+    with pytest.raises(InvalidRequest, match="requires a credentials file"):
         credentials.queue_id("reports")
 
 

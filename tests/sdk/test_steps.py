@@ -324,7 +324,7 @@ def test_the_command_line_shows_steps_and_the_family(
     family = said("task", "tree", task_id)
     assert family[0] == f"{task_id} order@v1 SCHEDULED"
     assert [line.split()[1:] for line in family[1:]] == [["photo@v1", "SUCCEEDED"]] * 3
-    assert said("task", "signal", task_id, "approved", "--key", "s") == [f"{task_id} was given the signal approved"]
+    assert said("task", "signal", task_id, "approved", "--key", "s") == [f"sent signal approved to {task_id}"]
 
 
 def test_a_node_that_is_away_while_outcomes_are_read_costs_the_parent_no_attempt() -> None:

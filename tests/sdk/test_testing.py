@@ -171,7 +171,7 @@ def test_failures_are_retried_by_the_tasks_policy_only(orbit: InMemoryOrbit) -> 
 
 
 def test_what_it_cannot_do_is_said(orbit: InMemoryOrbit) -> None:
-    with pytest.raises(InvalidRequest, match="does not know"):
+    with pytest.raises(InvalidRequest, match="does not support"):
         orbit.list_plans().__next__()
 
 

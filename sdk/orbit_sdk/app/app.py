@@ -122,7 +122,7 @@ class App:
                 self, function, name=name, queue=queue, priority=priority, version=version, retry=retry, steps=steps
             )
             if f"{task.name}@{task.version}" in self.tasks:
-                raise ConfigError(f"there is a task {task.name!r} in version {task.version!r} already")
+                raise ConfigError(f"task {task.name!r} version {task.version!r} is already registered")
             self.tasks[f"{task.name}@{task.version}"] = task
             return task
 

@@ -120,7 +120,7 @@ class Flow:
         """
         first = next(self.tasks, None)
         if first is None:
-            raise ConfigError(f"there is no task in this {self.kind}")
+            raise ConfigError(f"this {self.kind} contains no tasks")
         first.app.config.checked_priority(priority, "priority")
         self._check_arguments(follows=False)
         priority_of = _default_priority if priority is None else lambda task: priority
@@ -171,5 +171,5 @@ def chord(header: Flow | Iterable[Signature | Flow], then: Signature | Flow) -> 
 def _flow(kind: str, parts: Iterable[Any], then: Signature | Flow | None = None) -> Flow:
     found = tuple(parts)
     if not all(isinstance(part, Signature | Flow) for part in found):
-        raise ConfigError(f"a {kind} is made of task.s(…) and of other flows")
+        raise ConfigError(f"each part of a {kind} must be a signature (task.s(…)), a chain, a group or a chord")
     return Flow(kind, found, then)

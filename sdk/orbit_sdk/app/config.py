@@ -36,7 +36,7 @@ class QueueConfig:
         """Two names for one value. Raises ConfigError if they contradict each other."""
         given = self.priority if self.default_priority is None else self.default_priority
         if self.priority is not None and self.priority != given:
-            raise ConfigError("give a queue's default_priority or its priority: they are the same")
+            raise ConfigError("QueueConfig.priority is an alias of default_priority: set only one of them")
         object.__setattr__(self, "default_priority", given)
         object.__setattr__(self, "priority", given)
 
@@ -87,9 +87,9 @@ class Config:
         if type(self.concurrency) is not int or not 1 <= self.concurrency <= limits.CAPACITY_MAX:
             raise ConfigError(f"Config.concurrency must be an integer from 1 to {limits.CAPACITY_MAX}")
         if type(self.normal_reserved_slots) is not int or self.normal_reserved_slots < 0:
-            raise ConfigError("Config.normal_reserved_slots must be an integer from 0")
+            raise ConfigError("Config.normal_reserved_slots must be a non-negative integer")
         if self.normal_reserved_slots and self.policy is Policy.AGED:
-            raise ConfigError("Config.normal_reserved_slots has no meaning in an AGED namespace")
+            raise ConfigError("Config.normal_reserved_slots requires a STRICT namespace")
         _check_seconds(self.submit_seconds, "Config.submit_seconds")
         _check_seconds(self.drain_timeout, "Config.drain_timeout")
         _check_switch(self.outbox, "Config.outbox")
@@ -134,4 +134,4 @@ def _check_switch(value: object, what: str) -> None:
 
 def _check_mapping(value: object, what: str) -> None:
     if not isinstance(value, Mapping):
-        raise ConfigError(f"{what} must be a dict of names and QueueConfig objects")
+        raise ConfigError(f"{what} must be a dict that maps queue names to QueueConfig objects")

@@ -90,7 +90,7 @@ class TaskHandle(Generic[R]):
         if task.state is TaskState.EXPIRED:
             raise TaskExpired(task, "passed its deadline")
         if task.state is TaskState.UNKNOWN:
-            raise TaskOutcomeUnknown(task, "has an unknown outcome and waits for a reconciliation")
+            raise TaskOutcomeUnknown(task, "has an unknown outcome, which an operator must reconcile")
         raise TaskFailed(task)
 
     def cancel(self, reason: str | None = None) -> Task:

@@ -171,7 +171,7 @@ class AppTask(Generic[P, R]):
         try:
             self._signature.bind(*payload["args"], **payload["kwargs"])
         except TypeError as error:
-            raise Fail("INVALID_PAYLOAD", f"{self.name} does not take these arguments: {error}") from None
+            raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
         args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
         return self.function(*([ctx, *args] if self._takes_context else args), **kwargs)
 

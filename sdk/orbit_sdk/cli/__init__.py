@@ -11,7 +11,7 @@ def main() -> None:
     except ModuleNotFoundError as error:
         if error.name not in ("typer", "rich"):
             raise
-        print("orbit: the command line needs the packages of the `cli` extra: pip install typer rich", file=sys.stderr)
+        print("orbit: this command requires the `cli` extra: pip install typer rich", file=sys.stderr)
         sys.exit(2)
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # a legacy encoding lacks most characters

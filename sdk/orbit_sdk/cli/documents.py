@@ -35,10 +35,10 @@ def read_task_file(path: Path, key: str | None) -> tuple[str, SubmitTask]:
     if plain.keys() & _ITEM_MEMBERS:
         item = _item(plain, literal, f"{_name(path)}: ")
         if key is not None and key != item.key:
-            raise BadParameter(f"{_name(path)} names the key {item.key!r}, --key another one")
+            raise BadParameter(f"{_name(path)} has the key {item.key!r}, which differs from --key")
         return item.key, item.task
     if key is None:
-        raise BadParameter('give --key, or a file {"idempotency_key": …, "task": …}: the identity is yours to keep')
+        raise BadParameter('an idempotency key is required: pass --key, or a file {"idempotency_key": …, "task": …}')
     return key, _task(plain, literal, f"{_name(path)}: task")
 
 
@@ -133,7 +133,7 @@ def _task(plain: Any, literal: Any, place: str) -> SubmitTask:
 
 def _queue(task: dict[str, Any], place: str) -> str:
     if ("queue" in task) == ("queue_id" in task):
-        raise BadParameter(f"{place}: give queue (a name) or queue_id, one of them")
+        raise BadParameter(f"{place}: set exactly one of queue (a name) and queue_id")
     member = "queue" if "queue" in task else "queue_id"
     queue = task[member]
     if not isinstance(queue, str):

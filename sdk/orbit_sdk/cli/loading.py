@@ -23,14 +23,14 @@ def load_worker_target(spec: str) -> App | Worker:
         found = _attribute(module, name)
         if isinstance(found, App | Worker):
             return found
-    raise BadParameter(f"{spec}: no App or Worker there (looked for {' and '.join(names)})")
+    raise BadParameter(f"{spec}: no App or Worker found (looked for {' and '.join(names)})")
 
 
 def load_task(spec: str) -> AppTask[Any, Any]:
     """`package.module.task` or `module:task`, a function that was made a task with @app.task."""
     module_name, _, attribute = spec.partition(":") if ":" in spec else spec.rpartition(".")
     if not module_name or not attribute:
-        raise BadParameter(f"{spec}: give module.task")
+        raise BadParameter(f"{spec}: expected module.task")
     module = _import(module_name)
     found = _attribute(module, attribute)
     if found is None:

@@ -23,7 +23,7 @@ def one(kind: type[T], member: str, **asked: Any) -> Callable[[Answer], T]:
 def _checked(found: T, what: str, asked: dict[str, Any]) -> T:
     for name, value in asked.items():
         if getattr(found, name) != value:
-            reason = f"the {name} of the {what} is {getattr(found, name)}, and {value} was asked for"
+            reason = f"the {name} of the {what} is {getattr(found, name)}, but {value} was requested"
             raise UnverifiableResponse(reason)
     return found
 
@@ -44,7 +44,7 @@ def accepted(key: str, **asked: Any) -> Callable[[Answer], Accepted]:
         if "queue_id" in asked:
             _checked(receipt, "receipt", {"queue_id": asked["queue_id"]})
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
-            raise UnverifiableResponse("the receipt, the status and the task do not fit each other")
+            raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:
             _checked(task, "task", {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **asked})
         return Accepted(receipt=receipt, task=task, request_id=answer.request_id)

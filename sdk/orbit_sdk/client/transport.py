@@ -72,7 +72,7 @@ class _Address:
 
     def lost(self, request: Request, error: httpx2.RequestError) -> ConnectionLost:
         what = str(error) or type(error).__name__
-        return ConnectionLost(f"no answer from {self._origin} to {request.method} {request.path}: {what}")
+        return ConnectionLost(f"no response from {self._origin} to {request.method} {request.path}: {what}")
 
 
 class _PerProcess(Generic[PoolT]):

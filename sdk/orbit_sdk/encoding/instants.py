@@ -22,7 +22,7 @@ def parse_instant(text: str) -> datetime:
 def format_instant(moment: datetime) -> str:
     """`moment` as the API writes it. Raises ValueError for a naive datetime, whose instant would be a guess."""
     if moment.tzinfo is None:
-        raise ValueError("a datetime without a time zone names no instant")
+        raise ValueError("the datetime must have a time zone")
     return f"{moment.astimezone(UTC).replace(tzinfo=None).isoformat()}Z"
 
 

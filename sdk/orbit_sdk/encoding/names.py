@@ -34,7 +34,7 @@ def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) 
     """
     if isinstance(text, str) and 1 <= len(text) <= length_max and text.isprintable() and text == text.strip(" "):
         return text
-    rule = f"1 to {length_max} printable characters without a blank at either end"
+    rule = f"1 to {length_max} printable characters without leading or trailing spaces"
     raise ConfigError(f"{what} must be {rule}, not {text!r}")
 
 

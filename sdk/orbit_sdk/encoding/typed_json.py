@@ -242,12 +242,12 @@ def _object(annotation: Any) -> Reader:
                 name: one for name, one in members.items() if name in readers and (one is not None or name in required)
             }
         elif not members.keys() <= readers.keys():
-            raise Misfit("is not known", f".{min(members.keys() - readers.keys())}")
+            raise Misfit("is not a known field", f".{min(members.keys() - readers.keys())}")
         given = _values(members, readers.__getitem__)
         try:
             return make(**given, raw=value) if has_raw else make(**given)
         except (TypeError, ValueError) as error:  # its own __post_init__ refuses it
-            raise Misfit(f"does not fit: {error}") from error
+            raise Misfit(f"is invalid: {error}") from error
 
     _OBJECTS[annotation] = read
     try:
@@ -280,4 +280,4 @@ def _pydantic(model: Any, value: Any) -> Any:
     try:
         return model.model_validate(value)
     except ValueError as error:  # pydantic's ValidationError is one
-        raise Misfit(f"does not fit: {error}") from error
+        raise Misfit(f"is invalid: {error}") from error

@@ -86,7 +86,7 @@ class Call(Generic[T]):
         request, answer = self.request, _open_envelope(response, numbers)
         try:
             if answer.status not in self.statuses:
-                raise UnverifiableResponse(f"{request.method} {request.path} does not answer with this status")
+                raise UnverifiableResponse(f"unexpected status for {request.method} {request.path}")
             return self.verify(answer)
         except UnverifiableResponse as error:
             raise UnverifiableResponse(error.reason, status=answer.status, request_id=answer.request_id) from None
@@ -97,13 +97,15 @@ def _open_envelope(response: Response, numbers: Numbers) -> Answer:
     status = response.status
     content_type = response.headers.get("content-type", "")
     if content_type.partition(";")[0].strip().lower() != "application/json":
-        raise UnverifiableResponse(f"it is {content_type or 'of no type'}, not application/json", status=status)
+        raise UnverifiableResponse(
+            f"the content type is {content_type or 'missing'}, not application/json", status=status
+        )
     try:
         envelope = decode(response.body, numbers=numbers)
     except InvalidJson as error:
         raise UnverifiableResponse(f"the body {error}", status=status) from None
     if not isinstance(envelope, dict) or not is_id(envelope.get("request_id")):
-        raise UnverifiableResponse("there is no request_id", status=status)
+        raise UnverifiableResponse("request_id is missing", status=status)
     request_id = envelope["request_id"]
     if 200 <= status < 300 and "data" in envelope and "error" not in envelope:
         return Answer(status=status, request_id=request_id, data=envelope["data"])
@@ -111,16 +113,16 @@ def _open_envelope(response: Response, numbers: Numbers) -> Answer:
         with suppress(Misfit):
             refusal = read(Refusal, envelope.get("error"), "error")
             raise api_error(status=status, request_id=request_id, **vars(refusal))
-    raise UnverifiableResponse("the envelope does not fit the status", status=status, request_id=request_id)
+    raise UnverifiableResponse("the body does not match the status", status=status, request_id=request_id)
 
 
 # -- Requests
 
 
 def check_key(key: str, *, place: str = "key") -> str:
-    """An idempotency key: 1 to 128 printable ASCII characters without blanks. Raises InvalidRequest."""
+    """An idempotency key: 1 to 128 printable ASCII characters without spaces. Raises InvalidRequest."""
     if not isinstance(key, str) or _KEY.fullmatch(key) is None:
-        raise InvalidRequest(place, "must be 1 to 128 printable ASCII characters without blanks")
+        raise InvalidRequest(place, "must be 1 to 128 printable ASCII characters without spaces")
     return key
 
 

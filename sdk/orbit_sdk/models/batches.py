@@ -63,7 +63,7 @@ def batch_document(items: Sequence[BatchItem], credentials: Credentials) -> dict
     for index, item in enumerate(items):
         check_key(item.key, place=f"items[{index}].key")
         if first_index.setdefault(item.key, index) != index:
-            raise InvalidRequest(f"items[{index}].key", f"is the key of items[{first_index[item.key]}] too")
+            raise InvalidRequest(f"items[{index}].key", f"duplicates the key of items[{first_index[item.key]}]")
         task = item.task.as_json(credentials, place=f"items[{index}].task")
         documents.append({"idempotency_key": item.key, "task": task})
     return {"items": documents}
@@ -92,12 +92,12 @@ def read_batch(
     """
     items: list[_Item] = answer.member("items", list[_Item])
     if len(items) > len(queue_ids) or (len(items) < len(queue_ids) and not replay):
-        raise UnverifiableResponse(f"{len(queue_ids)} items were asked for and {len(items)} answered")
+        raise UnverifiableResponse(f"the request has {len(queue_ids)} items, but the response has {len(items)}")
     for position, (item, queue_id) in enumerate(zip(items, queue_ids, strict=False)):
         if item.index != position:
-            raise UnverifiableResponse(f"item {position} is answered with index {item.index}")
+            raise UnverifiableResponse(f"item {position} has the index {item.index}")
         if item.receipt is not None and item.receipt.queue_id != queue_id:
-            raise UnverifiableResponse(f"the receipt of item {position} names another queue than was asked for")
+            raise UnverifiableResponse(f"the receipt of item {position} is for a different queue")
     for item, key in zip(items, keys, strict=False):
         if item.idempotency_key not in (None, key):  # an older server sends none
             raise UnverifiableResponse(f"item {item.index} belongs to another idempotency key")
@@ -105,17 +105,17 @@ def read_batch(
     if summary is not None and any(
         summary.get(status.lower()) != sum(item.status is status for item in items) for status in BatchStatus
     ):
-        raise UnverifiableResponse("the summary does not count what the items say")
+        raise UnverifiableResponse("the summary does not match the items")
     return BatchResult(tuple(_result(item, replay=replay) for item in items), answer.request_id)
 
 
 def _result(item: _Item, *, replay: bool) -> BatchItemResult:
     has_receipt, has_error = item.receipt is not None, item.error is not None
     if has_receipt == has_error or has_receipt != (item.status is BatchStatus.ACCEPTED):
-        raise UnverifiableResponse(f"the members of item {item.index} do not fit the status {item.status}")
+        raise UnverifiableResponse(f"the fields of item {item.index} do not match the status {item.status}")
     if item.error is not None and item.error.code != _CODE_OF_STATUS.get(item.status, item.error.code):
         raise UnverifiableResponse(f"item {item.index} is {item.status} with the code {item.error.code}")
     if replay and item.source_task_id is None:
-        raise UnverifiableResponse(f"item {item.index} does not say what was replayed")
+        raise UnverifiableResponse(f"item {item.index} has no source_task_id")
     error = None if item.error is None else BatchItemError(**vars(item.error))
     return BatchItemResult(item.index, item.status, item.receipt, error, item.idempotency_key, item.source_task_id)

@@ -47,7 +47,7 @@ def _numbers_by(key: Callable[[str], Any], value: Any) -> dict[Any, int]:
     try:
         found = {key(name): number for name, number in read(dict[str, int], value, "").items()}
     except ValueError as error:
-        raise Misfit(f"does not fit: {error}") from None
+        raise Misfit(f"is invalid: {error}") from None
     return dict(sorted(found.items(), reverse=True)) if key is int else found
 
 

@@ -93,9 +93,9 @@ class SubmitTask:
         """Return the request body. Raises InvalidRequest for an invalid field or an unknown queue."""
         document = self.members(place=place)
         if self.available_at is not None and self.delay_ms is not None:
-            raise InvalidRequest(f"{place}.delay_ms", "cannot be given together with available_at")
+            raise InvalidRequest(f"{place}.delay_ms", "cannot be combined with available_at")
         if (self.parent_task_id is None) != (self.parent_fencing_token is None):
-            raise InvalidRequest(f"{place}.parent_task_id", "goes together with parent_fencing_token")
+            raise InvalidRequest(f"{place}.parent_task_id", "and parent_fencing_token must be set together")
         for name in ("priority", "delay_ms", "expires_in_ms", "attempt_timeout_ms"):
             if type(document.get(name, 0)) is not int:
                 raise InvalidRequest(f"{place}.{name}", "must be an integer")

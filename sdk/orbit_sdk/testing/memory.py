@@ -207,7 +207,7 @@ class _MemoryTransport:
             if self._faults.lost_answers:
                 if self._faults.lost_answers.pop(0):  # it took effect
                     self._serve(request)
-                raise ConnectionLost(f"no answer to {request.method} {request.path}: lost on demand")
+                raise ConnectionLost(f"no response to {request.method} {request.path}: simulated connection loss")
             status, members = self._serve(request)
             body = encode({"request_id": secrets.token_hex(16), **members})
             if self._faults.garbled_answers:
@@ -227,7 +227,7 @@ class _MemoryTransport:
                 return 201, {"data": _queue(self._store.add_queue(**decode(request.body or b"")))}
             serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
             if (data := serve(route, row_id, request)) is None:
-                raise InvalidRequest("", f"InMemoryOrbit does not know {request.method} {request.path}")
+                raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
             return refusal.status, {"error": refusal.error}
         is_new = "receipt" in data and not data["receipt"]["deduplicated"]

@@ -38,7 +38,7 @@ class Retry(HandlerExit):
             raise ConfigError(f"Retry: after must be 0 to {limits.HORIZON_MS_MAX // 1000} seconds")
         self.after_ms = None if seconds is None else round(seconds * 1000)
         self.code = checked_code(code)
-        self.message = _given_text(message) or "the handler asked to be run again"
+        self.message = _given_text(message) or "the handler requested a retry"
         super().__init__(self.message)
 
 
@@ -57,7 +57,7 @@ class DuplicateStep(Fail):
     """Two steps in one attempt used the same name."""
 
     def __init__(self, name: str) -> None:
-        super().__init__("DUPLICATE_STEP", f"the name {name!r} was used for a step of this attempt already")
+        super().__init__("DUPLICATE_STEP", f"this attempt already has a step named {name!r}")
 
 
 class Unknown(BaseException):
@@ -69,7 +69,7 @@ class Unknown(BaseException):
 
     def __init__(self, message: object = "", *, code: str = "UNKNOWN", step: str | None = None) -> None:
         self.code = checked_code(code)
-        self.message = _given_text(message) or "the handler cannot say whether the work was done"
+        self.message = _given_text(message) or "the handler reported an unknown outcome"
         self.step = step
         super().__init__(self.message)
 
@@ -184,7 +184,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
     if isinstance(error, Cancelled):
         if asked_to_stop:
             return Report("CANCELED")
-        message = "the handler raised Cancelled although nobody had asked it to stop"
+        message = "the handler raised Cancelled, but no cancellation was requested"
         return failure("NOT_CANCELED", message, retryable=False)
     if isinstance(error, Suspended):
         return Report("WAITING", wait=encode_text(error.wait))

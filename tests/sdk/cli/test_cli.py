@@ -59,10 +59,10 @@ def test_a_file_may_hold_its_own_key(api: FakeApi, orbit: Orbit) -> None:
     ("document", "options", "complaint"),
     [
         (A_TASK, "", "--key"),
-        ({"idempotency_key": "a", "task": A_TASK}, "--key b", "another one"),
+        ({"idempotency_key": "a", "task": A_TASK}, "--key b", "differs from --key"),
         ({**A_TASK, "colour": 1}, "--key k", "colour"),
         ({"queue": "reports", "handler": "h"}, "--key k", "payload is missing"),
-        ({**A_TASK, "queue_id": QUEUE}, "--key k", "one of them"),
+        ({**A_TASK, "queue_id": QUEUE}, "--key k", "exactly one of"),
         ({**A_TASK, "retry": {"mode": "MAYBE"}}, "--key k", "NEVER or SAFE"),
         ({**A_TASK, "available_at": "soon"}, "--key k", "RFC 3339"),
         ("{", "--key k", "task.json"),
@@ -93,7 +93,7 @@ def test_missing_settings_are_wrong_usage(orbit: Orbit, monkeypatch: pytest.Monk
     [
         (failure(409, "IDEMPOTENCY_CONFLICT"), 1, "IDEMPOTENCY_CONFLICT"),
         (failure(503, "UNAVAILABLE"), 3, "UNAVAILABLE"),
-        (None, 3, "no answer"),
+        (None, 3, "no response"),
     ],
 )
 def test_a_refusal_is_1_and_no_outcome_3(api: FakeApi, orbit: Orbit, reply: Any, code: int, complaint: str) -> None:
@@ -183,11 +183,11 @@ def test_call_sends_a_task_of_an_app(api: FakeApi, orbit: Orbit) -> None:
         ("call cli_tasks.sned --key k", "there is no 'sned' in cli_tasks; its tasks: send"),
         ("call no_such_module.send --key k", "no_such_module"),
         ("call send --key k", "module.task"),
-        ("dlq replay", "give --queue"),
-        ("dlq replay --all", "give --queue"),
-        ("dlq replay --queue reports", "one of them"),
-        ("dlq replay --queue reports --all --limit 5", "one of them"),
-        ("dlq replay --queue reports --all --key k", "with --limit"),
+        ("dlq replay", "--queue is required"),
+        ("dlq replay --all", "--queue is required"),
+        ("dlq replay --queue reports", "exactly one of"),
+        ("dlq replay --queue reports --all --limit 5", "exactly one of"),
+        ("dlq replay --queue reports --all --key k", "--key requires --limit"),
         ("status --watch", "needs a terminal"),
         ("worker json", "no App or Worker"),
         ("worker cli_tasks:plain", "no App or Worker"),
@@ -239,7 +239,7 @@ def test_cancel_looks_for_the_revision_unless_it_is_given(api: FakeApi, orbit: O
 
     assert api.seen[1].json == {"revision": "4", "reason": "no"}
     assert api.seen[2].json == {"revision": "7"}
-    assert "asked to stop" in first.out
+    assert "cancellation requested" in first.out
     assert "CANCELED" in second.out
 
 
@@ -294,7 +294,7 @@ def test_status_is_a_table(api: FakeApi, orbit: Orbit) -> None:
     api.success({"stats": stats_object({"0": 2})})
 
     assert [line.split("\t") for line in orbit("status").out.splitlines()] == [
-        ["queue", "waiting", "scheduled", "reserved", "running", "unknown", "failed", "oldest wait", "held back by"],
+        ["queue", "waiting", "scheduled", "reserved", "running", "unknown", "failed", "oldest wait", "wait reason"],
         ["reports (paused)", "2", "0", "0", "1", "0", "0", "-", "-"],
     ]
 
@@ -379,7 +379,7 @@ def test_doctor_knows_an_address_with_too_much_in_it(api: FakeApi, orbit: Orbit)
 
     done = orbit("doctor")
 
-    assert "address alone" in done.out
+    assert "base URL" in done.out
     assert "issue a new one" not in done.out
 
 

@@ -86,7 +86,7 @@ def test_a_batch_may_be_json_lines(api: FakeApi, orbit: Orbit, text: str, keys: 
         (SUBMIT, {**A_TASK, "available_at": "0001-01-01T00:00:00+01:00"}, "is not a valid time"),
         (PLAN, {**A_PLAN, "task": {**A_TASK, "queue": ["reports"]}}, "task.queue must be a string"),
         (PLAN, {**A_PLAN, "task": {**A_TASK, "queue": 5}}, "task.queue must be a string"),
-        (PLAN, {**A_PLAN, "task": {**A_TASK, "queue_id": OTHER}}, "one of them"),
+        (PLAN, {**A_PLAN, "task": {**A_TASK, "queue_id": OTHER}}, "exactly one of"),
         ("--timeout nan status", "", "Invalid value for '--timeout'"),
         ("--timeout inf status", "", "number of seconds"),
         ("status --every nan", "", "Invalid value for '--every'"),

@@ -367,7 +367,7 @@ def test_a_result_that_is_too_large_to_pass_on_does_not_hold_up_the_next(
 
     assert orbit.run_pending() == 1
     (error,) = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-    assert "refund_settled cannot be told: task.payload" in error
+    assert "refund_settled cannot be enqueued and is skipped: task.payload" in error
 
 
 def test_the_log_names_an_unknown_task_and_its_page_as_the_guide_quotes_it(
@@ -434,7 +434,7 @@ def test_the_system_check_finds_a_wrong_set_up(no_orbit: None) -> None:
     assert "/no/such/file" in unreadable.msg
 
     wrong = [found.msg for found in findings(POLICY="FIFO", SECONDS=3) if isinstance(found, Error)]
-    assert ["has no SECONDS" in wrong[0], "FIFO" in wrong[1]] == [True, True]
+    assert ["unknown OPTIONS: SECONDS" in wrong[0], "FIFO" in wrong[1]] == [True, True]
 
 
 def test_the_system_check_finds_a_task_that_nobody_would_hear(no_orbit: None) -> None:

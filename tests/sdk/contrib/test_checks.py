@@ -24,7 +24,7 @@ def test_check_reports_more_queues_than_a_worker_can_serve():
     with override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": queues}}):
         messages = [found.msg for found in run_checks() if found.id == "orbit_sdk.W010"]
 
-    assert len(messages) == 1 and f"at most {HELLO_QUEUES_MAX} queues" in messages[0]
+    assert len(messages) == 1 and f"the limit per worker is {HELLO_QUEUES_MAX}" in messages[0]
 
 
 @pytest.mark.database

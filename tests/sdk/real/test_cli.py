@@ -103,7 +103,7 @@ def test_a_day_with_the_command_line(orbit: Orbit) -> None:
     assert "FIX" not in orbit("doctor")
     mail = accepted(orbit("call", "shop.send_email", "--args", '["a@b.com"]', "--key", "day-mail"))
     again = orbit("call", "shop.send_email", "--args", '["a@b.com"]', "--key", "day-mail")
-    assert again == f"accepted {mail} (accepted before: the same task)\n"
+    assert again == f"accepted {mail} (deduplicated: the key was already used for this task)\n"
     urgent = accepted(orbit("call", "shop.report", "--args", "[1]", "--priority", "9", "--key", "day-urgent"))
     assert orbit("status", "--by-priority") == f"email: P5=1\n{NIGHT}: P9=1\n"
     stats = {item["queue"]["name"]: item["stats"] for item in orbit.json("status")["items"]}

@@ -58,7 +58,7 @@ def test_a_dataclass_is_made_of_an_object() -> None:
     ("payload", "complaint"),
     [
         ({"lines": []}, "payload.order is missing"),
-        ({"order": 1, "lines": [], "more": 1}, "payload.more is not known"),
+        ({"order": 1, "lines": [], "more": 1}, "payload.more is not a known field"),
         ({"order": "1", "lines": []}, "payload.order must be an integer"),
         ({"order": True, "lines": []}, "payload.order must be an integer"),
         ({"order": 1, "lines": {}}, "payload.lines must be an array"),

@@ -112,12 +112,12 @@ def test_a_child_that_ignores_a_lost_lease_is_killed(
 def test_a_handler_that_a_child_cannot_import_is_refused_at_the_start(worker: Worker) -> None:
     worker.handler("local", process=True)(lambda ctx, payload: None)
 
-    with pytest.raises(ConfigError, match="process of its own"):
+    with pytest.raises(ConfigError, match="separate process"):
         worker.start()
 
 
 def test_a_coroutine_does_not_run_in_a_process(worker: Worker) -> None:
     async def handle(ctx: object, payload: object) -> None: ...
 
-    with pytest.raises(ConfigError, match="coroutine"):
+    with pytest.raises(ConfigError, match="async handler"):
         worker.handler("h", process=True)(handle)

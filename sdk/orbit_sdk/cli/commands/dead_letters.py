@@ -43,11 +43,11 @@ def replay(
 ) -> None:
     """Resubmit a queue's dead letters, oldest first. Each is replayed only once, even if you repeat this command."""
     if queue is None:
-        raise BadParameter("give --queue")
+        raise BadParameter("--queue is required")
     if all_ == (limit is not None):
-        raise BadParameter("give --all or --limit, one of them")
+        raise BadParameter("pass exactly one of --all and --limit")
     if all_ and key is not None:
-        raise BadParameter("--key names one selection: give it with --limit")
+        raise BadParameter("--key requires --limit and cannot be used with --all")
     options: dict[str, Any] = {"states": state or None, "handler": handler, "priority": priority}
     if limit is None:
         items, data = _replay_all(queue, options)

@@ -18,7 +18,7 @@ from orbit_sdk.states import TaskState
 app = Typer(help="Create, list, pause and resume queues.", no_args_is_help=True)
 
 _COUNTS = ("waiting", "scheduled", "reserved", "running", "unknown", "failed")
-STATUS_HEADERS = ("queue", *_COUNTS, "oldest wait", "held back by")
+STATUS_HEADERS = ("queue", *_COUNTS, "oldest wait", "wait reason")
 QueueName = Annotated[str, Argument(metavar="QUEUE", help="Queue name or ID.")]
 Status = list[tuple[Queue, QueueStats]]
 

@@ -28,7 +28,7 @@ def env() -> None:
         exports[FILE_VARIABLE] = str(credentials.path.absolute())
     lines = [f"export {name}={_shell_word(value)}" for name, value in exports.items()]
     if credentials.path is None:
-        lines.append(f"# {TOKEN_VARIABLE} is set, and not shown")
+        lines.append(f"# {TOKEN_VARIABLE} is set, but not shown")
     session.show("\n".join(lines), data=exports)
 
 
@@ -96,20 +96,24 @@ def _node(credentials: Credentials) -> Iterator[Finding]:
         yield Finding("node", "the URL of the node or of the proxy is not valid", fix)
         return
     except httpx2.HTTPError as error:
-        yield Finding("node", f"{credentials.url}: {error}", f"start the node, or set {URL_VARIABLE} to where it is")
+        yield Finding("node", f"{credentials.url}: {error}", f"start the node, or set {URL_VARIABLE} to its address")
         return
     if answer.status_code == httpx2.codes.NOT_FOUND:
-        fix = f"set {URL_VARIABLE} to the node's address alone, such as http://127.0.0.1:8080"
-        yield Finding("node", f"there is no Orbit at {credentials.url}", fix)
+        fix = f"set {URL_VARIABLE} to the node's base URL, such as http://127.0.0.1:8080"
+        yield Finding("node", f"{credentials.url} is not an Orbit server", fix)
         return
     if answer.status_code != httpx2.codes.OK:
-        fix = f"look at {credentials.url}/readyz?verbose and at the node's log"
+        fix = f"check {credentials.url}/readyz?verbose and the node's log"
         yield Finding("node", f"{credentials.url} is not ready ({answer.status_code})", fix)
         return
     yield Finding("node", f"{credentials.url} is ready")
     if "date" in answer.headers:
         skew = abs((datetime.now(UTC) - parsedate_to_datetime(answer.headers["date"])).total_seconds())
-        fix = "let NTP set this machine's clock: deadlines are shown wrongly" if skew > SKEW_SECONDS_MAX else ""
+        fix = (
+            "synchronize this machine's clock with NTP, or deadlines will appear wrong"
+            if skew > SKEW_SECONDS_MAX
+            else ""
+        )
         yield Finding("clock", f"{skew:.0f} s from the node's", fix)
 
 
@@ -121,6 +125,6 @@ def _rights() -> Finding:
     except Unauthenticated as error:
         return Finding("credential", str(error), "issue a new one: orbit_credential issue … --output FILE")
     except OrbitError as error:
-        return Finding("credential", str(error), "run this again; if it stays so, look at the node's log")
+        return Finding("credential", str(error), "try again; if the error persists, check the node's log")
     actions = ", ".join(session.credentials.actions)
     return Finding("credential", f"valid, sees {queues} queues" + (f"; may {actions}" if actions else ""))

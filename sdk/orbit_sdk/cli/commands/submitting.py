@@ -35,7 +35,7 @@ def call(
 ) -> None:
     """Submit an App task with arguments."""
     if key is None:
-        raise BadParameter("give --key: the identity of this piece of business is yours to keep")
+        raise BadParameter("--key is required: choose an idempotency key, and reuse it when you retry")
     found = load_task(task)
     positional, named = parse_json(args, "--args"), parse_json(kwargs, "--kwargs")
     if not isinstance(positional, list) or not isinstance(named, dict):
@@ -59,7 +59,7 @@ def submit(file: TaskFile, key: Key = None, wait: Wait = None) -> None:
 def _submit(key: str, task: SubmitTask, wait: float | None) -> None:
     accepted = session.client.submit_task(key, task)
     if wait is None or not session.json:
-        again = " (accepted before: the same task)" if accepted.deduplicated else ""
+        again = " (deduplicated: the key was already used for this task)" if accepted.deduplicated else ""
         session.show(f"accepted {accepted.task_id}{again}")
     if wait is not None:
         wait_and_exit(accepted.task_id, wait)

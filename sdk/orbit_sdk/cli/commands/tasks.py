@@ -132,7 +132,7 @@ def cancel(
     """Cancel a task; a running one is asked to stop."""
     seen = revision or session.client.get_task(task_id).revision
     task = session.client.cancel_task(task_id, seen, reason=reason, children=children)
-    session.show(f"{task.task_id} {task.state}" + (" (asked to stop)" if not task.ended else ""))
+    session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
 
 
 @app.command()
@@ -236,7 +236,7 @@ def signal(
     """Send a signal to a task."""
     value = None if payload is None else parse_json(payload, "--payload")
     task = session.client.signal_task(key, task_id, name, value)
-    session.show(f"{task.task_id} was given the signal {name}")
+    session.show(f"sent signal {name} to {task.task_id}")
 
 
 @app.command()

@@ -56,7 +56,7 @@ def worker(
             json=session.json,
         )
     elif queue or concurrency or prefetch or normal_reserved_slots or name:
-        raise BadParameter(f"{target} is a Worker: set its options in its own code")
+        raise BadParameter(f"{target} is a Worker: set its options where it is created")
     else:
         left = found.run(json=session.json)
     raise Exit(ExitCode.REFUSED if left else ExitCode.OK)

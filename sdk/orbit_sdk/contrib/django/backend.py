@@ -122,7 +122,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:
         unknown = sorted(self.options.keys() - set(_OPTIONS))
         if unknown:
-            yield self._error(f"OPTIONS has no {', '.join(unknown)}: known are {', '.join(_OPTIONS)}")
+            yield self._error(f"unknown OPTIONS: {', '.join(unknown)}. Valid options are {', '.join(_OPTIONS)}")
         if self._policy_name() not in list(Policy):
             yield self._error(f"POLICY must be AGED or STRICT, not {self.options['POLICY']!r}")
         try:

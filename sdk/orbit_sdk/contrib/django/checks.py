@@ -26,7 +26,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_worker(project)
         for path, task in project.tasks.items():
             if isinstance(task.on_settled, str) and known_task(task.on_settled) is None:
-                yield Error(f"{path}: on_settled names no task: {task.on_settled!r}", id="orbit_sdk.E002")
+                yield Error(f"{path}: on_settled refers to an unknown task: {task.on_settled!r}", id="orbit_sdk.E002")
 
 
 @register(deploy=True)
@@ -63,7 +63,7 @@ def _check_worker(project: Any) -> Iterator[CheckMessage]:
 
     problems = []
     if len(project.queues) > HELLO_QUEUES_MAX:
-        problems.append(f"a worker has at most {HELLO_QUEUES_MAX} queues, and there are {len(project.queues)}")
+        problems.append(f"the project has {len(project.queues)} queues; the limit per worker is {HELLO_QUEUES_MAX}")
     try:
         project.register(Handlers())
     except ConfigError as error:

@@ -21,7 +21,7 @@ except ModuleNotFoundError:
     try:
         _tasks = import_module(package)
     except ModuleNotFoundError:
-        raise ImproperlyConfigured("Django before 6.0 has no tasks of its own: pip install django-tasks") from None
+        raise ImproperlyConfigured("Django before 6.0 needs the tasks backport: pip install django-tasks") from None
 
 _base: Any = import_module(f"{package}.base")
 _exceptions: Any = import_module(f"{package}.exceptions")

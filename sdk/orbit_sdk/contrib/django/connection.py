@@ -42,6 +42,6 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
         return Credentials.from_file(path)
     started = "start `manage.py orbit`, or " if settings.DEBUG else ""
     raise ConfigError(
-        f"nothing says where Orbit is: {started}set URL and CREDENTIALS_FILE in the OPTIONS of TASKS, "
+        f"no Orbit server is configured: {started}set URL and CREDENTIALS_FILE in the OPTIONS of TASKS, "
         f"or {URL_VARIABLE} and {FILE_VARIABLE} in the environment"
     )

@@ -91,7 +91,7 @@ class DevelopmentNode:
         deadline = time.monotonic() + START_SECONDS_MAX
         while not _is_ready(self.url):
             if node.poll() is not None or time.monotonic() > deadline:
-                raise ConfigError(f"Orbit's node did not start; {self._log} says why")
+                raise ConfigError(f"the development node did not start; see {self._log}")
             time.sleep(0.2)
 
     def __exit__(self, *error: object) -> None:

@@ -51,9 +51,7 @@ def submit(key: str, task: SubmitTask, *, using: str | None = None) -> OutboxEnt
     """
     alias = using or database()
     if not transaction.get_connection(alias).in_atomic_block:
-        raise transaction.TransactionManagementError(
-            "outbox.submit() belongs into the transaction of the business that wants the task: use atomic()"
-        )
+        raise transaction.TransactionManagementError("outbox.submit() must be called inside transaction.atomic()")
     check_key(key)
     return add(key, task, using=alias)
 
@@ -95,7 +93,7 @@ def get_or_add(
     if stored.destination != entry.destination:
         raise OutboxConflict(f"the key {key!r} is already in the outbox for another alias in TASKS")
     if stored.request != entry.request:
-        conflict = OutboxConflict(f"the key {key!r} is already in the outbox with other content")
+        conflict = OutboxConflict(f"the key {key!r} is already in the outbox with different content")
         conflict.entry = stored
         raise conflict
     return stored, stored is entry
@@ -171,7 +169,9 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         if entry is not None and entry.state == OutboxState.REFUSED:
             raise api_error(code=entry.error_code, status=409, message=entry.error_message)
         if transaction.get_connection(database()).in_atomic_block:
-            raise transaction.TransactionManagementError("the task is sent when this transaction commits")
+            raise transaction.TransactionManagementError(
+                "cannot wait here: the task is sent when this transaction commits"
+            )
         if deadline is not None and time.monotonic() >= deadline:
             raise WaitTimeout(reference, "in the outbox", timeout or 0.0, held_back_by="manage.py orbit")
         time.sleep(POLL_SECONDS)

@@ -26,10 +26,10 @@ def poll(stopping: threading.Event, check: Callable[[], float], purpose: str) ->
             pause, last_failure = check(), None
         except PermissionDenied as error:
             if last_failure is not type(error):
-                _log.warning("This worker cannot %s: %s. Give its credential the action tasks:read.", purpose, error)
+                _log.warning("This worker cannot %s: %s. Its credential needs the action tasks:read.", purpose, error)
             pause, last_failure = DENIED_SECONDS, type(error)
         except (OrbitError, DatabaseError) as error:
             if last_failure is not type(error):
-                _log.error("This worker cannot %s: %s. It keeps trying.", purpose, error)
+                _log.error("This worker cannot %s: %s. It will retry.", purpose, error)
             close_old_connections()
             pause, last_failure = FAILURE_SECONDS, type(error)

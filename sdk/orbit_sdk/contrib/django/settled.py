@@ -56,7 +56,12 @@ class SettledTasks:
                     try:
                         follower.enqueue(*args, **kwargs)
                     except InvalidRequest as error:  # too large, which no retry would change: skip it
-                        _log.error("%s cannot be told: %s (%s)", follower.module_path, error, follower.key)
+                        _log.error(
+                            "The on_settled task %s cannot be enqueued and is skipped: %s (key %s)",
+                            follower.module_path,
+                            error,
+                            follower.key,
+                        )
                 position.cursor = page.next_cursor
                 position.save()
         return len(page.items)

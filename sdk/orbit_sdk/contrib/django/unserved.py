@@ -98,7 +98,7 @@ class UnservedTasks:
                 self._adopt(row)
                 return
             except ConfigError as error:
-                advice = f"This worker cannot take it: {error}."
+                advice = f"This worker cannot run it: {error}."
         if row.waiting is not None and row.waiting.reason == "NO_COMPATIBLE_WORKER":
             self._reported.add(row.task_id)
             if kind not in self._reported_kinds:
@@ -117,7 +117,7 @@ class UnservedTasks:
             self._worker.handlers.add(handler_for(task, self._alias), name=row.handler, version=VERSION)
         announce(self._worker, row.queue_id)
         message = (
-            "This worker did not know %s in queue %s at its start, and reconnects to run it. To avoid the delay, "
+            "This worker started without %s in queue %s, and is reconnecting to run it. To avoid the delay, "
             "import its module in the `tasks` module of an installed app, and list the queue in QUEUES of TASKS."
         )
         _log.warning(message, row.handler, queue)

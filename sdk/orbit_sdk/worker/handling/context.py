@@ -258,7 +258,9 @@ class Context:
     def require_no_wait(self) -> None:
         """Raise Fail if the handler returned even though it had been suspended."""
         if self._steps is not None and self._steps.wait:
-            raise Fail("WAIT_CAUGHT", "an `except` caught what ends the attempt for a wait: catch Exception at most")
+            raise Fail(
+                "WAIT_CAUGHT", "the handler caught the exception that suspends it: catch Exception, not BaseException"
+            )
 
     def _require_steps(self) -> Steps:
         if self._steps is None:
@@ -348,7 +350,9 @@ class Context:
         if name is None:
             enclosing = steps.current is not None
             if steps.wait or len(self._running) > 1 + enclosing:
-                raise ConfigError("branches may come to a gather in another order next time: give it a name=")
+                raise ConfigError(
+                    "concurrent calls of gather() need a name=, because their order can change between attempts"
+                )
             name = default_name
         prefix = f"child:{self.task.task_id}:{digest([name])}"
         items = [BatchItem(f"{prefix}:{number}", child) for number, child in enumerate(children)]
@@ -379,7 +383,7 @@ class Context:
 
     def _require_publisher(self) -> ChildPublisher:
         if self._publisher is None:
-            raise InvalidRequest("publish", "there is no client in this context")
+            raise InvalidRequest("publish", "this context has no client to submit child tasks with")
         return self._publisher
 
     def _child_key(self, given: str | None) -> str:

@@ -76,17 +76,17 @@ class Handlers:
         checked_name(name, "a handler's name")
         checked_name(version, "a handler's version")
         if (name, version) in self._handlers:
-            raise ConfigError(f"there is a handler for {name!r} in version {version!r} already")
+            raise ConfigError(f"handler {name!r} version {version!r} is already registered")
         if len(self._handlers) >= HELLO_HANDLERS_MAX:
-            raise ConfigError(f"a worker has at most {HELLO_HANDLERS_MAX} handlers")
+            raise ConfigError(f"a worker can have at most {HELLO_HANDLERS_MAX} handlers")
         size = len(encode_text({"handler": name, "handler_version": version}).encode()) + 1
         if self._announced_bytes + size > _ANNOUNCED_BYTES_MAX:
             raise ConfigError(f"the names of a worker's handlers must fit into {_ANNOUNCED_BYTES_MAX} bytes of JSON")
         is_coroutine = inspect.iscoroutinefunction(function)
         if is_coroutine and process:
-            raise ConfigError(f"{name}: a coroutine does not run in a process of its own")
+            raise ConfigError(f"{name}: an async handler cannot run in a separate process")
         if steps and process:
-            raise ConfigError(f"{name}: a handler with steps does not run in a process of its own")
+            raise ConfigError(f"{name}: a handler with steps cannot run in a separate process")
         run_in = RunIn.PROCESS if process else RunIn.COROUTINE if is_coroutine else RunIn.THREAD
         handler = self._handlers[name, version] = _handler(name, version, function, run_in, steps)
         self._announced_bytes += size
@@ -103,7 +103,7 @@ def _payload_reader(function: Callable[..., Any], name: str) -> Reader | None:
     needed = [one for one in parameters if one.default is one.empty]
     takes_any_number = any(one.kind is one.VAR_POSITIONAL for one in parameters)
     if (len(parameters) < 2 and not takes_any_number) or len(needed) > 2:
-        raise ConfigError(f"{name}: a handler takes two arguments, the context and the payload")
+        raise ConfigError(f"{name}: a handler must take two arguments, the context and the payload")
     if takes_any_number or parameters[1].annotation is parameters[1].empty:
         return None
     # Only this one annotation is resolved: the others may name what is imported for type checkers alone.

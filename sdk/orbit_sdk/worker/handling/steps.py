@@ -64,13 +64,13 @@ def _unpacked(packed: str) -> list[str]:
 
 
 def _changed(name: str) -> Fail:
-    message = f"{name!r} was recorded as something else by an earlier attempt: give a changed step another name"
+    message = f"an earlier attempt recorded {name!r} as a different kind of step: rename the changed step"
     return Fail(STEP_CHANGED, message)
 
 
 def _children_changed(name: str) -> Fail:
     advice = "give a new or changed gather its own name=, and compute values that vary in a ctx.step"
-    return Fail(STEP_CHANGED, f"an earlier attempt submitted other children for {name!r}: {advice}")
+    return Fail(STEP_CHANGED, f"an earlier attempt submitted different children for {name!r}: {advice}")
 
 
 def _is_wait_record(value: Any) -> bool:
@@ -171,7 +171,9 @@ class Steps:
         """`use`, for operations that are not allowed inside a once step."""
         self.use(name)
         if _inside_once.get() is self:
-            raise ConfigError(f"{name!r} must not stand inside of a step with once=True: put it before or behind that")
+            raise ConfigError(
+                f"{name!r} cannot be used inside a step with once=True: move it before or after that step"
+            )
 
     def step(
         self,

@@ -45,7 +45,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
                 were_awaited = await context.steps_ended()
             context.require_no_wait()
             if not were_awaited:
-                raise Fail("NOT_AWAITED", "the handler returned without a step or a wait of its own: `await` them")
+                raise Fail("NOT_AWAITED", "the handler returned without awaiting a step or a wait: add `await`")
             report = outcomes.report_of_result(result)
         except BaseException as error:
             stopped = isinstance(error, asyncio.CancelledError) and context.cancelled

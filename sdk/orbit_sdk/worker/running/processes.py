@@ -103,7 +103,7 @@ class _Child:
                 raise _NotStarted(f"it was not ready within {START_SECONDS_MAX:g} s")
             self.pipe.recv()
         except (EOFError, OSError) as error:
-            raise _NotStarted("it ended while it loaded the program; its standard error says why") from error
+            raise _NotStarted("it exited while importing the program; see its standard error") from error
 
     def kill(self) -> None:
         """Kill the child and the processes that its handlers started."""
@@ -171,7 +171,7 @@ class ProcessHandlers:
             stopped = self._stopped
         try:
             if stopped:
-                raise _NotStarted("the worker leaves")
+                raise _NotStarted("the worker is shutting down")
             child.wait_ready()
         except _NotStarted:
             child.kill()

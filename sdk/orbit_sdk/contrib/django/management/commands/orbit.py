@@ -73,7 +73,7 @@ class Command(BaseCommand):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
-            self.stdout.write(f"orbit: making a node for development in {folder}, in a minute or two")
+            self.stdout.write(f"orbit: creating a development node in {folder}; this takes a minute or two")
         with DevelopmentNode(folder.parent.name, self._report) as node:
             self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
             command = [sys.executable, *get_child_arguments()[1:]]
@@ -96,7 +96,7 @@ class Command(BaseCommand):
                 with in_background(unserved.run, UnknownTasks(client).run):
                     left = worker.run(json=options["json"])
         if left:
-            raise CommandError(f"{left} attempts were left to their leases")
+            raise CommandError(f"{left} attempts did not finish; Orbit recovers them when their leases expire")
 
     def _relays(self, client: OrbitClient, options: dict[str, Any]) -> bool:
         """Whether this process sends the outbox. Orbit would refuse the entries if the credential cannot submit."""

@@ -78,7 +78,7 @@ class Command(BaseCommand):
 
     def _report(self, outcome: RoundResult | Exception) -> None:
         if not isinstance(outcome, RoundResult):
-            self.stderr.write(f"orbit refuses the relay: {outcome}")
+            self.stderr.write(f"orbit: the server rejected the relay's request: {outcome}")
         elif outcome.seen:
             self.stdout.write(f"sent={outcome.sent} refused={outcome.refused} later={outcome.later}")
             self.stdout.flush()

@@ -84,10 +84,10 @@ from orbit_sdk.worker import (
 
 __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version__", "chain", "chord", "group"]
 
-# Clients, and what they are given
+# Clients and requests
 __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "OrbitClient", "RetryPolicy", "StartRate", "SubmitTask"]
 
-# What comes back
+# Responses
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "LateReport"]
 __all__ += ["Firing", "Operation", "Plan", "PlanVersion", "Queue", "QueueStats", "Receipt", "Reconciliation", "Step"]
@@ -95,13 +95,13 @@ __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]
 __all__ += ["BatchStatus", "Decision", "EventType", "OperationDecision", "OperationState", "Policy", "RetryMode"]
 __all__ += ["RetryPriority", "TaskState"]
 
-# What clients raise
+# Client errors
 __all__ += ["AlreadyExists", "ApiError", "ApplicationFull", "ConfigError", "Conflict", "ConnectionLost", "Exhausted"]
 __all__ += ["FailedPrecondition", "IdempotencyConflict", "Internal", "InvalidArgument", "InvalidRequest"]
 __all__ += ["MethodNotAllowed", "NotFound", "OrbitError", "OutcomeUnknown", "PayloadTooLarge", "PermissionDenied"]
 __all__ += ["QueueFull", "QuotaExceeded", "RateLimited", "RevisionConflict", "Unauthenticated", "Unavailable"]
 __all__ += ["UnsupportedMediaType", "UnverifiableResponse", "UpstreamFailed", "WaitTimeout"]
 
-# Workers, and what their handlers use and raise
+# Workers and the handler API
 __all__ += ["Cancelled", "ChildFailed", "Context", "DuplicateStep", "Fail", "Retry", "TaskLogHandler", "Unknown"]
 __all__ += ["Worker", "WorkerRefused", "WorkerStuck"]

@@ -79,7 +79,7 @@ def _policy_in_any_case(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class _File(Model):
-    """What `orbit_bootstrap` and `orbit_credential` write."""
+    """The contents of a credentials file, as written by `orbit_bootstrap` and `orbit_credential`."""
 
     token: str = field(repr=False)
     url: str | None = None
@@ -96,7 +96,7 @@ class Credentials:
     """One credential of one namespace.
 
     `queues` maps names to ids, `policy` is that of the namespace; both are known only from a credentials file. `path`
-    is that file: a worker reads it again when the token is refused, so that a rotated token is taken up.
+    is that file: a worker reads it again when the token is refused, to pick up a rotated token.
     """
 
     url: str
@@ -133,7 +133,7 @@ class Credentials:
         return next((name for name, known in self.queues.items() if known == queue_id), queue_id)
 
     def with_queues(self, queues: Mapping[str, str]) -> Self:
-        """The same credential with more names of queues."""
+        """Return a copy with additional queue names."""
         known = {**self.queues, **queues}
         if isinstance(self.queues, QueueNames):
             known = QueueNames(known, self.queues.ask)
@@ -141,7 +141,7 @@ class Credentials:
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str], *, url: str | None = None) -> Self:
-        """What `orbit_bootstrap` and `orbit_credential` write. `url` beats the one in the file; one of them is needed.
+        """Read a credentials file. `url` overrides the URL in the file, and is required if the file has none.
 
         Raises ConfigError, naming the file and what is wrong with it.
         """
@@ -159,8 +159,10 @@ class Credentials:
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
-        """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN` (the file wins; its own url is used if ORBIT_URL
-        is unset). Raises ConfigError, naming the variable that is missing."""
+        """Read `ORBIT_URL` and either `ORBIT_CREDENTIALS_FILE` (preferred) or `ORBIT_TOKEN`.
+
+        If `ORBIT_URL` is unset, the file's URL is used. Raises ConfigError, naming the missing variable.
+        """
         values = os.environ if environ is None else environ
         url, path, token = (_trimmed(values.get(name)) for name in (URL_VARIABLE, FILE_VARIABLE, TOKEN_VARIABLE))
         if path:
@@ -172,7 +174,7 @@ class Credentials:
         return cls(url=url, token=token)
 
     def read_again(self) -> Self:
-        """The credentials as their file says now; the same ones if there is no file or it cannot be read."""
+        """Read the credentials file again. Return these credentials if there is no file or it cannot be read."""
         if self.path is None:
             return self
         try:

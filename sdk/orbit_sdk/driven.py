@@ -23,7 +23,7 @@ async def adrive(work: Generator[S, Any, T], do: Callable[[S], Awaitable[Any]]) 
 
 
 def drive(work: Generator[S, Any, T], do: Callable[[S], Any]) -> T:
-    """The same with a `do` that blocks."""
+    """Like `adrive`, with a blocking `do`."""
 
     async def blocking(step: S) -> Any:
         return do(step)

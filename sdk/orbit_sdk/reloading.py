@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from orbit_sdk.stop_signals import LOOK_SECONDS, stop_signals
+from orbit_sdk.stop_signals import SIGNAL_POLL_SECONDS, stop_signals
 
 _SKIPPED = {"__pycache__", "node_modules", "site-packages"}
 
@@ -24,14 +24,14 @@ def run_reloading(command: Sequence[str], folder: Path, environ: Mapping[str, st
 
 
 def _wait(child: subprocess.Popen[bytes], folder: Path, seen: int, signals: list[int]) -> int:
-    """Send the child SIGTERM for a changed file and for each signal (at a second one it leaves at once), and wait.
+    """Send the child SIGTERM for a changed file and for each signal (a second one makes it exit at once), and wait.
 
     A child that ended by itself (an error in the code) is not restarted before the code changes; a killed one is.
     """
     passed_on = 0
     changed = False
     while True:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(SIGNAL_POLL_SECONDS)
         newly_changed = not changed and fingerprint(folder) != seen
         changed = changed or newly_changed
         code = child.poll()

@@ -10,7 +10,7 @@ class TaskState(StrEnum):
     READY = "READY"
     RESERVED = "RESERVED"
     RUNNING = "RUNNING"
-    UNKNOWN = "UNKNOWN"  # the outcome cannot be known; an operator reconciles it. Not an end
+    UNKNOWN = "UNKNOWN"  # not final: an operator must reconcile the outcome
     SUCCEEDED = "SUCCEEDED"
     FAILED = "FAILED"
     CANCELED = "CANCELED"
@@ -64,12 +64,12 @@ class RetryPriority(StrEnum):
 
 
 class BatchStatus(StrEnum):
-    """What became of one item of a batch."""
+    """The outcome of one item in a batch."""
 
     ACCEPTED = "ACCEPTED"  # committed; or the original receipt of this key
     REJECTED = "REJECTED"  # refused; this request added nothing
-    UNKNOWN = "UNKNOWN"  # the commit's outcome could not be learned: same key, same content, later
-    NOT_ATTEMPTED = "NOT_ATTEMPTED"  # not tried in this request: same key, same content, later
+    UNKNOWN = "UNKNOWN"  # may have been committed; retry with the same key and content
+    NOT_ATTEMPTED = "NOT_ATTEMPTED"  # not processed; retry with the same key and content
 
 
 class Decision(StrEnum):

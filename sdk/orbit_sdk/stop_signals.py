@@ -6,16 +6,16 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-LOOK_SECONDS = 0.3  # how often a main thread polls for received signals: another thread may have got the signal
+SIGNAL_POLL_SECONDS = 0.3  # The main thread polls for signals, because the system may deliver one to another thread.
 
 
 @contextmanager
 def stop_signals(act: Callable[[], None] = lambda: None) -> Iterator[list[int]]:
-    """Lists every SIGTERM and SIGINT while the `with` lasts, and calls `act`; does nothing outside the main thread.
+    """Record each SIGTERM and SIGINT during the block, and call `act`. Does nothing outside the main thread.
 
     `act` interrupts the main thread wherever it is, so it must take no lock: `Event.set()` would wait for ever for an
-    `Event.wait()` that it has interrupted. A SIGINT that was ignored stays ignored: a shell script starts `command &`
-    so, and a Ctrl-C that ends its foreground is not meant for its workers.
+    `Event.wait()` that it has interrupted. A SIGINT that was ignored stays ignored: a shell script ignores it for
+    `command &`, so that Ctrl-C stops only the foreground command.
     """
     received: list[int] = []
 

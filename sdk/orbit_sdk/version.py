@@ -1,4 +1,4 @@
-"""The SDK's version and how it names itself to servers."""
+"""The SDK's version and the user agent that it sends."""
 
 VERSION = "1.0.0"
 USER_AGENT = f"orbit-sdk/{VERSION} (python)"

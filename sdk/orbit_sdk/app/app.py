@@ -55,7 +55,7 @@ class App:
 
     @property
     def _lock(self) -> threading.Lock:
-        """One for each process: a child could never acquire a lock that another thread held during the fork."""
+        """This process's lock. A forked child could never acquire a lock that another thread held during the fork."""
         return self._locks.setdefault(os.getpid(), threading.Lock())
 
     @property

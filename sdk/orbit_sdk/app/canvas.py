@@ -144,7 +144,7 @@ class Flow:
         return handle
 
     def _own_priority(self, priority_of: PriorityOf) -> int | None:
-        """That of the most urgent part. None if a part has no priority, because that part would inherit it."""
+        """The highest priority of any part. None if a part has no priority, because that part would inherit it."""
         priorities = [priority_of(task) for task in self.tasks]
         return None if None in priorities else max(one for one in priorities if one is not None)
 

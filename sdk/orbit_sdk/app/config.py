@@ -33,7 +33,7 @@ class QueueConfig:
     priority: int | None = None
 
     def __post_init__(self) -> None:
-        """Two names for one value. Raises ConfigError if they contradict each other."""
+        """Synchronize `default_priority` and its alias `priority`. Raises ConfigError if they differ."""
         given = self.priority if self.default_priority is None else self.default_priority
         if self.priority is not None and self.priority != given:
             raise ConfigError("QueueConfig.priority is an alias of default_priority: set only one of them")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Outbox(NamedTuple):
-    """How to write a task to an outbox, and the error for a key that is there with other content."""
+    """How to write a task to an outbox, and the error raised if its key was used with different content."""
 
     write: Callable[[App, str | None, SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
@@ -31,7 +31,7 @@ def register_outbox(outbox: Outbox) -> None:
 
 
 def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[[], SubmitTask]) -> TaskHandle[Any]:
-    """Send `task`. `earlier_form` builds what earlier releases sent for the same call, which `key` may stand for."""
+    """Send `task`. `earlier_form` builds what earlier releases sent for the same call, possibly under `key`."""
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:

@@ -63,13 +63,13 @@ class AppTask(Generic[P, R]):
         self._takes_context = bool(parameters) and parameters[0].name == "ctx"
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         if "priority" in signature.parameters:
-            # `delay(priority=…)` could mean either, and one of the two would be taken silently.
+            # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", self.name)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
-        """Run the function here and now."""
+        """Run the function directly, in the current process."""
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:
@@ -177,7 +177,7 @@ class AppTask(Generic[P, R]):
 
     @cached_property
     def _annotations(self) -> dict[str, Any]:
-        """Resolved on first use: they may name classes that are defined below the task."""
+        """The function's annotations, resolved on first use because they may name classes that are defined later."""
         return annotations_of(self.function)
 
     def _restored_result(self, result: Any) -> Any:

@@ -1,6 +1,6 @@
 """Reads JSON from options and files: the API's own objects, which may name a queue instead of giving its id.
 
-Whatever is wrong with them is wrong usage (`BadParameter`).
+Invalid input is a usage error (`BadParameter`).
 """
 
 import sys

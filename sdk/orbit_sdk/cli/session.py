@@ -28,12 +28,12 @@ Rows = Iterable[Sequence[object]]
 class ExitCode(enum.IntEnum):
     OK = 0
     REFUSED = 1  # or the task did not succeed
-    USAGE = 2  # or wrong set-up
+    USAGE = 2  # or a configuration error
     UNKNOWN = 3  # the outcome is not known, or not yet
 
 
 class _RecordingTransport(HttpTransport):
-    """Keeps the last response, so that `--json` shows it as it came."""
+    """Keeps the last response, so that `--json` can print it unchanged."""
 
     def send(self, request: Request, *, timeout: float) -> Response:
         self.last = super().send(request, timeout=timeout)
@@ -56,7 +56,7 @@ class Session:
 
     @cached_property
     def credentials(self) -> Credentials:
-        """Those of the environment; a queue that is not named there is looked up."""
+        """The credentials from the environment. Unknown queue names are looked up in Orbit."""
         return with_asked_names(Credentials.from_env(), timeout=self.timeout)
 
     @cached_property
@@ -74,11 +74,11 @@ class Session:
 
     @property
     def last_data(self) -> Any:
-        """The `data` of the last answer, every number as it was sent."""
+        """The `data` of the last response, every number as it was sent."""
         return decode(self._transport.last.body, numbers=Numbers.LITERAL)["data"]
 
     def show(self, text: str, *, data: Any = None) -> None:
-        """Prints `text`; with `--json`, `data` instead, which by default is that of the last answer."""
+        """Prints `text`; with `--json`, `data` instead, which by default is that of the last response."""
         if self.json:
             self.show_json(data)
         else:

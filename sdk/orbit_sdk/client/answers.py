@@ -1,4 +1,4 @@
-"""Verifies answers: an object, an acceptance or a page of a list must be what was asked for."""
+"""Verifies that a response (an object, an acceptance or a page of a list) matches its request."""
 
 from __future__ import annotations
 

@@ -32,8 +32,9 @@ def _iterable(method: "Method[P, Iterator[T]]") -> "Method[P, AsyncIterator[T]]"
 
 
 class AsyncOrbitClient(BaseClient[AsyncTransport]):
-    """`OrbitClient` for coroutines: the same verbs, to be awaited. Belongs to one event loop; close it, or use it in an
-    `async with`.
+    """`OrbitClient` for coroutines: it has the same methods, which you await.
+
+    It belongs to one event loop. Close it, or use it in an `async with` block.
     """
 
     _http_transport = AsyncHttpTransport
@@ -48,7 +49,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
         await self.close()
 
     async def call(self, call: Call[T]) -> T:
-        """Send one prepared call and verify its answer."""
+        """Send one prepared call and verify the response."""
         response = await self._transport.send(call.request, timeout=min(self.timeout, call.seconds_max))
         return call.read(response, self._numbers)
 

@@ -1,4 +1,4 @@
-"""The base of both clients: how they are made, and the methods that send nothing."""
+"""The base of both clients: their constructors, and the methods that make no request."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -52,12 +52,12 @@ class BaseClient(Generic[TransportT]):
         timeout: float = DEFAULT_TIMEOUT_SECONDS,
         decimals: bool = False,
     ) -> Self:
-        """A client of a file that `orbit_bootstrap` wrote; its queues may be given by name. Raises ConfigError."""
+        """Create a client from a credentials file, which lets you refer to queues by name. Raises ConfigError."""
         return cls.from_credentials(Credentials.from_file(path, url=url), timeout=timeout, decimals=decimals)
 
     @classmethod
     def from_env(cls, *, timeout: float = DEFAULT_TIMEOUT_SECONDS, decimals: bool = False) -> Self:
-        """`ORBIT_URL` with `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
+        """Create a client from `ORBIT_URL` and `ORBIT_CREDENTIALS_FILE` or `ORBIT_TOKEN`. Raises ConfigError."""
         return cls.from_credentials(Credentials.from_env(), timeout=timeout, decimals=decimals)
 
     def __repr__(self) -> str:

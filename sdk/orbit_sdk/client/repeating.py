@@ -27,14 +27,16 @@ POLL_SECONDS_MIN = 0.1  # between two polls of an unchanged task, if the server 
 
 
 def jittered(failures: int, *, first: float, longest: float) -> float:
-    """The delay after the n-th failure in a row (n ≥ 1): doubling, capped, and random within its upper half, so that
-    many clients do not come back together."""
+    """Return the delay after `failures` consecutive failures (at least 1): capped exponential backoff with jitter.
+
+    The jitter shortens it by up to half, so that clients do not all retry at the same time.
+    """
     ceiling = min(longest, first * 2.0 ** min(failures - 1, 32))
     return ceiling * random.uniform(0.5, 1)  # noqa: S311 (not a secret)
 
 
 class Repetition:
-    """Repeats one request while its outcome is unknown, for at most so many seconds."""
+    """Repeats one request while its outcome is unknown, for at most `seconds`."""
 
     def __init__(self, seconds: float) -> None:
         self._deadline = time.monotonic() + seconds
@@ -45,7 +47,7 @@ class Repetition:
         return max(0.0, self._deadline - time.monotonic())
 
     def delay_after(self, error: OrbitError) -> float:
-        """Seconds to wait before the same request again. Raises `error` if its outcome is known or the time is up."""
+        """Return the seconds to wait before a retry. Raises `error` if its outcome is known or the time is up."""
         if not error.outcome_unknown or not self.seconds_left:
             raise error
         self._failures += 1

@@ -5,7 +5,7 @@ keys, lone surrogates) and turns keys that are not strings into strings. Here:
 
 - integers of any size are `int`, in both directions;
 - a number with a fraction or an exponent is read as `float` only where the shortest text of that float is the same
-  number; anything else is read as `decimal.Decimal`, so nothing is ever rounded in silence. `Numbers.DECIMAL` reads all
+  number; anything else is read as `decimal.Decimal`, so nothing is ever silently rounded. `Numbers.DECIMAL` reads all
   of them as `Decimal`, which also keeps trailing zeros (`1.10`); `Numbers.LITERAL` keeps every number as the text that
   was sent (`Literal`), for programs that pass documents on unchanged. An exponent that no `Decimal` holds is a
   `Literal` too;

@@ -28,7 +28,7 @@ Revision = Annotated[str, ReadBy(partial(_matching, _REVISION, "a decimal string
 
 
 def checked_name(text: object, what: str, *, length_max: int = NAME_LENGTH_MAX) -> str:
-    """`text` if Orbit takes it as a name: printable, inner blanks only U+0020, none at either end.
+    """Return `text` if it is a valid name: printable, with no whitespace except inner spaces (U+0020).
 
     Raises ConfigError, which says `what` is wrong.
     """

@@ -43,7 +43,7 @@ class Misfit(ValueError):
 
 @dataclasses.dataclass(frozen=True)
 class ReadBy:
-    """`Annotated[type, ReadBy(reader)]`: for rules that the type does not say."""
+    """`Annotated[type, ReadBy(reader)]`: adds validation that the type cannot express."""
 
     reader: Reader
 
@@ -54,13 +54,13 @@ class Model:
 
 @dataclasses.dataclass(frozen=True)
 class RawModel(Model):
-    """Keeps in `raw` the object as it came."""
+    """Keeps the original JSON object in `raw`."""
 
     raw: Mapping[str, Any] = dataclasses.field(default_factory=dict, repr=False, compare=False, kw_only=True)
 
 
 def read(annotation: Any, value: Any, place: str) -> Any:
-    """The value as that type. Raises Misfit, which names the place."""
+    """Convert `value` to the annotated type. Raises Misfit with the path of the invalid value."""
     try:
         return _cached_reader(annotation)(value)
     except Misfit as error:

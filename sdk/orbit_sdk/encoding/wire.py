@@ -1,6 +1,6 @@
 """Builds requests and reads responses for both clients, without I/O.
 
-A `Call` is one request together with the function that verifies its answer. A client only moves bytes: it sends
+A `Call` is one request together with the function that verifies its response. A client only moves bytes: it sends
 `call.request` and passes the response to `call.read`.
 """
 
@@ -26,7 +26,7 @@ _KEY = re.compile(r"[\x21-\x7e]{1,128}", re.ASCII)
 
 @dataclass(frozen=True)
 class Request:
-    """One HTTP request below the base URL. `wait_seconds` is how long the server may hold its answer back."""
+    """One HTTP request below the base URL. `wait_seconds` is how long the server may delay its response."""
 
     method: str
     path: str
@@ -161,7 +161,7 @@ def get(path: str, verify: Callable[[Answer], T], query: Query = ()) -> Call[T]:
 
 
 def long_poll(path: str, verify: Callable[[Answer], T], wait_ms: int | None, **filters: str | int | None) -> Call[T]:
-    """A GET that is answered when there is something new, or after `wait_ms`. Raises InvalidRequest."""
+    """Build a long poll: a GET that returns on a change, or after `wait_ms`. Raises InvalidRequest."""
     if wait_ms is not None and not 0 <= wait_ms <= WAIT_MS_MAX:
         raise InvalidRequest("wait_ms", f"must be 0 to {WAIT_MS_MAX}")
     return Call(Request("GET", path, query_of(wait_ms=wait_ms, **filters), wait_seconds=(wait_ms or 0) / 1000), verify)
@@ -177,7 +177,7 @@ def post(
     key: str | None = None,
     bytes_max: int = BODY_BYTES_MAX,
 ) -> Call[T]:
-    """A request with a JSON body. Raises InvalidRequest for what cannot be written as JSON and for too many bytes."""
+    """A request with a JSON body. Raises InvalidRequest if the body is not valid JSON or is too large."""
     try:
         body = encode(document)
     except InvalidJson as error:

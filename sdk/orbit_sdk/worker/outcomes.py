@@ -204,7 +204,7 @@ def _report_of_exception(error: BaseException, *, asked_to_stop: bool, with_trac
         return failure(error.code, error.message, details=error.details, retryable=error.retryable)
     code = type(error).__name__
     details = {"traceback": cut_traceback(error)} if with_traceback else None
-    # A failed child and a time-out are recorded as steps: the next attempt would see the same.
+    # A failed child and a time-out are recorded as steps: a retry would fail in the same way.
     return failure(code, text_of(error), details=details, retryable=not isinstance(error, ChildFailed | WaitTimeout))
 
 
@@ -236,7 +236,7 @@ def _details(details: Any) -> str | None:
 
 
 def clean_message(message: object) -> str:
-    """`message` as Orbit takes it: at most 4096 characters, no U+0000, no lone surrogates."""
+    """Make `message` valid for Orbit: at most 4096 characters, no U+0000, no lone surrogates."""
     text = printable(message if isinstance(message, str) else text_of(message))
     return text if len(text) <= limits.ERROR_MESSAGE_LENGTH_MAX else text[: limits.ERROR_MESSAGE_LENGTH_MAX - 1] + "…"
 

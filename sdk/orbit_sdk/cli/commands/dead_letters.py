@@ -66,7 +66,7 @@ def _new_key() -> str:
 
 
 def _replay_all(queue: str, options: dict[str, Any]) -> tuple[Sequence[BatchItemResult], Any]:
-    """Round after round until nothing is left, or a round achieves nothing (a full queue refuses for ever)."""
+    """Replay in batches until none is left, or until a batch makes no progress, as with a full queue."""
     items: list[BatchItemResult] = []
     raw: list[Any] = []
     hidden = session.json or not session.console.is_terminal

@@ -36,7 +36,7 @@ def status(
         raise BadParameter("--watch needs a terminal")
     found = _read_status(queue)
     if watch:
-        # A screen of its own, as `top` has, so that the terminal's contents come back; the last status follows them.
+        # Use the alternate screen, like `top`, so that the terminal is restored. The last status is then printed.
         with suppress(KeyboardInterrupt), Live(console=session.console, screen=True, auto_refresh=False) as live:
             while True:
                 table = laid_out(STATUS_HEADERS, starmap(_row, found), width=session.console.width)

@@ -3,7 +3,7 @@
 INSTALLED_APPS = [..., "orbit_sdk.contrib.django"]
 TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": {}}}
 
-`manage.py migrate` makes the outbox's table, `manage.py orbit` runs what is enqueued.
+`manage.py migrate` creates the outbox table, and `manage.py orbit` runs the enqueued tasks.
 """
 
 from typing import Any

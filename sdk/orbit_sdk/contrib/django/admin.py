@@ -1,4 +1,4 @@
-"""The project's admin shows what the outbox holds and what Orbit refused, and sends that again."""
+"""Lists outbox entries in the project's admin site, with an action that resends refused ones."""
 
 from typing import Any
 
@@ -22,8 +22,8 @@ for field in OutboxEntry._meta.fields[1:]:  # except `id`, which has no labels
 
 
 @admin.register(OutboxEntry)
-class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # no argument while the program runs
-    """Nothing can be edited: an entry is what the project committed."""
+class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not generic at run time
+    """Entries are read-only, because their key and content must stay as the project committed them."""
 
     list_display = ("task", "state", "attempts", "error_code", "created_at", "key")
     list_filter = ("state",)
@@ -38,7 +38,7 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # no argume
     change_form_template = "orbit_outbox/change_form.html"
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[OutboxEntry]:
-        """Not from a replica: `send_again` writes to the database that an entry was read from."""
+        """Read from the primary, because `send_again` writes to the database that an entry came from."""
         return super().get_queryset(request).using(outbox.database())
 
     @admin.display(description=_("task"))

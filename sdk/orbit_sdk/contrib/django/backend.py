@@ -3,7 +3,7 @@
     TASKS = {
         "default": {
             "BACKEND": "orbit_sdk.contrib.django.OrbitBackend",
-            "QUEUES": ["default", "email"],             # default: ["default"]; made in Orbit with their first task
+            "QUEUES": ["default", "email"],             # default: ["default"]; created in Orbit on first use
             "OPTIONS": {
                 "URL": "https://orbit.example",         # default: ORBIT_URL, or the credentials file's own
                 "CREDENTIALS_FILE": "/etc/orbit.json",  # default: ORBIT_CREDENTIALS_FILE
@@ -13,13 +13,14 @@
     }
 
 `enqueue` writes a row into the project's own database, inside whatever transaction is open; `manage.py orbit` sends it.
-Without URL, file and environment, `manage.py orbit` starts a node of its own for development.
+If no server is configured, `manage.py orbit` starts a development node.
 
 `enqueue` instead submits the task to Orbit at once, outside any transaction, if the app is not in INSTALLED_APPS or
 OPTIONS has `CLIENT` (the OrbitClient to use) or `SUBMIT_SECONDS` (how long to retry a submission, 30 by default).
 
-Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN: it is no end), SUCCESSFUL,
-FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). The real one is in `result.metadata["orbit_state"]`.
+Orbit's states become READY (SCHEDULED, READY, RESERVED), RUNNING (RUNNING, and UNKNOWN, which is not final),
+SUCCESSFUL or FAILED (FAILED, CANCELED, EXPIRED, and a refused outbox entry). `result.metadata["orbit_state"]` has
+Orbit's own state.
 """
 
 import secrets
@@ -92,7 +93,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
 
     @property
     def client(self) -> OrbitClient:
-        """Raises ConfigError if nothing says where Orbit is."""
+        """The client, created on first use. Raises ConfigError if no server is configured."""
         if "CLIENT" in self.options:
             given: OrbitClient = self.options["CLIENT"]
             return given
@@ -114,7 +115,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         try:
             return self.client.credentials.policy
         except ConfigError:
-            return None  # a web process may do without credentials
+            return None  # A web process does not need credentials.
 
     def _policy_name(self) -> str:
         return str(self.options.get("POLICY") or Policy.AGED).strip().upper()
@@ -179,10 +180,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     # -- Enqueueing
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Write the task into the outbox: it exists if and only if the transaction that is open now commits.
+        """Write the task to the outbox. It is submitted if and only if the current transaction commits.
 
-        Raises InvalidRequest for arguments that cannot be sent, OutboxConflict for a key with other content. Without
-        the outbox (see `uses_outbox`), submits the task and raises what `submit_task_until_known` raises.
+        Raises InvalidRequest for arguments that cannot be sent, and OutboxConflict if the key was used with different
+        content. Without the outbox (see `uses_outbox`), it calls `submit_task_until_known` and raises its errors.
         """
         self.validate_task(task)
         result = self._result(task, "", args=args, kwargs=kwargs)

@@ -1,4 +1,4 @@
-"""Registers the system checks by which `manage.py check` finds a wrong set-up."""
+"""Registers Orbit's system checks for `manage.py check`."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -14,14 +14,14 @@ from orbit_sdk.limits import HELLO_QUEUES_MAX
 
 @register
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """The options of every OrbitBackend, and the tasks that `on_settled` names."""
+    """Check the options of every OrbitBackend, and the tasks that `on_settled` names."""
     for backend in _backends():
         from orbit_sdk.contrib.django.compat import package
         from orbit_sdk.contrib.django.payloads import known_task
         from orbit_sdk.contrib.django.task_worker import ProjectTasks
 
         if package == "django_tasks" and not apps.is_installed(package):
-            yield from backend.check()  # else Django's own check, or the package's, does this
+            yield from backend.check()  # Otherwise, Django or the backport runs this check.
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         for path, task in project.tasks.items():
@@ -74,7 +74,7 @@ def _check_worker(project: Any) -> Iterator[CheckMessage]:
 
 def _backends() -> list[Any]:
     if not getattr(settings, "TASKS", None):
-        return []  # the outbox alone
+        return []  # The project uses only the outbox.
     from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.compat import task_backends
 

@@ -1,6 +1,6 @@
-"""`django.tasks` where Django has it (6.0 and later), else the backport `django-tasks`.
+"""Imports `django.tasks` on Django 6.0 and later, and otherwise the backport `django-tasks`.
 
-Two libraries with the same contract and different types, so that to a type checker all of this is Any. A project
+The two libraries have the same API but different types, so a type checker sees everything here as Any. A project
 on Django 6 may use both, because packages such as Wagtail import the backport. Orbit's exceptions then derive from the
 classes of both libraries.
 """

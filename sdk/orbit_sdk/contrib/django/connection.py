@@ -1,4 +1,4 @@
-"""Finds the Orbit of a Django project: that of TASKS, of the environment, or the one that `manage.py orbit` made."""
+"""Finds a Django project's Orbit server: in TASKS, in the environment, or the development node."""
 
 import os
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from django.conf import settings
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError
 
-FOLDER = ".orbit"  # of the project: the database, credential and log of the node for development
+FOLDER = ".orbit"  # in the project; holds the development node's database, credential and log
 
 
 def development_folder() -> Path:
@@ -22,13 +22,13 @@ def development_credentials() -> Path:
 
 
 def is_configured(options: Mapping[str, Any]) -> bool:
-    """Whether the options or the environment name an Orbit, so that `manage.py orbit` needs no node of its own."""
+    """Whether the options or the environment configure a server, so that no development node is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
     return "CLIENT" in options or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Those of the OPTIONS of a `TASKS` backend, else of the environment, else of development. Raises ConfigError."""
+    """Read credentials from OPTIONS, the environment or the development node, in that order. Raises ConfigError."""
     if "CLIENT" in options:
         given: Credentials = options["CLIENT"].credentials
         return given

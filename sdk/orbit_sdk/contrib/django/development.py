@@ -1,6 +1,6 @@
 """Creates a development node in the project's folder `.orbit`, and runs it while `manage.py orbit` runs.
 
-Its database is SQLite, or what ORBIT_DATABASE_URL names. Removing the folder is a fresh start.
+Its database is SQLite, or what ORBIT_DATABASE_URL names. Delete the folder to start from scratch.
 """
 
 import http.client
@@ -59,7 +59,7 @@ class DevelopmentNode:
             (self.folder / ".gitignore").write_text("*\n")
         try:
             self._make_and_start()
-        except BaseException:  # a Ctrl-C too: nobody else would end what was started
+        except BaseException:  # Includes Ctrl-C, which would otherwise leave the node running.
             self.__exit__()
             raise
         return self

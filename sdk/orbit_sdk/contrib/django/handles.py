@@ -10,10 +10,10 @@ from orbit_sdk.models.tasks import SubmitTask
 
 
 class OutboxHandle(TaskHandle[Any]):
-    """A task that Orbit gets once the transaction has committed. Until then only `get` has an answer: it waits."""
+    """A task that is sent after the transaction commits. Until it is sent, only `get` works, by waiting for it."""
 
     def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
-        """Write the task into whatever transaction is open. Raises InvalidRequest and OutboxConflict."""
+        """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         entry_key = outbox.new_key() if key is None else check_key(key)
         entry, created = outbox.get_or_add(entry_key, task, is_new=key is None)
         self._was_known = not created
@@ -25,7 +25,7 @@ class OutboxHandle(TaskHandle[Any]):
 
     @property
     def task_id(self) -> str:
-        """Raises WaitTimeout before Orbit has the task."""
+        """The Orbit task ID. Raises WaitTimeout if the task has not been sent yet."""
         return outbox.wait_until_sent(self.reference, timeout=0)[0]
 
     @property

@@ -13,18 +13,18 @@ Moment: TypeAlias = "models.Field[datetime, datetime]"
 
 
 class OutboxState(models.TextChoices):
-    """PENDING until Orbit's answer is certain. Only `outbox.retry` sets an entry back to it."""
+    """An entry is PENDING until its outcome is known. Only a requested retry makes it PENDING again."""
 
     PENDING = "PENDING", "Pending"
     SENT = "SENT", "Sent"  # accepted: `task_id` is set
-    REFUSED = "REFUSED", "Refused"  # refused for good: a person has to look at `error_code`
+    REFUSED = "REFUSED", "Refused"  # not retried automatically: see `error_code`
 
 
 class OutboxEntry(models.Model):
-    """One submission: its key and its content, never changed once they are committed."""
+    """One submission. Its key and content never change after the commit."""
 
     key: Text = models.CharField(max_length=128, help_text="the idempotency key, given by the business")
-    # The key itself may compare without regard to case in this database; its digest does not.
+    # The digest is unique instead of the key, because the database's collation may ignore case.
     key_digest: Text = models.CharField(max_length=64, unique=True, help_text="SHA-256 of the key, hex")
     request: Text = models.TextField(help_text="the task as JSON, every digit as given; the queue by name or id")
     state: Text = models.CharField(
@@ -51,7 +51,7 @@ class OutboxEntry(models.Model):
     class Meta:
         verbose_name_plural = "outbox entries"
         indexes = [
-            # The relay's read: what is pending and due, oldest first.
+            # For the relay's query: pending entries that are due, oldest first.
             models.Index(fields=["state", "next_attempt_at", "id"], name="orbit_outbox_due"),
             models.Index(
                 fields=["state", "destination", "-priority", "next_attempt_at", "id"], name="orbit_outbox_urgent"
@@ -73,8 +73,8 @@ class OutboxEntry(models.Model):
 
 
 class FeedPosition(models.Model):
-    """How far this project has read Orbit's events, for the tasks with `on_settled`: one row."""
+    """The project's position in Orbit's event feed, used for `on_settled`. The table has one row."""
 
-    cursor: Text = models.TextField()  # of the last event that was dealt with
+    cursor: Text = models.TextField()  # of the last processed event
 
     objects: models.Manager[FeedPosition] = models.Manager()

@@ -256,7 +256,7 @@ def project_time(moment: datetime) -> datetime:
 
 
 def worker_ids(attempts: int) -> list[str]:
-    """Django counts the attempts of a result by these."""
+    """Django derives a result's number of attempts from its worker ids."""
     return [f"attempt-{number}" for number in range(1, attempts + 1)]
 
 

@@ -1,9 +1,9 @@
 """Enqueues a project's `on_settled` task when an operator has reconciled a task whose outcome was unknown.
 
 `@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
-one, `outcome` and, if it has such a parameter, `result`. Orbit's event feed says what was settled; the cursor of the
-feed is committed together with the new task, so nothing is missed, and its key makes it one task however many processes
-read the feed.
+one, `outcome` and, if it has such a parameter, `result`. Reconciliations are read from Orbit's event feed. The feed's
+cursor is committed together with the new task, so none is missed. The task's idempotency key prevents duplicates when
+several processes read the feed.
 """
 
 import inspect
@@ -55,7 +55,7 @@ class SettledTasks:
                 for follower, args, kwargs in followers:
                     try:
                         follower.enqueue(*args, **kwargs)
-                    except InvalidRequest as error:  # too large, which no retry would change: skip it
+                    except InvalidRequest as error:  # The arguments are too large, so a retry would fail too.
                         _log.error(
                             "The on_settled task %s cannot be enqueued and is skipped: %s (key %s)",
                             follower.module_path,
@@ -68,7 +68,7 @@ class SettledTasks:
 
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""
-        # An operator may also have decided that it runs again.
+        # The operator may instead have chosen to retry the task.
         if event.type is not EventType.RECONCILED or event.state not in ENDS:
             return None
         try:

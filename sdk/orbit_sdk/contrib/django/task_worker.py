@@ -24,9 +24,9 @@ _failed_imports: set[str] = set()
 
 
 class ProjectTasks:
-    """What the `tasks` modules of the installed apps define: tasks of the backend `alias`, and Apps.
+    """The Apps and the tasks of the backend `alias` that the installed apps' `tasks` modules define.
 
-    Raises ConfigError if that is no OrbitBackend.
+    Raises ConfigError if the backend is not an OrbitBackend.
     """
 
     def __init__(self, alias: str = "default") -> None:
@@ -50,7 +50,7 @@ class ProjectTasks:
         return any(alias == self.backend.alias and task.on_settled is not None for (alias, _), task in known)
 
     def register(self, handlers: Handlers) -> None:
-        """Give `handlers` every task. Raises ConfigError."""
+        """Add every task to `handlers`. Raises ConfigError."""
         for path, task in self.tasks.items():
             handlers.add(handler_for(task, self.backend.alias), name=path, version=VERSION)
         for app in self._apps.values():

@@ -100,7 +100,7 @@ class OrbitTaskResult(TaskResult):
         self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
 
     def _set(self, **members: Any) -> None:
-        """Results are frozen for everybody but their backend; this is how Django's own backends fill them."""
+        """Set fields of a frozen result, in the same way as Django's own backends."""
         for name, value in members.items():
             object.__setattr__(self, name, value)
 

@@ -1,1 +1,1 @@
-"""What a handler works with: its context, steps, children and log."""
+"""The API that handlers use: the context, steps, child tasks and the task log."""

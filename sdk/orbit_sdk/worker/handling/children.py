@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class TaskDefinition(Protocol):
-    """What is needed to submit a declared task, such as a task of an App, as a child."""
+    """A declared task, such as an App task, that can be submitted as a child."""
 
     name: str
     version: str
@@ -25,7 +25,7 @@ class TaskDefinition(Protocol):
 
 
 class ChildOptions(TypedDict, total=False):
-    """The options of a child task. `priority` None: the parent's."""
+    """The options of a child task. If `priority` is None, the child inherits the parent's."""
 
     args: Sequence[Any]
     kwargs: Mapping[str, Any] | None
@@ -50,7 +50,7 @@ def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, op
             raise TypeError(f"args and kwargs are for tasks of an App: pass a payload to the handler {handler!r}")
         name, version, queue, retry = handler, "v1", parent.task.queue_id, None
     elif hasattr(handler, "payload"):
-        # A child's priority is its parent's: the task's own default does not count here.
+        # A child inherits its parent's priority, so the task's default priority is ignored.
         name, version, queue, retry = handler.name, handler.version, handler.queue, handler.retry
         payload = handler.payload(_arguments(name, payload, options), options.get("kwargs"))
     else:

@@ -40,7 +40,7 @@ class OfferedTask:
     handler_version: str
     payload_version: str
     payload: Any  # as it was sent, before any check against the handler's annotation
-    attempt: int  # which start of the task this is, from 1. Offers that never started do not count
+    attempt: int  # the attempt number, starting at 1; offers that never started are not counted
     priority: int = 0
     attempt_timeout_ms: int | None = None
     resource_key: str | None = None
@@ -83,9 +83,9 @@ class Context:
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
-        self._steps: Steps | None = None  # set by whoever runs a handler with steps
+        self._steps: Steps | None = None  # set only for a handler with steps
         self._called: list[Coroutine[Any, Any, Any]] = []  # steps and waits of a coroutine
-        self._running: set[asyncio.Future[None]] = set()  # one for each of them that was begun
+        self._running: set[asyncio.Future[None]] = set()  # one for each of those that has started
         self._cancel_reason: str | None = None
         self._cancelled: threading.Event | None = None
         self._published: Counter[str | None] = Counter()  # by the step that made the call, if any
@@ -246,8 +246,10 @@ class Context:
             over.set_result(None)
 
     async def steps_ended(self) -> bool:
-        """Wait for the steps that outlive a coroutine handler: only this attempt can record them. False if a step
-        was never awaited, and so never began."""
+        """Wait for steps that outlive a coroutine handler, because only this attempt can record them.
+
+        Return False if a step was never awaited, and so never started.
+        """
         while self._running:
             await asyncio.wait(self._running)
         forgotten = [one for one in self._called if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
@@ -372,7 +374,7 @@ class Context:
     def _request(self, send: Callable[..., T], *args: Any) -> T:
         """Calls the publisher. If Orbit stays unreachable for an attempt that was asked to stop, raises Cancelled.
 
-        Orbit retries no failure after a cancel or a deadline, so the connection error would be the end of the task.
+        Orbit retries no failure after a cancel or a deadline, so the connection error would fail the task.
         """
         try:
             return send(*args)
@@ -387,7 +389,7 @@ class Context:
         return self._publisher
 
     def _child_key(self, given: str | None) -> str:
-        """`child:{task id}:{number or given}`: the same for the same call of every attempt of the parent."""
+        """Return `child:{task id}:{number or given}`. The same call gets the same key in every attempt."""
         if given is not None:
             return f"child:{self.task.task_id}:={given}"
         # Later attempts skip a recorded step, so the calls inside it must not shift the numbers of those after it.

@@ -1,8 +1,8 @@
 """Implements the built-in handler `orbit.flow`, which runs a chain, a group or a chord as its children.
 
 Its payload is `{"flow": part, "given": [...]}`. A part is a task (`{"handler", "handler_version", "queue", "args",
-"kwargs", …}`), or `{"chain": [part, …]}`, `{"group": [part, …]}`, `{"chord": [part, …], "then": part}`. `given` are
-arguments that come before those of the part: the result of what ran before it.
+"kwargs", …}`), or `{"chain": [part, …]}`, `{"group": [part, …]}`, `{"chord": [part, …], "then": part}`. `given` holds
+the result of the previous part, which is passed before the part's own arguments.
 """
 
 from collections.abc import Mapping, Sequence

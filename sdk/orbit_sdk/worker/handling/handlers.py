@@ -44,7 +44,7 @@ class Handler:
         return f"{self.name}@{self.version}"
 
     def checked_payload(self, payload: Any) -> Any:
-        """The payload as the handler's annotation wants it. Raises Fail("INVALID_PAYLOAD"), which is not retryable."""
+        """Convert the payload to the handler's annotated type. Raises a non-retryable Fail("INVALID_PAYLOAD")."""
         if self.reader is None:
             return payload
         try:

@@ -1,4 +1,4 @@
-"""Collects what handlers log for the page of their task: `ctx.log`, and Python's logging if wanted."""
+"""Collects a handler's log lines for its task's admin page, from `ctx.log` and optionally from `logging`."""
 
 import logging
 import sys
@@ -25,7 +25,7 @@ def _line(level: int, message: str, error: BaseException | None = None) -> str:
 
 
 class ContextLog(logging.LoggerAdapter[logging.Logger]):
-    """`ctx.log`."""
+    """The logger behind `ctx.log`."""
 
     def __init__(self, write: Callable[[str], None], extra: Mapping[str, object]) -> None:
         super().__init__(logging.getLogger(_OWN_LOGGER), extra)
@@ -38,7 +38,7 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
             with errors_printed("writing to the task's log"):
                 try:
                     message = logging.LogRecord(_OWN_LOGGER, level, "", 0, msg, args, None).getMessage()
-                except (TypeError, ValueError, KeyError):  # logging itself complains about such arguments
+                except (TypeError, ValueError, KeyError):  # `logging` itself reports invalid format arguments.
                     message = f"{msg} {args}"
                 self._write(_line(level, message, error))
         with errors_printed("a log handler"):
@@ -52,9 +52,9 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
 
 
 class TaskLogHandler(logging.Handler):
-    """Add it to a logger, and what is logged there while a handler runs appears in the log of its task.
+    """A logging handler that copies records to the log of the running task.
 
-    `logging.getLogger().addHandler(TaskLogHandler())` takes everything that the program logs.
+    `logging.getLogger().addHandler(TaskLogHandler())` captures the records of every logger.
     """
 
     def emit(self, record: logging.LogRecord) -> None:

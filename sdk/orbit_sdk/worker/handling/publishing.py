@@ -1,4 +1,4 @@
-"""Submits the child tasks of a running handler, and reads what became of them."""
+"""Submits the child tasks of a running handler, and reads their outcomes."""
 
 import threading
 import time
@@ -18,12 +18,12 @@ from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
 
 T = TypeVar("T")
 
-REPEAT_SECONDS = 30.0  # how long a request without a definite answer is repeated; keys make that safe for submits
+REPEAT_SECONDS = 30.0  # how long a request with an unknown outcome is retried; idempotency keys make that safe
 
 
 @dataclass(frozen=True)
 class ChildOutcome:
-    """How a child ended. `error` is `{"code", "message", …}` where it did not succeed."""
+    """How a child ended. `error` is `{"code", "message", …}` if it did not succeed."""
 
     task_id: str
     state: str
@@ -124,12 +124,12 @@ class ChildPublisher:
 
 
 def _until_known(request: Callable[[], T]) -> T:
-    """Repeats a request while Orbit gives no definite answer: a node that restarts must not fail the parent."""
+    """Retry a request while its outcome is unknown, so that a node's restart does not fail the parent."""
     repetition: Repetition | None = None
     while True:
         try:
             return request()
         except OrbitError as error:
-            # Counted from the first failure: a request that timed out has taken all of that time by itself.
+            # The period starts at the first failure, because a request that times out could use up all of it.
             repetition = repetition or Repetition(REPEAT_SECONDS)
             time.sleep(repetition.delay_after(error))

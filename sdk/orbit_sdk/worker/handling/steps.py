@@ -49,7 +49,7 @@ _SLEEP, _WAIT_FOR = "-00:00", "-00:01"
 _DEADLINE = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?:Z|(?P<kind>-00:0[01]))")
 _PARENT = re.compile(r"[0-9a-f]{32}(?: \w+){0,4}")
 
-# Reports (name, event, result as JSON text). The future ends once that is committed, or raises what ends the attempt.
+# Reports (name, event, result as JSON text). The future resolves on commit, or raises the attempt's error.
 ReportStep = Callable[[str, str, str | None], Future[None]]
 
 
@@ -137,7 +137,7 @@ class Steps:
         self.in_coroutine = in_coroutine
         self._pause: Callable[[float], Any] = asyncio.sleep if in_coroutine else time.sleep
         self._numbers = numbers
-        self.wait: dict[str, Any] = {}  # what the attempt ends for, once it has come to a wait
+        self.wait: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
         self._named: set[str] = set()
         self._once_over: Future[None] | None = None  # ends with the latest once step
@@ -274,9 +274,9 @@ class Steps:
             if signal in self.done:
                 return self.done[signal]
             until = None if seconds is None else (yield from self._until(name, seconds, _WAIT_FOR))
-            if until is None or self._woken_at < until:  # only an attempt that began later knows all that came in time
+            if until is None or self._woken_at < until:  # Only an attempt woken after the deadline has all signals.
                 raise self._suspended(until=until, signals=[name])
-            yield from self.record(over, None)  # a signal that comes from now on is too late for every later attempt
+            yield from self.record(over, None)  # Record the timeout, so later attempts ignore a late signal.
         if default is NO_DEFAULT:
             raise WaitTimeout(self._task_id, f"without the signal {name!r}", seconds or 0.0)
         return default
@@ -293,7 +293,7 @@ class Steps:
                 raise _children_changed(name) from conflict
             fingerprint = Fingerprint.of(gather.children, gather.site, int(time.time()))
             yield from self.record(name, {"parent": f"{self._task_id} {fingerprint}", "children": _packed(submitted)})
-            raise self._suspended(children=True)  # whether they have ended already is known to Orbit
+            raise self._suspended(children=True)  # Orbit wakes the task at once if they have already ended.
         recorded = self._recorded(name, "parent", "children")
         parent_id, _, recorded_fingerprint = recorded["parent"].partition(" ")
         task_ids = _unpacked(recorded["children"])
@@ -302,7 +302,7 @@ class Steps:
         return [outcomes[position] for position in order]
 
     def _match(self, gather: Gather, task_ids: Sequence[str], fingerprint: str) -> Work:
-        """For each child, its position among the recorded ones. Raises Fail if those are other children."""
+        """For each child, its position among the recorded ones. Raises Fail if the children differ."""
         if len(task_ids) != len(gather.children):
             raise _children_changed(gather.name)
         same_order = range(len(task_ids))
@@ -397,15 +397,15 @@ def perform(action: Future[Any] | Call) -> Any:
 
 async def aperform(action: Future[Any] | Call) -> Any:
     if isinstance(action, Future):
-        return await _answered(action)
+        return await _acknowledged(action)
     if action.blocks:
         return await asyncio.to_thread(action.function, *action.args)
     result = action.function(*action.args, **action.kwargs)
     return await result if inspect.isawaitable(result) else result
 
 
-async def _answered(future: Future[Any]) -> Any:
-    """Wait for the answer to a report even if the handler is cancelled meanwhile: it must know what was recorded."""
+async def _acknowledged(future: Future[Any]) -> Any:
+    """Wait for a report's acknowledgement even if the handler is cancelled, so that it knows what was recorded."""
     answer = asyncio.wrap_future(future)
     cancelled: asyncio.CancelledError | None = None
     while not answer.done():

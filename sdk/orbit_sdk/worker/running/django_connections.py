@@ -109,7 +109,7 @@ def _reset(connection: Any) -> bool:
     if not connection.in_atomic_block:
         connection.close_if_unusable_or_obsolete()
         return True
-    # Django never reconnects inside an atomic block, and nobody is left to exit this one.
+    # Django never reconnects inside an atomic block, and the task that opened this one has ended.
     try:
         if connection.connection is not None and not connection.closed_in_transaction:
             connection.connection.rollback()

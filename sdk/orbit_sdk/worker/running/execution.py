@@ -62,7 +62,7 @@ def _report_of_error(error: BaseException, context: Context, *, with_traceback: 
 
 
 def _decisive(error: BaseException) -> BaseException:
-    """Which exception of a TaskGroup decides: an Unknown if there is one, a wait if all are waits, else the group."""
+    """Choose the exception to report for a TaskGroup: any Unknown, a wait if all are waits, or else the group."""
     leaves = _leaves(error)
     for leaf in leaves:
         if isinstance(leaf, Unknown):

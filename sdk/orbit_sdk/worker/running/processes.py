@@ -1,8 +1,8 @@
 """Runs handlers in child processes, for work that crashes, leaks memory or holds the interpreter lock.
 
 A thread of the worker supervises each busy child: it relays progress and cancellation, and notices when it dies.
-Nobody knows what a dead child has done, so nothing is reported and the attempt is left to its lease. A child that
-never started has done nothing, which is reported as a failure. The child watches the lease too, in case its worker is
+If a child dies, the outcome is unknown, so nothing is reported and the attempt's lease expires. If a child fails to
+start, the handler has not run, so a failure is reported. The child also watches the lease, in case its worker is
 frozen: a handler whose lease has expired is cancelled, and killed KILL_SECONDS later.
 
 Each child leads a process group, so that the processes which its handlers start end with it.
@@ -60,7 +60,7 @@ def is_spawned_child() -> bool:
 
 
 class _NotStarted(Exception):
-    """The child did not come up, so that no handler ran."""
+    """The child failed to start, so no handler ran."""
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def _stop_signals_blocked() -> Iterator[None]:
     if sys.platform == "win32":  # no process groups that are signalled, and no signals to block
         yield
         return
-    resource_tracker.ensure_running()  # whoever starts it has these signals unblocked afterwards
+    resource_tracker.ensure_running()  # Starting it unblocks these signals, so it must start first.
     before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
@@ -134,7 +134,7 @@ class ProcessHandlers:
         self._lock = threading.Lock()
 
     def execute(self, handler: Handler, context: Context, attempt: Attempt, *, with_traceback: bool) -> Report | None:
-        """Run a handler in a child and wait for it. None if the child died: nobody knows what became of the work."""
+        """Run a handler in a child and wait for it. Return None if the child died, as the outcome is unknown."""
         try:
             child = self._take()
         except _NotStarted as error:
@@ -193,9 +193,9 @@ class ProcessHandlers:
         child.end()
 
     def stop(self) -> None:
-        """End all children, those that run a handler too: like a thread's, their attempts are left to their leases.
+        """Kill all children, including busy ones. As with threads, the leases of their attempts then expire.
 
-        Python waits for its child processes when it exits, so one that went on would keep the whole worker.
+        Python waits for its child processes when it exits, so a running child would block the worker's exit.
         """
         with self._lock:
             self._stopped = True
@@ -286,7 +286,7 @@ class _JobRunner:
                     self._watch_lease(context, lease_ends_at)
                 message = self._pipe.recv()
             except (EOFError, OSError):
-                _exit_with_descendants()  # the worker is gone or done with this child: nobody is left to report to
+                _exit_with_descendants()  # The worker has exited or has closed this child's pipe.
             except BaseException as error:  # the handler's module cannot be imported here
                 reason = f"the handler cannot be loaded in its process: {error}"
                 self._send(None, failure("HANDLER_NOT_LOADED", reason, retryable=True))

@@ -1,6 +1,6 @@
-"""`manage.py orbit`: everything beside the web server. Sends what was enqueued, and works on it.
+"""`manage.py orbit`: relays the outbox and runs the project's tasks.
 
-In development it also starts a node of Orbit, and restarts the worker when the code changes.
+In development it also starts an Orbit node, and restarts the worker when the code changes.
 """
 
 import signal
@@ -69,7 +69,7 @@ class Command(BaseCommand):
         if sys.platform == "win32":
             raise CommandError("The development node does not run on Windows. Use WSL 2 or a container.", returncode=2)
         folder, credentials = connection.development_folder(), connection.development_credentials()
-        # Node and worker have sessions of their own: SIGTERM and a closed terminal must unwind this process.
+        # The node and the worker run in separate sessions, so this process must stop them on SIGTERM or SIGHUP.
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
@@ -116,7 +116,7 @@ class Command(BaseCommand):
             worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
 
     def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> Worker:
-        """Waits until Orbit can be reached: a worker needs the ids of its queues."""
+        """Create the worker. This waits until Orbit is reachable, because a worker needs the ids of its queues."""
         chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
         has_warned = False
         while True:
@@ -133,7 +133,7 @@ class Command(BaseCommand):
 
 @contextmanager
 def command_errors() -> Iterator[None]:
-    """Turn the SDK's errors into exit statuses: 2 for a wrong set-up, 1 for any other."""
+    """Turn the SDK's errors into exit statuses: 2 for a configuration error, 1 for any other."""
     try:
         yield
     except OrbitError as error:
@@ -142,7 +142,7 @@ def command_errors() -> Iterator[None]:
 
 @contextmanager
 def in_background(*loops: Callable[[threading.Event], None]) -> Iterator[None]:
-    """Run `loops` in threads while the `with` lasts."""
+    """Run `loops` in threads for the duration of the block."""
     stopping = threading.Event()
     threads = [threading.Thread(target=loop, args=(stopping,), daemon=True) for loop in loops]
     for thread in threads:

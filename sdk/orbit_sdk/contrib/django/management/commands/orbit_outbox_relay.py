@@ -1,4 +1,4 @@
-"""`manage.py orbit_outbox_relay`: send what the outbox holds, for projects whose workers are elsewhere."""
+"""`manage.py orbit_outbox_relay`: relays the outbox without running a worker."""
 
 import math
 import time

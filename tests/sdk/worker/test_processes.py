@@ -70,7 +70,7 @@ def test_what_a_dead_child_did_is_not_guessed(
 
     attempt = node.submit("die")
     with caplog.at_level(logging.WARNING, "orbit_sdk.worker"), worker:
-        node.wait(lambda: "left to its lease" in caplog.text)
+        node.wait(lambda: any(getattr(record, "orbit_event", None) == "left_to_its_lease" for record in caplog.records))
         node.lose(attempt)
         node.report_of(node.submit("pid"))
 
@@ -112,7 +112,7 @@ def test_a_child_that_ignores_a_lost_lease_is_killed(
 def test_a_handler_that_a_child_cannot_import_is_refused_at_the_start(worker: Worker) -> None:
     worker.handler("local", process=True)(lambda ctx, payload: None)
 
-    with pytest.raises(ConfigError, match="separate process"):
+    with pytest.raises(ConfigError, match="cannot run in a .*process"):
         worker.start()
 
 

@@ -96,7 +96,7 @@ class Command(BaseCommand):
                 with in_background(unserved.run, UnknownTasks(client).run):
                     left = worker.run(json=options["json"])
         if left:
-            raise CommandError(f"{left} attempts did not finish; Orbit recovers them when their leases expire")
+            raise CommandError(f"{left} attempts were left unfinished; their leases will expire")
 
     def _relays(self, client: OrbitClient, options: dict[str, Any]) -> bool:
         """Whether this process sends the outbox. Orbit would refuse the entries if the credential cannot submit."""

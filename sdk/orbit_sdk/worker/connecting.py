@@ -20,18 +20,18 @@ from orbit_sdk.version import USER_AGENT
 from orbit_sdk.worker.running.forks import keep_from_forks
 
 SUBPROTOCOL = Subprotocol("orbit.worker.v1")
-_SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # since websockets 15
+_SUPPORTS_PROXIES = "proxy" in inspect.signature(connect.__init__).parameters  # Added in websockets 15.
 _UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError))
 
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
-    """Raises OSError, TimeoutError and InvalidHandshake, and ConfigError for a proxy that cannot be used."""
+    """Connect to the node. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
     proxy = proxy_for(credentials.url)
-    route: dict[str, Any] = {}
+    proxy_options: dict[str, Any] = {}
     if _SUPPORTS_PROXIES:
-        route["proxy"] = proxy  # None too, or websockets would read the environment by its own rules
+        proxy_options["proxy"] = proxy  # Pass None too. Otherwise, websockets looks for a proxy in the environment.
     elif proxy is not None:
-        route["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
+        proxy_options["sock"] = await asyncio.to_thread(_tunnel, proxy, credentials.url, open_seconds)
     try:
         websocket = await connect(
             credentials.url.replace("http", "ws", 1) + "/v1/workers/connect",
@@ -41,28 +41,28 @@ async def open_websocket(credentials: Credentials, *, open_seconds: float, close
             compression=None,
             open_timeout=open_seconds,
             close_timeout=close_seconds,
-            ping_interval=None,  # heartbeats do this, and their answers come from Orbit itself
+            ping_interval=None,  # Heartbeats replace pings, because Orbit itself replies to them.
             max_size=FRAME_BYTES_MAX,
             max_queue=1024,
-            **route,
+            **proxy_options,
         )
     except _UNUSABLE_PROXY as error:
-        # Not the whole error, which quotes the proxy's URL with its password.
+        # Use only `msg`, because the full error contains the proxy's URL and password.
         raise ConfigError(f"the proxy for {credentials.url} cannot be used: {error.msg}") from None
     keep_from_forks(websocket.transport.get_extra_info("socket"))
     return websocket
 
 
 def _tunnel(proxy: str, url: str, timeout: float) -> socket.socket:
-    """A socket to the node through an HTTP proxy, for versions of websockets that cannot open one."""
-    via, node = urlsplit(proxy), urlsplit(url)
-    if via.scheme != "http":
-        raise ConfigError(f"a {via.scheme}:// proxy needs websockets 15 or later")
+    """Open a socket to the node through an HTTP proxy, for versions of websockets that cannot open one."""
+    proxy_url, node = urlsplit(proxy), urlsplit(url)
+    if proxy_url.scheme != "http":
+        raise ConfigError(f"a {proxy_url.scheme}:// proxy needs websockets 15 or later")
     headers = {}
-    if via.username is not None:
-        user_and_password = f"{unquote(via.username)}:{unquote(via.password or '')}"
+    if proxy_url.username is not None:
+        user_and_password = f"{unquote(proxy_url.username)}:{unquote(proxy_url.password or '')}"
         headers["Proxy-Authorization"] = f"Basic {base64.b64encode(user_and_password.encode()).decode()}"
-    connection = http.client.HTTPConnection(via.hostname or "", via.port or 80, timeout=timeout)
+    connection = http.client.HTTPConnection(proxy_url.hostname or "", proxy_url.port or 80, timeout=timeout)
     connection.set_tunnel(node.hostname or "", node.port or (443 if node.scheme == "https" else 80), headers)
     try:
         connection.connect()

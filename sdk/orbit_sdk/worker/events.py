@@ -13,50 +13,52 @@ from orbit_sdk.worker.observers import errors_printed
 
 logger = logging.getLogger("orbit_sdk.worker")
 
-# Changes of state: printed by `Worker.run`, and logged by a quiet worker.
+# State changes. `Worker.run` prints them, and a quiet worker logs them.
+# Event and field names are public: they appear in the JSON output and in log records.
 _PRINTED = {
     "started": (
         INFO,
-        "worker {name}: queues {queues}; handlers {handlers}; {concurrency} at once, {prefetch} held; node {node}",
+        "worker {name}: queues {queues}; handlers {handlers}; "
+        "concurrency {concurrency}, prefetch {prefetch}; node {node}",
     ),
-    "reconnected": (INFO, "connected again to node {node}, {running} running"),
-    "unreachable": (WARNING, "cannot connect to {url}: {reason}; trying again"),
+    "reconnected": (INFO, "reconnected to node {node}, {running} running"),
+    "unreachable": (WARNING, "cannot connect to {url}: {reason}; retrying"),
     "disconnected": (WARNING, "connection lost: {reason}; {running} running"),
     "task_ended": (DEBUG, "{handler} {task_id} {state} in {seconds} s"),
     "task_failed": (DEBUG, "{handler} {task_id} failed in {seconds} s, now {state}: {code}: {message}"),
     "draining": (INFO, "draining: {running} running, at most {drain_timeout} s"),
-    "node_drains": (INFO, "node {node} goes down: {running} running"),
+    "node_drains": (INFO, "node {node} is draining: {running} running"),
     "paused": (INFO, "paused: {running} running"),
     "resumed": (INFO, "resumed"),
     "refused": (ERROR, "refused: {reason}"),
     "stuck": (
         ERROR,
-        "{handler} {task_id} did not stop after its attempt was over: its slot is reused, {stuck} stuck in all",
+        "{handler} {task_id} did not stop after its attempt ended: reusing its slot, {stuck} stuck in total",
     ),
     "restart_needed": (ERROR, "the worker needs a restart: {reason}"),
-    "stopped": (INFO, "stopped: {left} attempts left to their leases"),
+    "stopped": (INFO, "stopped: {left} attempts left unfinished"),
 }
 EVENTS = _PRINTED | {
     "connected": (INFO, "connected to node {node}, session {session}, {held} attempts held"),
-    "credential_renewed": (INFO, "the token was rotated: reading {path} again"),
-    "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease: asked to stop"),
+    "credential_renewed": (INFO, "the token was rotated: reloaded {path}"),
+    "lease_lost": (WARNING, "attempt {attempt_id} of task {task_id} lost its lease: cancelling its handler"),
     "result_discarded": (
         WARNING,
-        "the result of attempt {attempt_id} of task {task_id} is thrown away: its lease is lost",
+        "the result of attempt {attempt_id} of task {task_id} was discarded: its lease was lost",
     ),
-    "left_to_its_lease": (WARNING, "attempt {attempt_id} of task {task_id} is left to its lease"),
-    "report_refused": (ERROR, "the report of attempt {attempt_id} was refused: {code}: {message}"),
-    "progress_refused": (WARNING, "a progress of attempt {attempt_id} was not taken: {message}"),
+    "left_to_its_lease": (WARNING, "attempt {attempt_id} of task {task_id} was abandoned: its lease will expire"),
+    "report_refused": (ERROR, "the result of attempt {attempt_id} was rejected: {code}: {message}"),
+    "progress_refused": (WARNING, "a progress update of attempt {attempt_id} was rejected: {message}"),
     "not_started": (DEBUG, "attempt {attempt_id} was not started: {code}"),
-    "revoked": (DEBUG, "reservation {attempt_id} was taken back: {reason}"),
-    "error": (WARNING, "the node says {code}: {message}"),
-    "unknown_message": (DEBUG, "a message of an unknown kind: {kind}"),
+    "revoked": (DEBUG, "reservation {attempt_id} was revoked: {reason}"),
+    "error": (WARNING, "the node returned error {code}: {message}"),
+    "unknown_message": (DEBUG, "ignored a message of unknown type: {kind}"),
 }
 
 
 @dataclass(frozen=True)
 class EventLog:
-    """Prints changes of state, one line each, unless it is `quiet`. Logs whatever it does not print."""
+    """Prints one line for each state change, unless `quiet` is set. Logs the events that it does not print."""
 
     quiet: bool = True
     as_json: bool = False
@@ -86,12 +88,12 @@ def _print(line: str) -> None:
         sys.stdout.write(line + "\n")
         sys.stdout.flush()
     except BrokenPipeError:
-        # The reader is gone for good. Every `print` of a task would fail too, and so would the flush at exit.
+        # The pipe is closed. Redirect stdout, or every `print` in a task and the flush at exit would fail too.
         with open(os.devnull, "wb") as null:
             os.dup2(null.fileno(), sys.stdout.fileno())
         raise
 
 
 def _format(template: str, fields: dict[str, Any]) -> str:
-    values = {name: ", ".join(one) if isinstance(one, list) else one for name, one in fields.items()}
-    return escape_line(template.format(**values))  # error messages often quote a task's payload
+    values = {name: ", ".join(value) if isinstance(value, list) else value for name, value in fields.items()}
+    return escape_line(template.format(**values))  # Error messages often quote a task's payload.

@@ -1,7 +1,7 @@
 """Runs a worker: one connection in an event loop, handlers in threads, coroutines or processes.
 
-The loop never runs a handler or waits for one, so that leases are renewed whatever handlers do. Handlers queue their
-reports and wake the loop at most once for however many are ready.
+The loop never runs a handler or waits for one, so a slow handler cannot delay lease renewals. Handlers queue their
+reports, and one wake-up of the loop collects all that are ready.
 """
 
 from __future__ import annotations
@@ -38,27 +38,28 @@ from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.processes import ProcessHandlers
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
+from orbit_sdk.worker.session.connection import ConnectionState
 from orbit_sdk.worker.session.lease_clock import elapsed
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation
-from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.session.protocol import State, WorkerProtocol
 
-OPEN_SECONDS = 10.0  # for the handshake, and again for `welcome`
+OPEN_SECONDS = 10.0  # The timeout for the handshake, and again for `welcome`.
 CLOSE_SECONDS = 2.0
-STUCK_SECONDS_MAX = 10.0  # a send that the peer does not take for so long is a dead connection
+SEND_SECONDS_MAX = 10.0  # If a send blocks for this long, the connection is presumed dead.
 RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
-VIOLATIONS_MAX = 3  # protocol errors in a row, after which reconnecting would only repeat them
+VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
 JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
-GATHER_SECONDS = 0.001  # handlers that began together end together: their reports share a message and a commit
-LINES_WAITING_MAX = 100_000  # of handlers that write faster than the loop reads
-DRAINED_SECONDS = 1.0  # how long an idle worker waits for `drained`: the node may be waiting for an abandoned lease
+BATCH_SECONDS = 0.001  # Handlers that end within this time share one message and one commit.
+QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than the loop reads.
+DRAINED_SECONDS = 1.0  # How long an idle worker waits for `drained`, which an abandoned lease can delay.
 # HTTP statuses of the handshake, and close codes
 _CREDENTIAL_REFUSED, _FORBIDDEN, _NORMAL_CLOSES = (401, 4401), (400, 403, 4403), (1000, 1001, 1012)
-_PROTOCOL_ERROR, _TAKEN_OVER = 4400, 4409
+_PROTOCOL_ERROR, _SESSION_TAKEN_OVER = 4400, 4409
 
 
 class WorkerRefused(OrbitError):
-    """Orbit refuses this worker for its credential, rights, queues or protocol. Reconnecting would not help."""
+    """Orbit rejected this worker's credential, permissions, queues or protocol. Reconnecting would not help."""
 
 
 @dataclass(frozen=True)
@@ -74,11 +75,10 @@ class Runtime:
     def __init__(
         self, profile: Profile, handlers: Handlers, credentials: Credentials, settings: RuntimeSettings, log: EventLog
     ) -> None:
-        self._profile = profile
         self._handlers = handlers
         self._credentials = credentials
         self._settings = settings
-        self.note = log.emit
+        self.log_event = log.emit
         self._numbers = Numbers.DECIMAL if settings.decimals else Numbers.EXACT
         self.protocol = WorkerProtocol(profile, self, numbers=self._numbers)
         self._publisher = ChildPublisher(credentials)
@@ -88,14 +88,15 @@ class Runtime:
         self._database_threads = DatabaseThreads()
         self._stuck = stuck.StuckHandlers()
         self._restart_reason: str | None = None
-        self._run_in: dict[str, RunIn] = {}  # by attempt, like the contexts
+        self._run_in: dict[str, RunIn] = {}  # Keyed by attempt id, like `_contexts`.
         self._contexts: dict[str, Context] = {}
         self._ended: deque[tuple[Attempt, Report | None]] = deque()
-        self._updates: deque[Callable[[], None]] = deque()  # progress and steps, as calls of the protocol
-        self._written: deque[tuple[Attempt, str]] = deque(maxlen=LINES_WAITING_MAX)
-        self._awake = False
+        self._updates: deque[Callable[[], None]] = deque()  # Progress and step reports, as calls to the protocol.
+        self._log_lines: deque[tuple[Attempt, str]] = deque(maxlen=QUEUED_LOG_LINES_MAX)
+        self._is_wake_up_pending = False
         self.loop = asyncio.get_running_loop()
-        self._due, self._leaving = asyncio.Event(), asyncio.Event()
+        self._frames_due = asyncio.Event()  # Wakes the writer.
+        self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
         self._sending_since: float | None = None
         self._reachable = True
@@ -106,7 +107,7 @@ class Runtime:
     # -- Running and stopping
 
     async def run(self) -> int:
-        """Work until drained, and return how many attempts were left to their leases.
+        """Run until drained, and return the number of attempts left unfinished.
 
         Raises WorkerRefused and WorkerStuck.
         """
@@ -116,45 +117,58 @@ class Runtime:
                 await self._stay_connected()
         finally:
             ticker.cancel()
-            left = self.protocol.unreported
-            for attempt in left:
-                attempt.give_up_steps()
-            self._threads.stop(timeout=0.0 if left or self._stuck else JOIN_SECONDS)
+            unfinished = self.protocol.slots.unreported
+            for attempt in unfinished:
+                attempt.fail_pending_steps()
+            self._threads.stop(timeout=0.0 if unfinished or self._stuck else JOIN_SECONDS)
             self._coroutines.stop()
             self._processes.stop()
             self._publisher.close()
-            self.note("stopped", left=len(left))
+            self.log_event("stopped", left=len(unfinished))
         if self._restart_reason is not None:
             raise stuck.WorkerStuck(f"the worker needs a restart: {self._restart_reason}")
-        return len(left)
+        return len(unfinished)
 
     def stop(self) -> None:
-        """Drain and leave; called again, leave at once. Like `pause`, to be called in the loop's thread."""
+        """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
         if self.protocol.draining:
-            self._leave()
+            self._exit()
             return
-        self.note("draining", running=self.protocol.running, drain_timeout=f"{self._settings.drain_timeout:g}")
+        self.log_event(
+            "draining", running=self.protocol.slots.running, drain_timeout=f"{self._settings.drain_timeout:g}"
+        )
         self.protocol.drain()
-        self.loop.call_later(self._settings.drain_timeout, self._leave)
-        if self._connection is None and self.protocol.idle:
-            self._leave()
-        self._due.set()
+        self.loop.call_later(self._settings.drain_timeout, self._exit)
+        if self._connection is None and self.protocol.slots.idle:
+            self._exit()
+        self._frames_due.set()
 
     def pause(self, paused: bool) -> None:
         if paused != self.protocol.paused:
             self.protocol.pause(paused)
             if paused:
-                self.note("paused", running=self.protocol.running)
+                self.log_event("paused", running=self.protocol.slots.running)
             else:
-                self.note("resumed")
-            self._due.set()
+                self.log_event("resumed")
+            self._frames_due.set()
 
-    def _leave(self) -> None:
-        self._leaving.set()
-        self._due.set()
-        self.loop.call_later(CLOSE_SECONDS, self._cut)  # if the peer does not let itself be closed
+    def announce(self, profile: Profile) -> None:
+        """Announce new queues or handlers. Only `hello` carries them, so the worker reconnects."""
+        self.protocol.profile = profile
+        self._reconnect()
 
-    def _cut(self) -> None:
+    def _reconnect(self) -> None:
+        if self._connection is None:  # A handshake with the previous `hello` may be in progress.
+            self.loop.call_later(TICK_SECONDS, self._reconnect)
+        else:
+            self._abort_connection()
+
+    def _exit(self) -> None:
+        self._exiting.set()
+        self._frames_due.set()
+        self.loop.call_later(CLOSE_SECONDS, self._abort_connection)  # In case the closing handshake hangs.
+
+    def _abort_connection(self) -> None:
         if self._connection is not None:
             self._connection.transport.abort()
 
@@ -162,47 +176,48 @@ class Runtime:
 
     async def _stay_connected(self) -> None:
         failures = 0
-        while not self._leaving.is_set():
+        while not self._exiting.is_set():
             try:
-                await self._one_connection()
+                await self._serve_connection()
                 failures = 0
-            except _Failure as failure:
-                failures = 1 if self.protocol.welcomed else failures + 1
+            except _ConnectionFailure as failure:
+                failures = 1 if self.protocol.connection.is_established else failures + 1
                 self._on_failure(failure)
             finally:
                 self.protocol.disconnected()
-            if self._leaving.is_set() or (self.protocol.draining and self.protocol.idle):
+            if self._exiting.is_set() or (self.protocol.draining and self.protocol.slots.idle):
                 return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._leaving.wait(), delay)
+                await asyncio.wait_for(self._exiting.wait(), delay)
 
-    async def _one_connection(self) -> None:
-        """From the handshake to the close. Returns when this worker closed it; raises _Failure otherwise."""
+    async def _serve_connection(self) -> None:
+        """Open and serve one connection. Returns after an intended close, and raises _ConnectionFailure otherwise."""
         websocket = await self._open()
         writer: asyncio.Task[None] | None = None
         try:
             await websocket.send(self.protocol.connected(elapsed()))
             async with asyncio.timeout(OPEN_SECONDS):
-                while not self.protocol.welcomed:
+                while not self.protocol.connection.is_established:
                     self._receive(await websocket.recv())
             self._on_welcome()
             self._connection = websocket
             writer = asyncio.ensure_future(self._write(websocket))
-            self._due.set()
+            self._frames_due.set()
             while True:
                 self._receive(await websocket.recv())
-                self._due.set()
+                self._frames_due.set()
         except ConnectionClosed as closed:
             done = self._is_done()
             if closed.rcvd is None and not done:
-                raise _Failure(str(closed.__cause__ or "cut")) from closed
+                raise _ConnectionFailure(str(closed.__cause__ or "closed without a close frame")) from closed
             if closed.rcvd is not None and not (done and closed.rcvd.code in _NORMAL_CLOSES):
-                raise _Failure(f"{closed.rcvd.code} {closed.rcvd.reason}".strip(), closed.rcvd.code) from closed
+                reason = f"{closed.rcvd.code} {closed.rcvd.reason}".strip()
+                raise _ConnectionFailure(reason, closed.rcvd.code) from closed
         except TimeoutError as error:
-            raise _Failure("no welcome came in time") from error
+            raise _ConnectionFailure("timed out waiting for welcome") from error
         except ProtocolViolation as violation:
-            raise _Failure(str(violation), _PROTOCOL_ERROR) from violation
+            raise _ConnectionFailure(str(violation), _PROTOCOL_ERROR) from violation
         finally:
             self._connection = None
             if writer is not None:
@@ -215,23 +230,23 @@ class Runtime:
             return await open_websocket(self._credentials, open_seconds=OPEN_SECONDS, close_seconds=CLOSE_SECONDS)
         except InvalidStatus as refusal:
             status = refusal.response.status_code
-            raise _Failure(f"HTTP {status}", status) from refusal
+            raise _ConnectionFailure(f"HTTP {status}", status) from refusal
         except (OSError, TimeoutError, InvalidHandshake) as error:
-            raise _Failure(str(error) or type(error).__name__) from error
+            raise _ConnectionFailure(str(error) or type(error).__name__) from error
 
     def _receive(self, frame: str | bytes) -> None:
         if not isinstance(frame, str):
-            raise ProtocolViolation("a binary frame")
+            raise ProtocolViolation("unexpected binary frame")
         self.protocol.receive(frame, elapsed())
 
     def _on_welcome(self) -> None:
         self._reachable = True
         if self._was_connected:
-            self.note("reconnected", node=self.protocol.node_id, running=self.protocol.running)
+            self.log_event("reconnected", node=self.protocol.node_id, running=self.protocol.slots.running)
             return
         self._was_connected = True
-        profile = self._profile
-        self.note(
+        profile = self.protocol.profile
+        self.log_event(
             "started",
             name=profile.worker_name,
             queues=[self._credentials.queue_name(queue_id) for queue_id in profile.queue_ids],
@@ -242,50 +257,54 @@ class Runtime:
         )
 
     def _is_done(self) -> bool:
-        return self._leaving.is_set() or self.protocol.drained or (self.protocol.node_drains and self.protocol.idle)
+        """Whether the worker has no further use for the current connection."""
+        if self._exiting.is_set() or self.protocol.state is State.DRAINED:
+            return True
+        return self.protocol.connection.state is ConnectionState.NODE_DRAINING and self.protocol.slots.idle
 
-    def _on_failure(self, failure: _Failure) -> None:
-        """Decide what a lost or refused connection means. Raises WorkerRefused if reconnecting cannot help."""
+    def _on_failure(self, failure: _ConnectionFailure) -> None:
+        """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""
         code = failure.code
+        was_established = self.protocol.connection.is_established
         if code in _CREDENTIAL_REFUSED:
             fresh = self._credentials.read_again()
             if fresh.token == self._credentials.token:
-                raise self._refused(failure, "the credential is not valid (any more)")
-            self.note("credential_renewed", path=str(fresh.path))
+                raise self._refused(failure, "the credential is invalid or no longer valid")
+            self.log_event("credential_renewed", path=str(fresh.path))
             self._credentials = fresh
             self._publisher.use(fresh)
             self._processes.credentials = fresh
         elif code in _FORBIDDEN:
             raise self._refused(failure, failure.reason)
-        elif code == _PROTOCOL_ERROR and not self.protocol.welcomed and self.protocol.hello_refused():
-            return  # an older server: the next hello is one that it knows
+        elif code == _PROTOCOL_ERROR and not was_established and self.protocol.fall_back_to_old_hello():
+            return  # The server may be older, so the next `hello` omits the newer fields.
         elif code == _PROTOCOL_ERROR:
             self._violations += 1
             if self._violations >= VIOLATIONS_MAX:
                 raise self._refused(failure, failure.reason)
-        elif code == _TAKEN_OVER:
+        elif code == _SESSION_TAKEN_OVER:
             self.protocol.session_id = None
         if code != _PROTOCOL_ERROR:
             self._violations = 0
-        if self.protocol.welcomed:
-            self.note("disconnected", reason=failure.reason, running=self.protocol.running)
+        if was_established:
+            self.log_event("disconnected", reason=failure.reason, running=self.protocol.slots.running)
         elif self._reachable:
             self._reachable = False
-            self.note("unreachable", url=self._credentials.url, reason=failure.reason)
+            self.log_event("unreachable", url=self._credentials.url, reason=failure.reason)
 
-    def _refused(self, failure: _Failure, reason: str) -> WorkerRefused:
-        self.note("refused", reason=reason)
-        more = "" if reason == failure.reason else f" ({failure.reason})"
-        return WorkerRefused(f"{self._credentials.url} refuses this worker: {reason}{more}")
+    def _refused(self, failure: _ConnectionFailure, reason: str) -> WorkerRefused:
+        self.log_event("refused", reason=reason)
+        detail = "" if reason == failure.reason else f" ({failure.reason})"
+        return WorkerRefused(f"{self._credentials.url} refuses this worker: {reason}{detail}")
 
-    # -- The loop's side of the work
+    # -- Tasks and callbacks in the event loop
 
     async def _write(self, websocket: ClientConnection) -> None:
         """Send the frames that are due, until the connection ends."""
         with contextlib.suppress(ConnectionClosed):
             while True:
-                await self._due.wait()
-                self._due.clear()
+                await self._frames_due.wait()
+                self._frames_due.clear()
                 for frame in self.protocol.frames(elapsed()):
                     self._sending_since = elapsed()
                     await websocket.send(frame)
@@ -293,24 +312,25 @@ class Runtime:
                 if self._is_done():
                     await websocket.close()
                     return
-                if self.protocol.drain_acknowledged and self.protocol.idle and not self._awaits_drained:
+                is_drain_acknowledged = self.protocol.state is State.DRAIN_ACKNOWLEDGED
+                if is_drain_acknowledged and self.protocol.slots.idle and not self._awaits_drained:
                     self._awaits_drained = True
-                    self.loop.call_later(DRAINED_SECONDS, self._leave)
+                    self.loop.call_later(DRAINED_SECONDS, self._exit)
 
     async def _tick(self) -> None:
-        """Drive what depends on time: renewals, heartbeats, expiring leases, dead connections."""
+        """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
         while True:
             now = elapsed()
             tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
-            self.protocol.expire(now + tick)  # rather a tick early than a tick late
+            self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
             if self._stuck.watching:
                 self._free_stuck_slots(now)
-            self._due.set()
-            cannot_send = self._sending_since is not None and now - self._sending_since > STUCK_SECONDS_MAX
-            if self._connection is not None and (cannot_send or self.protocol.is_silent(now)):
-                self._cut()
-            if self.protocol.draining and self._connection is None and self.protocol.idle:
-                self._leave()
+            self._frames_due.set()
+            cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
+            if self._connection is not None and (cannot_send or self.protocol.connection.is_silent(now)):
+                self._abort_connection()
+            if self.protocol.draining and self._connection is None and self.protocol.slots.idle:
+                self._exit()
             await asyncio.sleep(tick)
 
     def _free_stuck_slots(self, now: float) -> None:
@@ -318,44 +338,46 @@ class Runtime:
         is_loop_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
         for attempt in self._stuck.newly_stuck(now):
             self.protocol.abandon(attempt)
-            self.note("stuck", handler=attempt.task["handler"], task_id=attempt.task["task_id"], stuck=len(self._stuck))
+            self.log_event(
+                "stuck", handler=attempt.task["handler"], task_id=attempt.task["task_id"], stuck=len(self._stuck)
+            )
             if self._run_in[attempt.attempt_id] is RunIn.THREAD:
                 with errors_printed("replacing a stuck thread"):
                     self._threads.replace_stuck()
             elif is_loop_blocked:
-                # A new loop would not do: the program's clients and locks are bound to this one.
+                # The loop cannot be replaced, because the program's clients and locks are bound to it.
                 self._drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
-        # One outage can cost every running handler its lease. That alone must not end the worker.
-        if len(self._stuck) > self._profile.concurrency:
-            self._drain_for_restart(f"{len(self._stuck)} handlers did not stop after their attempts were over")
+        # One outage can make every running handler lose its lease. That alone must not stop the worker.
+        if len(self._stuck) > self.protocol.profile.concurrency:
+            self._drain_for_restart(f"{len(self._stuck)} handlers did not stop after their attempts ended")
 
     def _drain_for_restart(self, reason: str) -> None:
         if self._restart_reason is None and not self.protocol.draining:
             self._restart_reason = reason
-            self.note("restart_needed", reason=reason)
+            self.log_event("restart_needed", reason=reason)
             self.stop()
 
     def _wake(self) -> None:
-        """From a handler's thread: at most one wake-up of the loop for however many reports are ready."""
-        if not self._awake:
-            self._awake = True
+        """Wake the loop from a handler's thread, unless a wake-up is already pending."""
+        if not self._is_wake_up_pending:
+            self._is_wake_up_pending = True
             try:
-                self.loop.call_soon_threadsafe(self._gather_soon)
+                self.loop.call_soon_threadsafe(self._collect_soon)
             except RuntimeError:
-                # The worker has left; it has counted this attempt as left to its lease.
+                # The loop is closed. The worker has already counted this attempt as unfinished.
                 with errors_printed("a log handler"):
-                    logger.debug("a handler ended after its worker had left")
+                    logger.debug("a handler ended after its worker had stopped")
 
-    def _gather_soon(self) -> None:
-        if self.protocol.running > len(self._ended) > 0:
-            self.loop.call_later(GATHER_SECONDS, self._gather)
+    def _collect_soon(self) -> None:
+        if self.protocol.slots.running > len(self._ended) > 0:
+            self.loop.call_later(BATCH_SECONDS, self._collect)
         else:
-            self._gather()
+            self._collect()
 
-    def _gather(self) -> None:
-        self._awake = False  # before looking: what is put in after this wakes the loop again
-        while self._written:
-            self.protocol.write_log(*self._written.popleft())
+    def _collect(self) -> None:
+        self._is_wake_up_pending = False  # Reset first, so that an item queued from here on wakes the loop again.
+        while self._log_lines:
+            self.protocol.write_log(*self._log_lines.popleft())
         while self._updates:
             self._updates.popleft()()
         while self._ended:
@@ -365,12 +387,12 @@ class Runtime:
             if not self._stuck.ended(attempt):
                 self.protocol.report(attempt, report)
                 continue
-            self.note("result_discarded", attempt_id=attempt.attempt_id, task_id=attempt.task["task_id"])
+            self.log_event("result_discarded", attempt_id=attempt.attempt_id, task_id=attempt.task["task_id"])
             if run_in is RunIn.THREAD:
                 self._threads.retire_one()
-        self._due.set()
+        self._frames_due.set()
 
-    # -- What the protocol asks for
+    # -- Called by the protocol
 
     def execute(self, attempt: Attempt) -> None:
         name, version = attempt.task["handler"], attempt.task["handler_version"]
@@ -399,7 +421,7 @@ class Runtime:
                 self._coroutines.submit(attempt.attempt_id, self._run_coroutine(attempt, handler, context))
             else:
                 job = partial(self._run_function, attempt, handler, context)
-                self._threads.submit(job, busy=self.protocol.running)
+                self._threads.submit(job, busy=self.protocol.slots.running)
         except (RuntimeError, OSError) as error:
             message = f"the thread for {handler.label} did not start: {error}"
             self._end(attempt, Report("FAILED", code="THREAD_NOT_STARTED", message=message))
@@ -409,14 +431,14 @@ class Runtime:
         if context is not None:
             context._cancel(reason)
             self._coroutines.cancel(attempt.attempt_id)
-            if self._run_in[attempt.attempt_id] is not RunIn.PROCESS:  # its supervisor kills a child
+            if self._run_in[attempt.attempt_id] is not RunIn.PROCESS:  # A child process is killed instead.
                 self._stuck.watch(attempt)
 
     # -- In the handlers' threads
 
     def _run_function(self, attempt: Attempt, handler: Handler, context: Context) -> None:
         report, with_traceback = None, self._settings.with_traceback
-        with errors_printed(f"running {handler.label}", also=BaseException):  # without a report, the lease decides
+        with errors_printed(f"running {handler.label}", also=BaseException):  # Without a report, the lease expires.
             if handler.run_in is RunIn.PROCESS:
                 report = self._processes.execute(handler, context, attempt, with_traceback=with_traceback)
             else:
@@ -443,19 +465,19 @@ class Runtime:
         report = StepReport(attempt, name, event, result)
         self._updates.append(partial(self.protocol.step, report))
         self._wake()
-        return report.answer
+        return report.committed
 
     def _report_progress(self, attempt: Attempt, progress: Progress) -> None:
         self._updates.append(partial(self.protocol.progress, attempt, progress))
         self._wake()
 
     def _write_log(self, attempt: Attempt, text: str) -> None:
-        self._written.append((attempt, text))
+        self._log_lines.append((attempt, text))
         self._wake()
 
 
 @dataclass(eq=False)
-class _Failure(Exception):
+class _ConnectionFailure(Exception):
     """A connection was refused or lost. `code` is the HTTP status of the handshake or the close code."""
 
     reason: str

@@ -1,4 +1,4 @@
-"""Finds handlers that keep running after their attempt is over. Python cannot kill a thread or a coroutine."""
+"""Finds handlers that keep running after their attempt has ended. Python cannot kill a thread or a coroutine."""
 
 import os
 import sys
@@ -9,8 +9,8 @@ from contextlib import suppress
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.session.attempts import Attempt
 
-GRACE_SECONDS = 5.0  # for a handler to stop after its attempt is over
-EXIT_SECONDS = 5.0  # for the interpreter to exit after WorkerStuck
+GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ended.
+EXIT_SECONDS = 5.0  # How long the interpreter has to exit after WorkerStuck.
 
 
 class WorkerStuck(OrbitError):
@@ -21,7 +21,7 @@ class StuckHandlers:
     """Watches the handlers that were cancelled. Used in the connection's event loop only."""
 
     def __init__(self) -> None:
-        self._watched: dict[Attempt, float | None] = {}  # with the time at which the attempt was seen to be over
+        self._watched: dict[Attempt, float | None] = {}  # The value is when the attempt was found to have ended.
         self._stuck: set[Attempt] = set()
 
     def __len__(self) -> int:
@@ -48,11 +48,11 @@ class StuckHandlers:
         A lease that expired only by the worker's clock does not count: the server may still accept the result.
         """
         found = []
-        for attempt, over_at in list(self._watched.items()):
-            if over_at is None:
+        for attempt, ended_at in list(self._watched.items()):
+            if ended_at is None:
                 if attempt.lost or now >= attempt.ends_at_latest:
                     self._watched[attempt] = now
-            elif now - over_at >= GRACE_SECONDS:
+            elif now - ended_at >= GRACE_SECONDS:
                 del self._watched[attempt]
                 self._stuck.add(attempt)
                 found.append(attempt)
@@ -69,10 +69,10 @@ def limit_exit_time() -> None:
     def end_process() -> None:
         exiting.wait()
         time.sleep(EXIT_SECONDS)
-        with suppress(OSError, ValueError):  # it is closed
+        with suppress(OSError, ValueError):  # Standard output may be closed.
             sys.stdout.flush()
         os._exit(1)
 
     threading.Thread(target=end_process, name="orbit-exit", daemon=True).start()
-    # The functions of `atexit` run only after the threads were joined.
+    # `atexit` is too late: its functions run after the threads are joined.
     threading._register_atexit(exiting.set)  # type: ignore[attr-defined]

@@ -78,7 +78,7 @@ class Worker:
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
-        self._abandoned = 0
+        self._unfinished = 0
 
     @classmethod
     def from_credentials(cls, credentials: Credentials, *, queues: Sequence[str], **options: Any) -> Self:
@@ -151,7 +151,7 @@ class Worker:
         if is_spawned_child():
             return 0
         if self._runtime is not None:
-            raise ConfigError(f"{self!r} is running already")
+            raise ConfigError(f"{self!r} is already running")
         self._runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, log)
         ready()
         try:
@@ -163,19 +163,19 @@ class Worker:
     def start(self) -> Self:
         """Run in a background thread. Call `close`, or exit the `with` block, to drain. Raises ConfigError."""
         if self._thread is not None:
-            raise ConfigError(f"{self!r} was started already")
+            raise ConfigError(f"{self!r} was already started")
         if is_spawned_child():
             raise ConfigError(
                 "this program is being loaded by a child process for a handler with process=True: "
-                'put what starts the worker below `if __name__ == "__main__":`'
+                'start the worker under `if __name__ == "__main__":`'
             )
-        self._profile()  # raises in the caller's thread
+        self._profile()  # Raise a ConfigError in the caller's thread.
         ready = threading.Event()
-        self._failure, self._abandoned = None, 0
+        self._failure, self._unfinished = None, 0
 
         def work() -> None:
             try:
-                self._abandoned = asyncio.run(self._work(EventLog(), signals=False, ready=ready.set))
+                self._unfinished = asyncio.run(self._work(EventLog(), signals=False, ready=ready.set))
             except BaseException as error:
                 self._failure = error
             finally:
@@ -205,11 +205,11 @@ class Worker:
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
-                raise TimeoutError(f"{self!r} still runs")
+                raise TimeoutError(f"{self!r} is still running")
             self._thread = None
         if self._failure is not None:
             raise self._failure
-        return self._abandoned
+        return self._unfinished
 
     def pause(self) -> None:
         """Stop taking new tasks. Running tasks continue."""
@@ -221,12 +221,12 @@ class Worker:
     @property
     def connected(self) -> bool:
         """Whether the worker is currently connected to a node."""
-        return self._runtime is not None and self._runtime.protocol.welcomed
+        return self._runtime is not None and self._runtime.protocol.connection.is_established
 
     @property
     def running(self) -> int:
         """The number of handlers currently running."""
-        return 0 if self._runtime is None else self._runtime.protocol.running
+        return 0 if self._runtime is None else self._runtime.protocol.slots.running
 
     def __enter__(self) -> Self:
         return self.start()
@@ -235,8 +235,9 @@ class Worker:
         self.close()
 
     def _call_soon(self, method: Callable[..., None], *args: Any) -> None:
-        if (runtime := self._runtime) is not None:
-            with suppress(RuntimeError):  # the loop has just ended by itself
+        runtime = self._runtime
+        if runtime is not None:
+            with suppress(RuntimeError):  # The loop has just been closed.
                 runtime.loop.call_soon_threadsafe(method, runtime, *args)
 
     def _profile(self) -> Profile:
@@ -247,7 +248,7 @@ class Worker:
                 try:
                     pickle.dumps(handler)
                 except (pickle.PicklingError, AttributeError, TypeError) as error:
-                    raise ConfigError(f"{handler.label} cannot run in a process of its own: {error}") from None
+                    raise ConfigError(f"{handler.label} cannot run in a separate process: {error}") from None
         return Profile(
             worker_name=self.name,
             concurrency=self.concurrency,
@@ -273,5 +274,5 @@ def _checked_queues(credentials: Credentials, queues: Sequence[str]) -> list[str
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
     if len(set(queue_ids)) != len(queue_ids):
-        raise ConfigError("queues names a queue twice")
+        raise ConfigError("queues must not list a queue twice")
     return queue_ids

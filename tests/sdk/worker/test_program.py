@@ -64,7 +64,7 @@ def test_a_signal_drains_and_the_program_leaves_with_0(node: FakeNode, tmp_path:
     assert process.returncode == 0, errors
     lines = output.splitlines()
     assert lines[0].startswith(
-        "orbit: worker program: queues reports; handlers hold@v1, fail@v1; 2 at once, 2 held; node node-a"
+        "orbit: worker program: queues reports; handlers hold@v1, fail@v1; concurrency 2, prefetch 2; node node-a"
     )
     assert lines[1].startswith("orbit: fail ") and lines[1].endswith("now FAILED: ValueError: on purpose")
     assert lines[2].startswith("orbit: draining: 1 running")

@@ -6,8 +6,9 @@ import pytest
 
 from orbit_sdk.worker.outcomes import Report
 from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation
-from orbit_sdk.worker.session.protocol import HEARTBEAT_SECONDS, SILENCE_SECONDS_MAX, WorkerProtocol
+from orbit_sdk.worker.session.protocol import WorkerProtocol
 from tasks_app.rules.attempt_items import Answer, Result
 from tasks_app.states import Policy, TaskState
 from tests.sdk.fake_node import NOW_US, QUEUE, welcome
@@ -34,7 +35,7 @@ class Talk:
     def cancel(self, attempt: Attempt, reason: str) -> None:
         self.cancelled.append((attempt.attempt_id, reason))
 
-    def note(self, event: str, **fields: Any) -> None:
+    def log_event(self, event: str, **fields: Any) -> None:
         self.notes.append(event)
 
     def connect(self) -> None:
@@ -176,7 +177,7 @@ def test_a_lost_renewal_of_a_reported_attempt_decides_nothing(talk: Talk, attemp
 
     assert talk.cancelled == []
     assert "lease_lost" not in talk.notes
-    assert talk.core.idle
+    assert talk.core.slots.idle
 
 
 @pytest.mark.parametrize(
@@ -188,7 +189,7 @@ def test_committed_already_and_lost_end_an_attempt(talk: Talk, attempt: Attempt,
     (finish,) = talk.say()
     talk.answer(finish, answer)
 
-    assert talk.core.idle and talk.notes[-1] == note
+    assert talk.core.slots.idle and talk.notes[-1] == note
 
 
 def test_a_cancel_that_overtakes_the_answer_to_start_is_not_lost(talk: Talk) -> None:
@@ -247,7 +248,7 @@ def test_a_lease_runs_out_without_a_connection_and_the_report_is_sent_all_the_sa
     (finish,) = talk.say(wire.Finish)
     talk.answer(finish, Answer.COMMITTED)
     assert "result_discarded" not in talk.notes
-    assert talk.core.idle
+    assert talk.core.slots.idle
 
 
 def test_a_handler_that_stopped_for_a_lease_which_the_server_still_held_has_not_failed(
@@ -291,9 +292,9 @@ def test_a_heartbeat_is_due_every_ten_seconds(talk: Talk) -> None:
 
 
 def test_a_silent_server_is_noticed_while_the_leases_can_still_be_renewed(talk: Talk) -> None:
-    assert not talk.core.is_silent(talk.now + SILENCE_SECONDS_MAX)
-    assert talk.core.is_silent(talk.now + SILENCE_SECONDS_MAX + 1)
-    assert talk.core.is_silent(talk.now + talk.core.leases.lease_seconds * 3 / 4)
+    assert not talk.core.connection.is_silent(talk.now + SILENCE_SECONDS_MAX)
+    assert talk.core.connection.is_silent(talk.now + SILENCE_SECONDS_MAX + 1)
+    assert talk.core.connection.is_silent(talk.now + talk.core.leases.lease_seconds * 3 / 4)
 
 
 def test_a_refused_message_is_repeated_later_and_later(talk: Talk) -> None:

@@ -125,7 +125,7 @@ def test_what_the_session_holds_and_the_worker_does_not_know(
 
     (message,) = node.of_kind(wire.Release)
     assert [(item.attempt_id, item.held.fencing_token) for item in message.items] == [(reserved, 3)]
-    assert any("left to its lease" in record.message and running in record.message for record in caplog.records)
+    assert any("was abandoned" in record.message and running in record.message for record in caplog.records)
 
 
 def test_an_unavailable_database_is_asked_again_on_the_same_connection(node: FakeNode, worker: Worker) -> None:

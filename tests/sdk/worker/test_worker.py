@@ -148,7 +148,7 @@ def test_what_is_refused_twice_is_left_to_its_lease(
     node.invalid_finish[attempt] = 2
 
     with caplog.at_level(logging.WARNING, "orbit_sdk.worker"), worker:
-        node.wait(lambda: "left to its lease" in caplog.text)
+        node.wait(lambda: "was abandoned" in caplog.text)
 
     assert len(node.of_kind(wire.Finish)) == 2
 
@@ -249,7 +249,7 @@ def test_a_lost_lease_stops_the_handler_and_its_result_is_thrown_away(
 
     assert reasons == ["LEASE_LOST"]
     assert node.attempts_in(wire.Finish) == [other.attempt_id]
-    assert "thrown away" in caplog.text
+    assert "was discarded" in caplog.text
 
 
 def test_a_handler_without_a_lease_is_not_counted_as_room(node: FakeNode, make_worker: MakeWorker) -> None:

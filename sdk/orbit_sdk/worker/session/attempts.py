@@ -17,7 +17,7 @@ from orbit_sdk.worker.outcomes import Cancelled, Report
 class Phase(enum.Enum):
     """The phases of an attempt in its worker.
 
-    OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (forgotten)
+    OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (removed)
     """
 
     OFFERED = "offered"
@@ -28,47 +28,52 @@ class Phase(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Attempt:
-    """One attempt, or the reservation of one. Only `WorkerProtocol` changes its phase."""
+    """One attempt, or the reservation of one. Only `WorkerProtocol` and its `Slots` change the phase."""
 
     attempt_id: str
     fencing_token: str
     task: Mapping[str, Any]
-    holding: str = field(init=False)  # the item of `start`, `renew` and `release`
+    lease_item: str = field(init=False)  # The JSON item that identifies it in `start`, `renew` and `release`.
     phase: Phase = Phase.OFFERED
-    began_at: float = 0.0  # like all times here, by the worker's clock
+    started_at: float = 0.0  # All times are by the worker's clock.
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
-    ends_at_latest: float = math.inf
-    progress: tuple[int, str | None] | None = None  # the newest one that was not sent yet
-    progress_renews: bool = True  # the next one does not wait until a renewal is due
-    steps: Sequence[Mapping[str, Any]] = ()  # what earlier attempts recorded
-    step_reports: list[StepReport] = field(default_factory=list)  # not answered yet
+    ends_at_latest: float = math.inf  # No renewal extends the lease beyond this.
+    progress: tuple[int, str | None] | None = None  # The latest progress that was not sent yet.
+    renew_on_progress: bool = True  # The next progress is sent without waiting for a scheduled renewal.
+    steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
+    step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: Unsent | None = None
     report: Report | None = None
-    report_refused: bool = False  # the server called the report INVALID once
-    stop_at_start: str | None = None
-    expired: bool = False  # the lease has run out by the worker's count, and the handler was cancelled
-    lost: bool = False  # the server says that the lease is gone; what the handler still does will be thrown away
+    report_rejected: bool = False  # The server has already replied INVALID to a report.
+    pending_cancel_reason: str | None = None
+    expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
+    lost: bool = False  # The lease is lost for certain, so the handler's result is discarded.
 
     def __post_init__(self) -> None:
-        self.holding = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
+        self.lease_item = f'{{"attempt_id":"{self.attempt_id}","fencing_token":"{self.fencing_token}"}}'
 
     def __repr__(self) -> str:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
 
-    def give_up_steps(self) -> None:
-        """Fail the step reports that wait for an answer, so that the handler stops."""
+    def fail_pending_steps(self) -> None:
+        """Fail the step reports that wait for a reply, so that the handler stops."""
         reports, self.step_reports = self.step_reports, []
         for report in reports:
-            report.answer.set_exception(Cancelled("LEASE_LOST"))
+            report.committed.set_exception(Cancelled("LEASE_LOST"))
 
 
 class StepReport:
-    """The report of one step. `answer` is resolved once Orbit has committed it."""
+    """The report of one step. `committed` is resolved once Orbit has committed it."""
 
     def __init__(self, attempt: Attempt, name: str, event: str, result: str | None) -> None:
         self.attempt = attempt
         self.attempt_id = attempt.attempt_id
-        members = f',"name":{encode_text(name)},"event":"{event}"' + ("" if result is None else f',"result":{result}')
-        self.item = f"{attempt.holding[:-1]}{members}}}"
-        self.answer: Future[None] = Future()
+        fields = f',"name":{encode_text(name)},"event":"{event}"' + ("" if result is None else f',"result":{result}')
+        self.item = f"{attempt.lease_item[:-1]}{fields}}}"
+        self.committed: Future[None] = Future()
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the handler still waits for this report to be committed."""
+        return self in self.attempt.step_reports

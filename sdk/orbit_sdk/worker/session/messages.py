@@ -1,6 +1,6 @@
-"""Writes the messages that a worker sends, and keeps those that wait for an answer.
+"""Encodes the messages that a worker sends, and tracks the requests that wait for a reply.
 
-When to send which is decided in `protocol.py`.
+`protocol.py` decides when each message is sent.
 """
 
 from collections import deque
@@ -16,11 +16,11 @@ from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 
-# Of the frames that a connection may have in flight, some are kept for what must never wait: renewals and heartbeats.
+# Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
 _ENVELOPE_BYTES = 64  # {"type":"finish","seq":…,"items":[…]} around the items
-_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # the limits of older nodes
-_ANSWER_OF = {
+_OLD_HANDLERS_MAX, _OLD_QUEUES_MAX = 256, 64  # The limits of older nodes.
+_REPLY_TYPES = {
     "start": "started",
     "renew": "renewed",
     "step": "stepped",
@@ -50,7 +50,7 @@ class Profile:
     handlers: Sequence[tuple[str, str]]
     resource_keys: bool = True
     normal_reserved_slots: int = 0
-    steps: bool = False  # a handler records steps, so a server without steps is of no use
+    steps: bool = False  # A handler records steps, so the server must support them.
 
     def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
         """The first message on a connection."""
@@ -61,7 +61,7 @@ class Profile:
                 "%d queues: upgrade the node, or divide the tasks among several workers.",
                 *(len(handlers), len(self.queue_ids), _OLD_HANDLERS_MAX, _OLD_QUEUES_MAX),
             )
-        # Every worker that knows steps runs the chains, groups and chords of its queues.
+        # Every worker that supports steps runs the chains, groups and chords of its queues.
         if not for_old_server and len(handlers) < HELLO_HANDLERS_MAX and (FLOW_HANDLER, FLOW_VERSION) not in handlers:
             handlers.append((FLOW_HANDLER, FLOW_VERSION))
         message = {
@@ -77,7 +77,7 @@ class Profile:
         }
         optional = {
             "session_id": session_id,
-            "start_on_offer": self.capacity <= self.concurrency and not for_old_server,  # every offer finds a slot
+            "start_on_offer": self.capacity <= self.concurrency and not for_old_server,  # Every offer has a slot.
             "logs": not for_old_server,
             "steps": self.steps or not for_old_server,
         }
@@ -85,68 +85,69 @@ class Profile:
 
 
 @dataclass(slots=True)
-class Sent:
-    """A message that waits for its answer."""
+class Request:
+    """A message that was sent and waits for its reply."""
 
     kind: str
-    attempts: Sequence[Any]  # Attempt, or StepReport
-    at: float = 0.0
+    subjects: Sequence[Any]  # The Attempt or StepReport that each item of the reply refers to.
+    sent_at: float = 0.0
 
 
-class Messages:
-    """Numbers the messages of a session, and knows which of them the server has not answered."""
+class Requests:
+    """Assigns sequence numbers to a session's requests, and keeps each one until the server replies."""
 
     def __init__(self) -> None:
         self.frame_bytes_max = FRAME_BYTES_MAX
         self._seq = 0
-        self._in_flight: dict[int, Sent] = {}
+        self._in_flight: dict[int, Request] = {}
 
     @property
     def has_room(self) -> bool:
-        """Whether one more message may be in flight that is neither a renewal nor a heartbeat."""
+        """Whether another request may be sent. Renewals and heartbeats are sent regardless."""
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
-    def answered(self, kind: str, seq: int) -> Sent:
-        """Remove and return the message that this answer belongs to. Raises ProtocolViolation."""
-        sent = self._in_flight.pop(seq, None)
-        if sent is None:
-            raise ProtocolViolation(f"an answer to {seq!r}, which was not asked")
-        if kind not in ("error", _ANSWER_OF[sent.kind]):
-            raise ProtocolViolation(f"{kind} answers a {sent.kind}")
-        return sent
+    def acknowledge(self, kind: str, seq: int) -> Request:
+        """Remove and return the request that a reply belongs to. Raises ProtocolViolation."""
+        request = self._in_flight.pop(seq, None)
+        if request is None:
+            raise ProtocolViolation(f"a reply to the unknown request {seq!r}")
+        if kind not in ("error", _REPLY_TYPES[request.kind]):
+            raise ProtocolViolation(f"{kind} is not a valid reply to {request.kind}")
+        return request
 
-    def forget(self) -> None:
-        """The connection is gone, and the answers with it."""
+    def clear(self) -> None:
+        """Discard all requests after a disconnect, because their replies will never arrive."""
         self._in_flight.clear()
 
-    def message(
-        self, kind: str, attempts: Sequence[Any] = (), items: Iterable[str] | None = None, *, at: float = 0.0
+    def frame(
+        self, kind: str, subjects: Sequence[Any] = (), items: Iterable[str] | None = None, *, sent_at: float = 0.0
     ) -> str:
-        """`attempts` are what the items of the answer refer to; none if the answer is ignored."""
-        return self._numbered(Sent(kind, attempts, at), "" if items is None else f',"items":[{",".join(items)}]')
+        """Register a request and return its frame. `subjects` is empty if the items of the reply are ignored."""
+        fields = "" if items is None else f',"items":[{",".join(items)}]'
+        return self._register(Request(kind, subjects, sent_at), fields)
 
-    def full_message(self, kind: str, waiting: deque[_Reported], item_of: Callable[[_Reported], str]) -> str:
-        """Take as many reports from `waiting` as fit into one frame."""
+    def batch(self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str]) -> str:
+        """Remove as many reports from `queue` as fit into one frame, and return that frame."""
         reported: list[_Reported] = []
         items: list[str] = []
-        left = self.frame_bytes_max - _ENVELOPE_BYTES
-        while waiting and len(reported) < MESSAGE_ITEMS_MAX:
-            item = item_of(waiting[0])
+        bytes_left = self.frame_bytes_max - _ENVELOPE_BYTES
+        while queue and len(reported) < MESSAGE_ITEMS_MAX:
+            item = item_of(queue[0])
             size = (len(item) if item.isascii() else len(item.encode())) + 1
-            if size > left and reported:
+            if size > bytes_left and reported:
                 break
-            left -= size
-            reported.append(waiting.popleft())
+            bytes_left -= size
+            reported.append(queue.popleft())
             items.append(item)
-        return self.message(kind, reported, items)
+        return self.frame(kind, reported, items)
 
     def resize(self, capacity: int) -> str:
-        return self._numbered(Sent("resize", ()), f',"capacity":{capacity}')
+        return self._register(Request("resize", ()), f',"capacity":{capacity}')
 
-    def _numbered(self, sent: Sent, members: str) -> str:
+    def _register(self, request: Request, fields: str) -> str:
         self._seq += 1
-        self._in_flight[self._seq] = sent
-        return f'{{"type":"{sent.kind}","seq":{self._seq}{members}}}'
+        self._in_flight[self._seq] = request
+        return f'{{"type":"{request.kind}","seq":{self._seq}{fields}}}'
 
 
 def finish_item(attempt: Attempt) -> str:
@@ -155,18 +156,18 @@ def finish_item(attempt: Attempt) -> str:
 
 
 def log_item(attempt: Attempt) -> str:
-    """Takes the attempt's unsent log lines."""
+    """Remove the attempt's unsent log lines, and return them as an item of `log`."""
     unsent, attempt.log = attempt.log or Unsent(), None
     dropped = f',"dropped":{min(unsent.dropped, 1_000_000)}' if unsent.dropped else ""
-    return f'{attempt.holding[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
+    return f'{attempt.lease_item[:-1]},"text":{encode_text(unsent.text)}{dropped}}}'
 
 
 def renewal_item(attempt: Attempt) -> str:
-    """Takes the attempt's newest unsent progress, if any."""
+    """Remove the attempt's unsent progress, if any, and return an item of `renew`."""
     if attempt.progress is None:
-        attempt.progress_renews = True
-        return attempt.holding
+        attempt.renew_on_progress = True
+        return attempt.lease_item
     percent, message = attempt.progress
     attempt.progress = None
     text = "" if message is None else f',"message":{encode_text(message)}'
-    return f'{attempt.holding[:-1]},"progress":{{"percent":{percent}{text}}}}}'
+    return f'{attempt.lease_item[:-1]},"progress":{{"percent":{percent}{text}}}}}'

@@ -1,20 +1,23 @@
 """Implements the worker's side of `orbit.worker.v1` as a state machine without I/O or a clock.
 
-The runtime feeds it what happens on the connection (`connected`, `receive`, `disconnected`) and in the handlers
-(`report`, `progress`, `step`), then asks `frames` what to send. The protocol acts on the runtime through `Host`.
+The runtime passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
+`progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
-- Only STARTED is a right to run. Repeating a `start` or a `finish` is safe, so both are sent again after a lost
-  connection. A worker with a slot for every offer lets the server start retryable work with the offer.
-- A running attempt belongs to its lease, not to its connection: it is renewed and finished over any connection.
-- After a LOST the attempt is cancelled and its result is discarded.
-- The worker times each lease itself, from when its `start` or `renew` was sent, so that it stops a handler before
-  another worker gets the task. What that handler still reports is sent, and the server decides.
+The state has four parts: `Connection` (one connection), `Slots` (the attempts), `Outgoing` (what waits to be sent) and
+`Requests` (what waits for a reply).
+
+- A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
+  after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
+- A lease does not depend on a connection: an attempt can be renewed and finished over any connection.
+- After a LOST reply, the attempt is cancelled and its result is discarded.
+- The worker times each lease from when its `start` or `renew` was sent, so that it cancels a handler before another
+  worker gets the task. If that handler still returns a result, it is sent, and the server accepts or rejects it.
 """
 
-import heapq
+import enum
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
 from orbit_sdk.limits import FRAME_BYTES_MAX, MESSAGE_ITEMS_MAX
@@ -23,510 +26,479 @@ from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.outcomes import Fail, Report
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
+from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
 from orbit_sdk.worker.session.lease_clock import LeaseClock
-from orbit_sdk.worker.session.messages import (
-    Messages,
-    Profile,
-    ProtocolViolation,
-    Sent,
-    finish_item,
-    log_item,
-    renewal_item,
-)
+from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, renewal_item
+from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
+from orbit_sdk.worker.session.slots import Slots
 
-T = TypeVar("T")
 
-HEARTBEAT_SECONDS = 10.0
-LOG_SECONDS = 1.0
-LOGS_PER_FRAME = 2  # escaped, the largest of them fit
-SILENCE_SECONDS_MAX = 20.0  # less than a lease, so that another connection can still renew what runs
-REPEAT_SECONDS_MIN, REPEAT_SECONDS_MAX = 0.2, 5.0  # before a message that the server could not take is sent again
+class State(enum.Enum):
+    """The state of the worker. It only moves forward, and a reconnect does not change it.
+
+    ACTIVE ── drain() ► DRAINING ── `draining` received ► DRAIN_ACKNOWLEDGED ── `drained` received ► DRAINED
+    """
+
+    ACTIVE = "active"
+    DRAINING = "draining"
+    DRAIN_ACKNOWLEDGED = "drain_acknowledged"
+    DRAINED = "drained"
 
 
 class Host(Protocol):
-    """The runtime, as the protocol sees it. These methods must not call back into the protocol."""
+    """The methods of the runtime that the protocol calls. They must not call back into the protocol."""
 
     def execute(self, attempt: Attempt) -> None: ...
     def cancel(self, attempt: Attempt, reason: str) -> None: ...
-    def note(self, event: str, **fields: Any) -> None: ...
+    def log_event(self, event: str, **fields: Any) -> None: ...
 
 
 class WorkerProtocol:
-    """One worker's session, over as many connections as it takes."""
+    """One worker's session, which can span several connections."""
 
     def __init__(self, profile: Profile, host: Host, *, numbers: Numbers = Numbers.EXACT) -> None:
-        self._profile = profile
+        self.profile = profile  # Announced in the next `hello`.
         self._host = host
         self._numbers = numbers
+
+        self.state = State.ACTIVE
+        self.paused = False
         self.session_id: str | None = None
         self.node_id = ""
+        self._is_old_server = False  # The server rejected the newer fields of `hello`.
+        self._next_renewal_scan_at = 0.0
+
+        self.connection = Connection()
+        self.slots = Slots(profile.concurrency)
         self.leases = LeaseClock()
-        self.policy = Policy.AGED
-        self.welcomed = False
-        self.draining = False
-        self.drain_acknowledged = False
-        self.drained = False
-        self.node_drains = False
-        self.paused = False
-        self.running = 0  # handlers, also those that lost their lease: each occupies a slot
-        self._messages = Messages()
-        self._hello_at = 0.0
-        self._is_old_server = False  # it refused the newer members of `hello`
-        self._heard_at = 0.0
-        self._heartbeat_at = 0.0
-        self._capacity_sent: int | None = None
-        self._failures = 0
-        self._held_back_until = 0.0
-        self._attempts: dict[str, Attempt] = {}
-        self._offered: list[tuple[int, int, Attempt]] = []  # a heap: most urgent first, then in the order of offers
-        self._offers = 0
-        self._starting = 0
-        self._running_without_lease = 0
-        self._to_start_again: deque[Attempt] = deque()  # `start` was sent and not answered
-        self._to_record: deque[StepReport] = deque()
-        self._to_finish: deque[Attempt] = deque()
-        self._to_release: deque[str] = deque()
-        self._with_progress: list[Attempt] = []  # to be renewed at once
-        self._is_drain_due = False
-        self._with_log: dict[str, Attempt] = {}
-        self._sends_logs = False
-        self._log_at = 0.0  # when lines are sent next
-        self._renewal_scan_at = 0.0
+        self._requests = Requests()
+        self._outgoing = Outgoing(self._requests)
 
     @property
-    def unreported(self) -> list[Attempt]:
-        """Attempts whose end the server does not know yet."""
-        return [attempt for attempt in self._attempts.values() if attempt.phase in (Phase.RUNNING, Phase.REPORTING)]
+    def draining(self) -> bool:
+        """Whether `drain` has been called."""
+        return self.state is not State.ACTIVE
 
-    @property
-    def idle(self) -> bool:
-        return self.running == 0 and all(attempt.phase is Phase.OFFERED for attempt in self._attempts.values())
-
-    def is_silent(self, now: float) -> bool:
-        """Whether the server has been silent for so long that the connection is as good as dead."""
-        return now - self._heard_at > SILENCE_SECONDS_MAX
-
-    # -- Connections
+    # -- Connecting and disconnecting
 
     def connected(self, now: float) -> str:
-        """A connection is open: the `hello` to send on it."""
-        self._heard_at = now
-        self._heartbeat_at = now + HEARTBEAT_SECONDS
-        self._capacity_sent = max(1, self._capacity_wanted())
-        self._hello_at = now
-        return self._profile.hello(self._capacity_sent, self.session_id, for_old_server=self._is_old_server)
+        """Begin a connection, and return the `hello` to send on it."""
+        capacity = max(1, self._capacity())
+        self.connection = Connection.opened(now, capacity)
+        return self.profile.hello(capacity, self.session_id, for_old_server=self._is_old_server)
 
-    def hello_refused(self) -> bool:
-        """The server answered `hello` with a protocol error. True the first time: try again without newer members."""
-        was_old, self._is_old_server = self._is_old_server, True
-        return not was_old
+    def fall_back_to_old_hello(self) -> bool:
+        """Omit the newer fields from the next `hello`. Returns False if they were already omitted."""
+        if self._is_old_server:
+            return False
+        self._is_old_server = True
+        return True
 
     def disconnected(self) -> None:
-        """The connection is gone. Reservations are not trusted any more; started attempts keep their leases."""
-        self.welcomed = False
-        self.node_drains = False
-        self._messages.forget()
-        self._to_release.clear()
+        """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
+        self.connection = Connection()
+        self._requests.clear()
+        self._outgoing.releases.clear()
 
-    # -- From the server
+    # -- Sending
+
+    def frames(self, now: float) -> list[str]:
+        """Return the messages that are due, in the order in which they must be sent."""
+        connection, outgoing = self.connection, self._outgoing
+        if not connection.is_established:
+            return []
+        frames = self._renew_frames(now)
+        frames += self._heartbeat_frames(now)
+        if now < connection.retry_at:
+            return frames
+        frames += outgoing.step_frames()
+        frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
+        frames += outgoing.finish_frames()
+        frames += outgoing.release_frames()
+        frames += self._start_frames(now)
+        frames += outgoing.drain_frames()
+        frames += self._resize_frames()
+        return frames
+
+    def _start_frames(self, now: float) -> list[str]:
+        frames = []
+        while self._requests.has_room:
+            attempts = self._next_starts(now)
+            if not attempts:
+                break
+            frames.append(self._requests.frame("start", attempts, [attempt.lease_item for attempt in attempts]))
+        return frames
+
+    def _next_starts(self, now: float) -> list[Attempt]:
+        """Return the attempts for one `start`: first those to retry, then one offer for each free slot."""
+        retries = take_batch(self._outgoing.start_retries)
+        offers = self.slots.start_offers(limit=MESSAGE_ITEMS_MAX - len(retries))
+        for attempt in offers:
+            self.leases.begin(attempt, now)
+            attempt.lease_ends_at = self.leases.end_if_requested_at(attempt, now)
+        return retries + offers
+
+    def _renew_frames(self, now: float) -> list[str]:
+        due, self._outgoing.progress = self._outgoing.progress, []
+        if now >= self._next_renewal_scan_at:
+            # With many short attempts, a scan on every call would add its cost to every message.
+            self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
+            due += [attempt for attempt in self.slots.unreported if attempt.renew_at <= now]
+        if not due:
+            return []
+        frames = []
+        queue = deque(attempt for attempt in dict.fromkeys(due) if attempt.attempt_id in self.slots)
+        while queue:
+            attempts = take_batch(queue)
+            for attempt in attempts:
+                attempt.renew_at = now + self.leases.lease_seconds / 3
+            frames.append(self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now))
+        return frames
+
+    def _heartbeat_frames(self, now: float) -> list[str]:
+        if now < self.connection.next_heartbeat_at:
+            return []
+        self.connection.next_heartbeat_at = now + HEARTBEAT_SECONDS
+        return [self._requests.frame("heartbeat", sent_at=now)]
+
+    def _resize_frames(self) -> list[str]:
+        capacity = self._capacity()
+        if capacity == self.connection.announced_capacity or not self._requests.has_room:
+            return []
+        self.connection.announced_capacity = capacity
+        return [self._requests.resize(capacity)]
+
+    def _capacity(self) -> int:
+        """Return the capacity to announce. The server does not count handlers that have lost their lease."""
+        if self.paused:
+            return 0
+        return max(0, self.profile.capacity - self.slots.running_without_lease)
+
+    # -- Receiving offers and notifications
 
     def receive(self, text: str, now: float) -> None:
         """Handle one frame. Raises ProtocolViolation."""
-        self._heard_at = now
+        self.connection.last_received_at = now
         try:
             message = decode(text, numbers=self._numbers)
             kind = message["type"]
             if kind == "offer":
                 self._on_offer(message, now)
             elif "re" in message:
-                self._on_answer(kind, message, now)
+                self._on_reply(kind, message, now)
             else:
                 self._on_notification(kind, message, now)
         except (InvalidJson, KeyError, TypeError, AttributeError) as error:
-            raise ProtocolViolation(f"not a message of orbit.worker.v1: {error!r}") from error
+            raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
     def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
         attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"])
-        if "started" in message:  # it holds a lease already, so it runs even if the worker drains
-            self._attempts[attempt.attempt_id] = attempt
+        if "started" in message:
+            # The attempt already has a lease, so it runs even during a drain.
+            self.slots.add(attempt)
             self.leases.begin(attempt, now)
             attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
             self._run(attempt, now)
-        elif not self.draining and not self.node_drains:  # else the server takes it back by itself
-            self._attempts[attempt.attempt_id] = attempt
-            self._offers += 1
-            urgency = attempt.task.get("priority", 0) if self.policy is Policy.STRICT else 0
-            heapq.heappush(self._offered, (-urgency, self._offers, attempt))
+        elif not self.draining and self.connection.state is not ConnectionState.NODE_DRAINING:
+            # An offer that arrives during a drain is ignored, and the server releases it.
+            self.slots.queue_offer(attempt)
 
     def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
         if kind == "cancel":
-            attempt = self._attempts.get(message["attempt_id"])
-            if attempt is not None and attempt.phase is Phase.RUNNING:
-                self._host.cancel(attempt, str(message["reason"]))
-            elif attempt is not None and attempt.phase is Phase.STARTING:
-                attempt.stop_at_start = str(message["reason"])  # it overtook the answer to `start`
+            self._on_cancel(message)
         elif kind == "revoke":
-            attempt = self._attempts.get(message["attempt_id"])
-            # A start that is on its way is answered by itself: it wins or loses by the row's transaction.
-            if attempt is not None and attempt.phase is Phase.OFFERED:
-                del self._attempts[attempt.attempt_id]
-                self._host.note("revoked", attempt_id=attempt.attempt_id, reason=message["reason"])
+            self._on_revoke(message)
         elif kind == "welcome":
             self._on_welcome(message, now)
         elif kind == "drain":
-            self.node_drains = True
-            self._to_release.extend(attempt.holding for attempt in self._drop_offers())
-            self._host.note("node_drains", node=self.node_id, running=self.running)
+            self._on_node_drain()
         elif kind == "drained":
-            self.drained = True
+            self.state = State.DRAINED
         elif kind == "error":
-            self._host.note("error", code=message["code"], message=message["message"])
+            self._host.log_event("error", code=message["code"], message=message["message"])
         else:
-            self._host.note("unknown_message", kind=kind)  # from a newer server, which expects no answer
+            self._host.log_event("unknown_message", kind=kind)  # A newer server sent it, and expects no reply.
+
+    def _on_cancel(self, message: Mapping[str, Any]) -> None:
+        attempt = self.slots.get(message["attempt_id"])
+        if attempt is None:
+            return
+        if attempt.phase is Phase.RUNNING:
+            self._host.cancel(attempt, str(message["reason"]))
+        elif attempt.phase is Phase.STARTING:
+            attempt.pending_cancel_reason = str(message["reason"])  # It arrived before the reply to `start`.
+
+    def _on_revoke(self, message: Mapping[str, Any]) -> None:
+        attempt = self.slots.get(message["attempt_id"])
+        # If `start` was already sent, its reply says whether the start or the revocation committed first.
+        if attempt is not None and attempt.phase is Phase.OFFERED:
+            self.slots.remove(attempt)
+            self._host.log_event("revoked", attempt_id=attempt.attempt_id, reason=message["reason"])
+
+    def _on_node_drain(self) -> None:
+        # A node that starts to drain during the handshake sends `drain` again after `welcome`.
+        if self.connection.is_established:
+            self.connection.state = ConnectionState.NODE_DRAINING
+        self._outgoing.releases.extend(self.slots.drop_offers())
+        self._host.log_event("node_drains", node=self.node_id, running=self.slots.running)
 
     def _on_welcome(self, message: Mapping[str, Any], now: float) -> None:
-        self.leases.read(message, self._hello_at)
+        self.leases.synchronize(message, self.connection.hello_sent_at)
         self.session_id = str(message["session_id"])
         self.node_id = str(message["node_id"])
         self.leases.lease_seconds = message["lease_ms"] / 1000
-        self.policy = Policy(message["namespace_policy"])
-        self._sends_logs = "log_bytes_max" in message
-        self._messages.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
-        self.welcomed = True
-        self._failures, self._held_back_until = 0, 0.0
+        self.slots.policy = Policy(message["namespace_policy"])
+        self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
+        self.connection.accepts_logs = "log_bytes_max" in message
+        self.connection.state = ConnectionState.OPEN
         held = {item["attempt_id"]: item for item in message["held"]}
-        self._host.note(
+        self._host.log_event(
             "connected", node=self.node_id, session=self.session_id, resumed=message["resumed"], held=len(held)
         )
         self._reconcile(held, now)
-        self._renewal_scan_at = now
-        self._is_drain_due = self.draining
+        self._next_renewal_scan_at = now
+        self._outgoing.is_drain_due = self.draining
 
     def _reconcile(self, held: Mapping[str, Mapping[str, Any]], now: float) -> None:
-        """Compare the worker's attempts with those that the session holds, and queue what must be sent again."""
-        self._to_start_again.clear()
-        self._to_record.clear()
-        self._to_finish.clear()
-        for attempt in list(self._attempts.values()):
+        """Compare the worker's attempts with the server's list, `held`, and queue what must be resent."""
+        outgoing = self._outgoing
+        outgoing.start_retries.clear()
+        outgoing.steps.clear()
+        outgoing.finishes.clear()
+        for attempt in list(self.slots):
             if attempt.phase is Phase.OFFERED:
                 if attempt.attempt_id not in held or self.draining:
-                    del self._attempts[attempt.attempt_id]
+                    self.slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
-                self._to_start_again.append(attempt)
+                outgoing.start_retries.append(attempt)
             else:
                 attempt.renew_at = now
-                self._to_record.extend(attempt.step_reports)
+                outgoing.steps.extend(attempt.step_reports)
                 if attempt.phase is Phase.REPORTING:
-                    self._to_finish.append(attempt)
+                    outgoing.finishes.append(attempt)
         for attempt_id, item in held.items():
-            if attempt_id in self._attempts:
+            if attempt_id in self.slots:
                 continue
             if item["state"] == "RESERVED":
-                self._to_release.append(Attempt(attempt_id, item["fencing_token"], {}).holding)
+                outgoing.releases.append(Attempt(attempt_id, item["fencing_token"], {}))
             else:
-                # Started in this session, but not known here. It is left to its lease, since it may still be running.
-                self._host.note("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
+                # This session started the attempt, and it may still be running. Its lease is left to expire.
+                self._host.log_event("left_to_its_lease", attempt_id=attempt_id, task_id=item["task_id"])
 
-    # -- Answers
+    # -- Receiving replies
 
-    def _on_answer(self, kind: str, message: Mapping[str, Any], now: float) -> None:
-        sent = self._messages.answered(kind, message["re"])
+    def _on_reply(self, kind: str, message: Mapping[str, Any], now: float) -> None:
+        request = self._requests.acknowledge(kind, message["re"])
         if kind == "error":
-            self._on_failed(sent, message, now)
+            self._on_request_failed(request, message, now)
             return
-        self._failures = 0
-        if kind in _READERS:
-            items, read = message["items"], _READERS[kind]
-            if len(items) != len(sent.attempts):
-                raise ProtocolViolation(f"{len(items)} items answer {len(sent.attempts)}")
-            for attempt, item in zip(sent.attempts, items, strict=True):
-                if item["attempt_id"] != attempt.attempt_id:
-                    raise ProtocolViolation(f"{item['attempt_id']} is answered instead of {attempt.attempt_id}")
-                read(self, attempt, item, sent.at, now)
+        self.connection.consecutive_errors = 0
+        if kind in _ITEM_HANDLERS:
+            items, handle = message["items"], _ITEM_HANDLERS[kind]
+            if len(items) != len(request.subjects):
+                raise ProtocolViolation(f"the reply has {len(items)} items, expected {len(request.subjects)}")
+            for subject, item in zip(request.subjects, items, strict=True):
+                if item["attempt_id"] != subject.attempt_id:
+                    raise ProtocolViolation(f"the reply is for {item['attempt_id']}, expected {subject.attempt_id}")
+                handle(self, subject, item, request.sent_at, now)
         elif kind == "heartbeat_ack":
-            self.leases.read(message, sent.at)
-        elif kind == "draining":
-            self.drain_acknowledged = True
+            self.leases.synchronize(message, request.sent_at)
+        elif kind == "draining" and self.state is State.DRAINING:
+            self.state = State.DRAIN_ACKNOWLEDGED
 
-    def _on_failed(self, sent: Sent, message: Mapping[str, Any], now: float) -> None:
-        """The server could not take the message but keeps the connection: repeat it after a back-off."""
-        self._host.note("error", code=message["code"], message=message["message"], about=sent.kind)
-        self._failures += 1
-        self._held_back_until = now + min(REPEAT_SECONDS_MAX, REPEAT_SECONDS_MIN * 2.0 ** (self._failures - 1))
-        if sent.kind == "start":
-            self._to_start_again.extend(sent.attempts)
-        elif sent.kind == "step":
-            self._to_record.extend(report for report in sent.attempts if report in report.attempt.step_reports)
-        elif sent.kind == "finish":
-            self._to_finish.extend(sent.attempts)
-        elif sent.kind == "renew":
-            for attempt in sent.attempts:
-                attempt.renew_at = self._held_back_until
-        elif sent.kind == "drain":
-            self._is_drain_due = True
-        elif sent.kind == "resize":
-            self._capacity_sent = None
+    def _on_request_failed(self, request: Request, message: Mapping[str, Any], now: float) -> None:
+        """Retry a request after a backoff. The server could not process it, but keeps the connection open."""
+        self._host.log_event("error", code=message["code"], message=message["message"], about=request.kind)
+        self.connection.back_off(now)
+        if request.kind == "start":
+            self._outgoing.start_retries.extend(request.subjects)
+        elif request.kind == "step":
+            self._outgoing.steps.extend(report for report in request.subjects if report.is_pending)
+        elif request.kind == "finish":
+            self._outgoing.finishes.extend(request.subjects)
+        elif request.kind == "renew":
+            for attempt in request.subjects:
+                attempt.renew_at = self.connection.retry_at
+        elif request.kind == "drain":
+            self._outgoing.is_drain_due = True
+        elif request.kind == "resize":
+            self.connection.announced_capacity = None
 
     def _on_started(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
-        self._starting -= 1
+        self.slots.start_acknowledged()
         if item["status"] == "STARTED":
             attempt.steps = item.get("steps", ())
             self._run(attempt, now)
         else:
-            del self._attempts[attempt.attempt_id]
-            self._host.note("not_started", attempt_id=attempt.attempt_id, code=item["code"])
+            self.slots.remove(attempt)
+            self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
 
     def _run(self, attempt: Attempt, now: float) -> None:
         if now >= attempt.lease_ends_at:
-            # This process was frozen or suspended meanwhile: another worker may be running the task by now.
+            # This process was frozen or suspended, and another worker may be running the task by now.
             self._forget(attempt, "left_to_its_lease")
             return
-        attempt.phase = Phase.RUNNING
-        attempt.began_at = now
-        self.running += 1
+        attempt.started_at = now
+        self.slots.handler_started(attempt)
         self._host.execute(attempt)
-        if attempt.stop_at_start is not None:
-            self._host.cancel(attempt, attempt.stop_at_start)
+        if attempt.pending_cancel_reason is not None:
+            self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         if item["status"] == "RENEWED":
-            attempt.lease_ends_at = max(attempt.lease_ends_at, self.leases.end_if_asked_at(attempt, sent_at))
+            attempt.lease_ends_at = max(attempt.lease_ends_at, self.leases.end_if_requested_at(attempt, sent_at))
             if item.get("message"):
-                self._host.note("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
+                self._host.log_event("progress_refused", attempt_id=attempt.attempt_id, message=item["message"])
             if item["cancel_requested"] and attempt.phase is Phase.RUNNING:
                 self._host.cancel(attempt, "REQUESTED")
-        elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self._attempts:
-            self._lose(attempt)
-        # A LOST for an attempt that is being reported says nothing: the answer to its `finish` decides.
+        elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:
+            self._lose_lease(attempt)
+        # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        if not report.is_pending:
+            return
         attempt = report.attempt
-        if report not in attempt.step_reports:
-            return  # given up
         if item["status"] in ("RECORDED", "ALREADY"):
             attempt.step_reports.remove(report)
-            report.answer.set_result(None)
+            report.committed.set_result(None)
         elif item["status"] == "INVALID":
             attempt.step_reports.remove(report)
-            report.answer.set_exception(Fail(item["code"], item["message"]))
+            report.committed.set_exception(Fail(item["code"], item["message"]))
         else:
-            if attempt.attempt_id in self._attempts:
-                self._lose(attempt)
-            attempt.give_up_steps()
-
-    def expire(self, now: float) -> None:
-        """Cancel handlers whose lease has expired by the worker's clock. Call it regularly, connected or not.
-
-        They are still renewed while they run: if the server still holds the lease, no other worker gets the task.
-        """
-        for attempt in self._attempts.values():
-            if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
-                attempt.expired = True
-                self._stop_without_lease(attempt)
-
-    def _lose(self, attempt: Attempt) -> None:
-        attempt.lost = True
-        self._running_without_lease += 1
-        self._attempts.pop(attempt.attempt_id, None)
-        if not attempt.expired:
-            self._stop_without_lease(attempt)
-
-    def _stop_without_lease(self, attempt: Attempt) -> None:
-        self._note("lease_lost", attempt)
-        attempt.give_up_steps()
-        self._host.cancel(attempt, "LEASE_LOST")
+            if attempt.attempt_id in self.slots:
+                self._lose_lease(attempt)
+            attempt.fail_pending_steps()
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         status = item["status"]
         if status in ("COMMITTED", "ALREADY"):
-            self._attempts.pop(attempt.attempt_id, None)
-            self._note_end(attempt, str(item["state"]), now)
+            self.slots.remove(attempt)
+            self._log_result(attempt, str(item["state"]), now)
         elif status == "LOST":
             self._forget(attempt, "result_discarded")
-        elif attempt.report_refused or (attempt.expired and attempt.report == Report("CANCELED")):
-            # After a second refusal nothing is left to report. A handler that stopped for a lease which the server
-            # still held was not cancelled by anybody, and has not failed either.
+        else:
+            self._on_report_rejected(attempt, item)
+
+    def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
+        """Replace an invalid report with a failure, once."""
+        # The worker cancelled this handler although the server still held the lease. That is not a task failure.
+        was_cancelled_locally = attempt.expired and attempt.report == Report("CANCELED")
+        if attempt.report_rejected or was_cancelled_locally:
             self._forget(attempt, "left_to_its_lease")
-        else:
-            self._host.note("report_refused", attempt_id=attempt.attempt_id, code=item["code"], message=item["message"])
-            attempt.report_refused = True
-            message = f"the report was refused: {item['code']}: {item['message']}"[:4096]
-            attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
-            self._to_finish.append(attempt)
+            return
+        code, reason = item["code"], item["message"]
+        self._host.log_event("report_refused", attempt_id=attempt.attempt_id, code=code, message=reason)
+        attempt.report_rejected = True
+        message = f"the report was refused: {code}: {reason}"[:4096]
+        attempt.report = Report("FAILED", code="REPORT_REFUSED", message=message, retryable=False)
+        self._outgoing.finishes.append(attempt)
 
-    def _note_end(self, attempt: Attempt, state: str, now: float) -> None:
-        """`state` is the task's: after a failure, SCHEDULED or READY means a retry."""
-        fields = {
-            "handler": attempt.task["handler"],
-            "task_id": attempt.task["task_id"],
-            "state": state,
-            "seconds": f"{now - attempt.began_at:.3f}",
-        }
-        if attempt.report is None or attempt.report.outcome != "FAILED":
-            self._host.note("task_ended", **fields)
-        else:
-            self._host.note("task_failed", **fields, code=attempt.report.code, message=attempt.report.message)
+    # -- Expired and lost leases
 
-    def _forget(self, attempt: Attempt, event: str) -> None:
-        self._attempts.pop(attempt.attempt_id, None)
-        self._note(event, attempt)
+    def expire(self, now: float) -> None:
+        """Cancel handlers whose lease has expired by the worker's clock. Call it regularly, connected or not.
 
-    def _note(self, event: str, attempt: Attempt) -> None:
-        self._host.note(event, attempt_id=attempt.attempt_id, task_id=attempt.task.get("task_id"))
+        Their leases are still renewed while they run: if the server accepts that, no other worker gets the task.
+        """
+        for attempt in self.slots:
+            if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
+                attempt.expired = True
+                self._cancel_without_lease(attempt)
 
-    # -- From the handlers
+    def _lose_lease(self, attempt: Attempt) -> None:
+        self.slots.lease_lost(attempt)
+        if not attempt.expired:
+            self._cancel_without_lease(attempt)
+
+    def _cancel_without_lease(self, attempt: Attempt) -> None:
+        self._log_attempt("lease_lost", attempt)
+        attempt.fail_pending_steps()
+        self._host.cancel(attempt, "LEASE_LOST")
+
+    # -- Handler events
 
     def report(self, attempt: Attempt, report: Report | None) -> None:
-        """The handler ended. None: its process died, so nothing is reported or renewed, and the lease decides."""
-        self.running -= 1
-        if attempt.lost:
-            self._running_without_lease -= 1
+        """Queue a handler's result. `report` is None if its process died; the lease is then left to expire."""
+        self.slots.handler_ended(attempt)
         if report is None:
             self._forget(attempt, "left_to_its_lease")
         elif attempt.lost:
-            self._note("result_discarded", attempt)
+            self._log_attempt("result_discarded", attempt)
         else:
             attempt.phase = Phase.REPORTING
             attempt.report = report
-            self._to_finish.append(attempt)
+            self._outgoing.finishes.append(attempt)
 
     def abandon(self, attempt: Attempt) -> None:
-        """Free the slot of a handler that does not stop although its attempt is over. Do not report it later."""
+        """Free the slot of a stuck handler. Do not call `report` for it afterwards."""
         if not attempt.lost:
-            self._lose(attempt)
-        self.running -= 1
-        self._running_without_lease -= 1
+            self._lose_lease(attempt)
+        self.slots.handler_ended(attempt)
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
-        """The newest progress is sent with the next renewal; at once if the last renewal carried none."""
+        """Send the latest progress with the next renewal, or immediately if the last renewal carried none."""
         attempt.progress = progress
-        if attempt.progress_renews:
-            attempt.progress_renews = False
-            self._with_progress.append(attempt)
+        if attempt.renew_on_progress:
+            attempt.renew_on_progress = False
+            self._outgoing.progress.append(attempt)
 
     def step(self, report: StepReport) -> None:
-        """The handler waits until this is committed."""
+        """Queue a step report. The handler waits until it is committed."""
         attempt = report.attempt
         attempt.step_reports.append(report)
-        if attempt.expired or attempt.attempt_id not in self._attempts:
-            attempt.give_up_steps()
+        if attempt.expired or attempt.attempt_id not in self.slots:
+            attempt.fail_pending_steps()
         else:
-            self._to_record.append(report)
+            self._outgoing.steps.append(report)
 
     def write_log(self, attempt: Attempt, text: str) -> None:
-        """Log lines of a handler are sent once a second, and before its report."""
+        """Queue a handler's log lines."""
         if not attempt.lost:
             attempt.log = attempt.log or Unsent()
             attempt.log.add(text)
-            self._with_log[attempt.attempt_id] = attempt
+            self._outgoing.logs[attempt.attempt_id] = attempt
 
-    # -- From the owner
+    # -- Draining and pausing
 
     def drain(self) -> None:
-        """Take no more offers and drop the reservations; `drained` becomes true once the last attempt ended."""
-        self.draining = self._is_drain_due = True
-        self._drop_offers()
+        """Stop accepting offers and drop the queued ones. The state becomes DRAINED after the last attempt ends."""
+        if self.state is State.ACTIVE:
+            self.state = State.DRAINING
+        self._outgoing.is_drain_due = True
+        self.slots.drop_offers()
 
     def pause(self, paused: bool) -> None:
-        """Take no new work (capacity 0), or take it again."""
+        """Pause by announcing a capacity of 0, or resume."""
         self.paused = paused
         if paused:
-            self._drop_offers()
+            self.slots.drop_offers()
 
-    def _drop_offers(self) -> list[Attempt]:
-        dropped = [attempt for _, _, attempt in self._offered if self._attempts.get(attempt.attempt_id) is attempt]
-        for attempt in dropped:
-            del self._attempts[attempt.attempt_id]
-        self._offered.clear()
-        return dropped
+    # -- Logging
 
-    def _capacity_wanted(self) -> int:
-        """A handler that runs on without its lease occupies a slot that the server believes to be free."""
-        return 0 if self.paused else max(0, self._profile.capacity - self._running_without_lease)
+    def _forget(self, attempt: Attempt, event: str) -> None:
+        self.slots.remove(attempt)
+        self._log_attempt(event, attempt)
 
-    # -- What to send now
+    def _log_attempt(self, event: str, attempt: Attempt) -> None:
+        self._host.log_event(event, attempt_id=attempt.attempt_id, task_id=attempt.task.get("task_id"))
 
-    def frames(self, now: float) -> list[str]:
-        """The messages that are due, with up to 64 items each, and no more in flight than the server takes."""
-        if not self.welcomed:
-            return []
-        frames: list[str] = []
-        self._renewals(frames, now)
-        if now >= self._heartbeat_at:
-            self._heartbeat_at = now + HEARTBEAT_SECONDS
-            frames.append(self._messages.message("heartbeat", at=now))
-        if now < self._held_back_until:
-            return frames
-        while self._to_record and self._messages.has_room:
-            frames.append(self._messages.full_message("step", self._to_record, lambda report: report.item))
-        self._logs(frames, now)
-        while self._to_finish and self._messages.has_room:
-            frames.append(self._messages.full_message("finish", self._to_finish, finish_item))
-        while self._to_release and self._messages.has_room:
-            frames.append(self._messages.message("release", (), _take(self._to_release)))
-        self._starts(frames, now)
-        if self._is_drain_due and self._messages.has_room:
-            self._is_drain_due = False
-            frames.append(self._messages.message("drain"))
-        if (capacity := self._capacity_wanted()) != self._capacity_sent and self._messages.has_room:
-            self._capacity_sent = capacity
-            frames.append(self._messages.resize(capacity))
-        return frames
-
-    def _logs(self, frames: list[str], now: float) -> None:
-        """The log lines of attempts that are about to be reported, and once a second those of the others."""
-        if now >= self._log_at:
-            self._log_at = now + LOG_SECONDS
-            due = list(self._with_log.values())
-        elif self._with_log:
-            due = [attempt for attempt in self._to_finish if attempt.attempt_id in self._with_log]
+    def _log_result(self, attempt: Attempt, task_state: str, now: float) -> None:
+        """After a failure, a `task_state` of SCHEDULED or READY means that the task is retried."""
+        fields = {
+            "handler": attempt.task["handler"],
+            "task_id": attempt.task["task_id"],
+            "state": task_state,
+            "seconds": f"{now - attempt.started_at:.3f}",
+        }
+        if attempt.report is None or attempt.report.outcome != "FAILED":
+            self._host.log_event("task_ended", **fields)
         else:
-            return
-        for start in range(0, len(due), LOGS_PER_FRAME):
-            items = [log_item(self._with_log.pop(one.attempt_id)) for one in due[start : start + LOGS_PER_FRAME]]
-            if self._sends_logs:
-                # Its answer is ignored: lines are not worth sending twice.
-                frames.append(self._messages.message("log", (), items))
-
-    def _starts(self, frames: list[str], now: float) -> None:
-        """Start as many offers as there are free slots: by priority in a STRICT namespace, else as they came."""
-        room = self._profile.concurrency - self.running - self._starting
-        while (self._to_start_again or (room > 0 and self._offered)) and self._messages.has_room:
-            attempts = _take(self._to_start_again)
-            while len(attempts) < MESSAGE_ITEMS_MAX and room > 0 and self._offered:
-                attempt = heapq.heappop(self._offered)[2]
-                # Revoked ones are still in the heap; they are not in the table any more.
-                if self._attempts.get(attempt.attempt_id) is attempt and attempt.phase is Phase.OFFERED:
-                    attempt.phase = Phase.STARTING
-                    self.leases.begin(attempt, now)
-                    attempt.lease_ends_at = self.leases.end_if_asked_at(attempt, now)
-                    self._starting += 1
-                    room -= 1
-                    attempts.append(attempt)
-            if attempts:
-                frames.append(self._messages.message("start", attempts, [attempt.holding for attempt in attempts]))
-
-    def _renewals(self, frames: list[str], now: float) -> None:
-        due, self._with_progress = self._with_progress, []
-        if now >= self._renewal_scan_at:
-            # Not on every call: a flood of short attempts would pay for the scan with every message.
-            self._renewal_scan_at = now + self.leases.lease_seconds / 15
-            due += [attempt for attempt in self.unreported if attempt.renew_at <= now]
-        if not due:
-            return
-        waiting = deque(attempt for attempt in dict.fromkeys(due) if attempt.attempt_id in self._attempts)
-        while attempts := _take(waiting):
-            for attempt in attempts:
-                attempt.renew_at = now + self.leases.lease_seconds / 3
-            frames.append(self._messages.message("renew", attempts, map(renewal_item, attempts), at=now))
+            self._host.log_event("task_failed", **fields, code=attempt.report.code, message=attempt.report.message)
 
 
-def _take(waiting: deque[T]) -> list[T]:
-    """Remove as many items as one message takes."""
-    return [waiting.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(waiting)))]
-
-
-_READERS: dict[str, Callable[[WorkerProtocol, Any, Mapping[str, Any], float, float], None]] = {
+# For each reply that has items, the method that handles one item.
+_ITEM_HANDLERS: dict[str, Callable[[WorkerProtocol, Any, Mapping[str, Any], float, float], None]] = {
     "started": WorkerProtocol._on_started,
     "renewed": WorkerProtocol._on_renewed,
     "stepped": WorkerProtocol._on_stepped,

@@ -1,0 +1,57 @@
+"""Holds the state that lasts as long as one connection to a node."""
+
+import enum
+from dataclasses import dataclass
+
+HEARTBEAT_SECONDS = 10.0
+SILENCE_SECONDS_MAX = 20.0  # Shorter than a lease, so that a new connection can still renew the running attempts.
+RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 0.2, 5.0  # The backoff after the server fails to process a request.
+
+
+class ConnectionState(enum.Enum):
+    """CLOSED ── hello sent ► CONNECTING ── welcome ► OPEN ── the node's drain ► NODE_DRAINING"""
+
+    CLOSED = "closed"
+    CONNECTING = "connecting"
+    OPEN = "open"
+    NODE_DRAINING = "node_draining"
+
+
+@dataclass(slots=True)
+class Connection:
+    """The timers and negotiated settings of one connection. All times are by the worker's clock."""
+
+    state: ConnectionState = ConnectionState.CLOSED
+    hello_sent_at: float = 0.0
+    last_received_at: float = 0.0
+    next_heartbeat_at: float = 0.0
+    announced_capacity: int | None = None  # None after a failed `resize`.
+    accepts_logs: bool = False
+    consecutive_errors: int = 0
+    retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
+
+    @classmethod
+    def opened(cls, now: float, capacity: int) -> "Connection":
+        """Return a connection whose `hello` is sent at `now` and announces `capacity`."""
+        return cls(
+            state=ConnectionState.CONNECTING,
+            hello_sent_at=now,
+            last_received_at=now,
+            next_heartbeat_at=now + HEARTBEAT_SECONDS,
+            announced_capacity=capacity,
+        )
+
+    @property
+    def is_established(self) -> bool:
+        """Whether the server has accepted the `hello`."""
+        return self.state in (ConnectionState.OPEN, ConnectionState.NODE_DRAINING)
+
+    def is_silent(self, now: float) -> bool:
+        """Whether the server has sent nothing for so long that the connection is presumed dead."""
+        return now - self.last_received_at > SILENCE_SECONDS_MAX
+
+    def back_off(self, now: float) -> None:
+        """Delay further requests. The delay doubles with each consecutive error."""
+        delay = min(RETRY_SECONDS_MAX, RETRY_SECONDS_MIN * 2.0**self.consecutive_errors)
+        self.consecutive_errors += 1
+        self.retry_at = now + delay

@@ -1,0 +1,73 @@
+"""Queues what a worker has to send, and packs it into frames."""
+
+from collections import deque
+from typing import TypeVar
+
+from orbit_sdk.limits import MESSAGE_ITEMS_MAX
+from orbit_sdk.worker.session.attempts import Attempt, StepReport
+from orbit_sdk.worker.session.messages import Requests, finish_item, log_item
+
+T = TypeVar("T")
+
+LOG_SECONDS = 1.0
+LOGS_PER_FRAME = 2  # Two items of the maximum size fit into a frame, even when every character is escaped.
+
+
+class Outgoing:
+    """The items that wait to be sent. Once sent, they are in `requests` until the server replies."""
+
+    def __init__(self, requests: Requests) -> None:
+        self._requests = requests
+        self.start_retries: deque[Attempt] = deque()  # Their `start` failed, or its reply was lost.
+        self.steps: deque[StepReport] = deque()
+        self.finishes: deque[Attempt] = deque()
+        self.releases: deque[Attempt] = deque()
+        self.progress: list[Attempt] = []  # Renewed immediately, because a renewal carries the progress.
+        self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
+        self.is_drain_due = False
+        self._next_logs_at = 0.0
+
+    def step_frames(self) -> list[str]:
+        frames = []
+        while self.steps and self._requests.has_room:
+            frames.append(self._requests.batch("step", self.steps, lambda report: report.item))
+        return frames
+
+    def finish_frames(self) -> list[str]:
+        frames = []
+        while self.finishes and self._requests.has_room:
+            frames.append(self._requests.batch("finish", self.finishes, finish_item))
+        return frames
+
+    def release_frames(self) -> list[str]:
+        frames = []
+        while self.releases and self._requests.has_room:
+            items = [attempt.lease_item for attempt in take_batch(self.releases)]
+            frames.append(self._requests.frame("release", (), items))
+        return frames
+
+    def drain_frames(self) -> list[str]:
+        if not self.is_drain_due or not self._requests.has_room:
+            return []
+        self.is_drain_due = False
+        return [self._requests.frame("drain")]
+
+    def log_frames(self, now: float, *, server_accepts_logs: bool) -> list[str]:
+        """Send log lines once a second, and before their attempt's `finish`. They are never sent twice."""
+        if now >= self._next_logs_at:
+            self._next_logs_at = now + LOG_SECONDS
+            due = list(self.logs.values())
+        elif self.logs:
+            due = [attempt for attempt in self.finishes if attempt.attempt_id in self.logs]
+        else:
+            return []
+        items = [log_item(self.logs.pop(attempt.attempt_id)) for attempt in due]
+        if not server_accepts_logs:
+            return []
+        offsets = range(0, len(items), LOGS_PER_FRAME)
+        return [self._requests.frame("log", (), items[offset : offset + LOGS_PER_FRAME]) for offset in offsets]
+
+
+def take_batch(queue: deque[T]) -> list[T]:
+    """Remove and return as many items as one message may contain."""
+    return [queue.popleft() for _ in range(min(MESSAGE_ITEMS_MAX, len(queue)))]

@@ -1,7 +1,7 @@
 """Decides what becomes of a RUNNING task when its attempt reports or its lease ends: the table of
 docs/reference/task-states.md as one function.
 
-Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempts.py` acts on the answer.
+Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempt_finish.py` records the result.
 """
 
 from dataclasses import dataclass

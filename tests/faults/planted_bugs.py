@@ -40,7 +40,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "fencing tokens do not rise",
                 "tokens do not rise",
-                f"{TASKS}/claims.py",
+                f"{TASKS}/claim_reservation.py",
                 "task.fencing_token + 1",
                 "1",
             ),
@@ -108,8 +108,8 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "work begins after its deadline",
                 "began after the deadline",
-                f"{TASKS}/claims.py",
-                "if task.is_past_deadline(tx.now_us):",
+                f"{TASKS}/claim_reservation.py",
+                "if task.is_past_deadline(ledger.tx.now_us):",
                 "if task.is_past_deadline(0):",
             ),
             Bug(
@@ -141,7 +141,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a lease is shorter than was promised",
                 "lost its lease after",
-                f"{TASKS}/attempts.py",
+                f"{TASKS}/attempt_renewal.py",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS",
                 "end = now_us + settings.ORBIT.lease_ms * US_PER_MS // 3",
             ),
@@ -166,7 +166,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "{column} + %s <= max_{column})",
                 "{column} + %s <= max_{column} + 1)",
                 (
-                    f"{TASKS}/claims.py",
+                    f"{TASKS}/claim_capacity.py",
                     "row.queue.after(ledger.running_change(row.queue_id))",
                     "row.queue.after(ledger.running_change(row.queue_id) - 1)",
                 ),
@@ -219,7 +219,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a claim changes rows by their ids alone",
                 "running attempts|attempts counted|without a committed start|fault of its own",
-                f"{TASKS}/claims.py",
+                f"{TASKS}/claim_reservation.py",
                 'f"{dialect.for_update(tx.connection, skip_locked=True)}"',
                 '""',
                 (

@@ -3,12 +3,13 @@
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from types import ModuleType
 from typing import Any
 
 import pytest
 from django.conf import settings
 
-from tasks_app.domain.tasks import attempts, claims
+from tasks_app.domain.tasks import attempts, claim_candidates, claim_reservation, claims
 from tasks_app.domain.tasks.claims import EmptyReason, Offer
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
@@ -287,17 +288,17 @@ def test_urgent_tasks_take_no_more_than_their_slots_and_normal_ones_are_found_be
 # -- several claimers at once
 
 
-def race_after(monkeypatch: pytest.MonkeyPatch, step: str, action: Callable[[], Any]) -> list[Any]:
+def race_after(monkeypatch: pytest.MonkeyPatch, module: ModuleType, step: str, action: Callable[[], Any]) -> list[Any]:
     """Runs `action` on another connection right after that step of the next claim. The list receives its result."""
-    real, results = getattr(claims, step), []
+    real, results = getattr(module, step), []
 
     def racing(*args: Any) -> Any:
-        monkeypatch.setattr(claims, step, real)
+        monkeypatch.setattr(module, step, real)
         found = real(*args)
         results.append(beside(action).result())
         return found
 
-    monkeypatch.setattr(claims, step, racing)
+    monkeypatch.setattr(module, step, racing)
     return results
 
 
@@ -305,7 +306,7 @@ def race_after(monkeypatch: pytest.MonkeyPatch, step: str, action: Callable[[], 
 def test_a_claim_passes_over_what_another_one_is_taking(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):
     """SKIP LOCKED: the second claimer neither waits nor comes back empty while the first holds its rows."""
     ids = f.submit_many(tenant, 6)
-    second = race_after(monkeypatch, "_lock", lambda: f.claim_ids(tenant, limit=2))
+    second = race_after(monkeypatch, claim_reservation, "lock_tasks", lambda: f.claim_ids(tenant, limit=2))
     assert (f.claim_ids(tenant, limit=2), second) == (ids[:2], [ids[2:4]])
 
 
@@ -333,7 +334,7 @@ def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(tenan
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
     first, second = f.submit_many(tenant, 2)
-    other = race_after(monkeypatch, "_eligible", lambda: f.claim_ids(tenant))
+    other = race_after(monkeypatch, claim_candidates, "read_with_capacity", lambda: f.claim_ids(tenant))
     assert (f.claim(tenant).reason, other) == (EmptyReason.QUEUE_LIMIT, [[first]])
     assert (f.state(first), f.state(second)) == (S.RESERVED, S.READY)
 

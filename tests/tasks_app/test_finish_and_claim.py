@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks import claims
+from tasks_app.domain.tasks import claim_reservation
 from tasks_app.domain.tasks.claims import EmptyReason
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.domain.upkeep import checks
@@ -61,7 +61,7 @@ def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant
     def broken(*_: Any, **__: Any) -> None:
         raise ValueError("a row that nobody can read")
 
-    monkeypatch.setattr(claims, "_take", broken)
+    monkeypatch.setattr(claim_reservation, "_assign", broken)
     (result,), outcome = finish_and_claim([f.report_of(running)], f.order(tenant))
     assert (result.answer, outcome) == (Answer.COMMITTED, None)
     assert (f.state(ended), f.state(waiting)) == (TaskState.SUCCEEDED, TaskState.READY)

@@ -1,7 +1,10 @@
 """Reads the first READY tasks from the claim index, without locks (docs/internals/decisions/claim-index.md).
 
 The index groups tasks by queue, lane and handler, and keeps each group in claim order. A "seek" reads the start of one
-group. A "range" is all the groups of one queue and lane. `claims.py` explains lanes and tiers, and merges the rows.
+group. A "range" is all the groups of one queue and lane. `claim_candidates.py` merges the rows.
+
+A READY task is claimable in two lanes: OPEN (it has no resource key) and KEYED (its key has a free permit). Within a
+group, `tier` sorts first. It is below 0 for urgent tasks (see `Candidate`).
 """
 
 from bisect import bisect_left, bisect_right
@@ -30,7 +33,7 @@ def direct_seeks(ranges: Ranges) -> list[Seek]:
     """Returns a seek for every handler in every range, or none if there are more than `_DIRECT_SEEKS_MAX`."""
     if sum(map(len, ranges.values())) > _DIRECT_SEEKS_MAX:
         return []
-    return [(*place, handler_ref) for place, handler_refs in ranges.items() for handler_ref in handler_refs]
+    return [(*queue_lane, handler_ref) for queue_lane, handler_refs in ranges.items() for handler_ref in handler_refs]
 
 
 def rows_query(tx: Tx, seeks: Sequence[Seek], wanted: int, urgent_left: int, tried: int) -> Query:
@@ -57,8 +60,8 @@ def bounds_queries(tx: Tx, ranges: Ranges) -> list[Query]:
     """For each range, the lowest and the highest handler with READY rows."""
     rows = "orbit_task WHERE queue_id = %s AND state = 'READY' AND lane = %s AND handler_ref BETWEEN %s AND %s"
     return [
-        dialect.min_and_max(tx.connection, "handler_ref", rows, [*place, handler_refs[0], handler_refs[-1]])
-        for place, handler_refs in ranges.items()
+        dialect.min_and_max(tx.connection, "handler_ref", rows, [*queue_lane, handler_refs[0], handler_refs[-1]])
+        for queue_lane, handler_refs in ranges.items()
     ]
 
 

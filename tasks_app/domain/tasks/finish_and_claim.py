@@ -17,46 +17,54 @@ from tasks_app.rules.attempt_items import Answer, FinishItem, Result
 
 
 def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome | None]:
-    """The results of `attempts.finish(items, wait=False)` and then of `claims.claim(order)`, or None if the claim
-    failed. `order.limit` includes the slots that these attempts free."""
+    """Returns the results of `attempts.finish(items, wait=False)` and the outcome of `claims.claim(order)`.
+
+    The outcome is None if the claim failed. `order.limit` includes the slots that these attempts free.
+    """
     try:
-        results, outcome = _together(items, order)
+        results, outcome = _in_one_transaction(items, order)
     except Exception as error:
         if isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         if isinstance(error, RunningLimit):  # another node took the last permits meanwhile
-            return attempts.finish(items, wait=False), _claim_alone(order)
+            return attempts.finish(items, wait=False), _claim_separately(order)
         telemetry.database_failed("a claim beside the end of attempts", error)
         return attempts.finish(items, wait=False), None
-    claims.count(outcome)
+    claims.record_metrics(outcome)
     return results, outcome
 
 
-def _together(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome]:
+def _in_one_transaction(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome]:
     unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
 
     def run(tx: Tx) -> tuple[list[Result], ClaimOutcome]:
         nonlocal unconfirmed
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
-        if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in results):
-            # An attempt that did not end keeps its slot.
-            outcome = ClaimOutcome((), EmptyReason.NO_WORK, look_again=True)
-        else:
-            if ledger.changes_resource_keys:
-                ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
-            outcome = claims.claim_in(ledger, order, wait=False)
+        outcome = _claim_freed_slots(ledger, order, results)
         unconfirmed = outcome.offers
         ledger.flush()
         crash_points.point("finish.before_commit")
         return results, outcome
 
-    both = run_transaction(run, on_unknown=lambda: (attempts.finish(items, wait=False), claims.confirmed(unconfirmed)))
+    def recover() -> tuple[list[Result], ClaimOutcome]:
+        return attempts.finish(items, wait=False), claims.recover_offers(unconfirmed)
+
+    results, outcome = run_transaction(run, on_unknown=recover)
     crash_points.point("finish.committed")
-    return both
+    return results, outcome
 
 
-def _claim_alone(order: ClaimOrder) -> ClaimOutcome | None:
+def _claim_freed_slots(ledger: Ledger, order: ClaimOrder, finished: Sequence[Result]) -> ClaimOutcome:
+    if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in finished):
+        # An attempt that did not end keeps its slot, so `order.limit` is too high.
+        return ClaimOutcome((), EmptyReason.NO_WORK, look_again=True)
+    if ledger.changes_resource_keys:
+        ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
+    return claims.claim_in(ledger, order, wait=False)
+
+
+def _claim_separately(order: ClaimOrder) -> ClaimOutcome | None:
     try:
         return claims.claim(order)
     except Exception as error:  # the finish is committed, and its results must be returned

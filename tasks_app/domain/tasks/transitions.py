@@ -212,7 +212,7 @@ class Ledger:
     ) -> None:
         if event is not None:
             now_us = self.tx.now_us
-            if event is not EventType.STARTED:  # `attempts.move_to_running` counts it, together with the time waited
+            if event is not EventType.STARTED:  # `attempt_start.move_to_running` counts it, with the time waited
                 self._counted.append((event, task.queue_id, task.handler_ref))
             if event not in states.EVENTS_WITHOUT_REVISION:
                 columns["revision"] = task.revision + 1

@@ -1,0 +1,64 @@
+"""Extends the leases of running attempts and records their progress. `attempts.renew` runs the transaction."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.instants import US_PER_MS
+from tasks_app.limits import PROGRESS_EVENTS_PER_LEASE
+from tasks_app.rules.attempt_items import Answer, RenewItem, Result
+from tasks_app.states import EventType
+
+
+def renew_all(ledger: Ledger, tasks: LockedTasks, items: Sequence[RenewItem]) -> list[Result]:
+    """Renews each attempt that still holds its task. A task gets at most one PROGRESS event per call."""
+    tx = ledger.tx
+    results: list[Result] = []
+    renewed: set[str] = set()
+    reporting = {item.held.task_id for item in items if item.percent is not None and item.with_event}
+    may_emit_progress = _below_progress_limit(tx, tasks.rows, reporting & tasks.rows.keys())
+    for item in items:
+        row, attempt_id = tasks.running(item.held), item.held.attempt_id
+        if row is None:
+            results.append(tasks.refusal(item.held))
+            continue
+        lease_until = max(lease_end(row, tx.now_us), row.lease_until or 0)
+        if attempt_id not in renewed:  # two connections may renew one attempt at the same moment
+            renewed.add(attempt_id)
+            ledger.note(row, changes={"lease_until": lease_until})
+        if item.percent is not None:
+            ledger.note_attempt(attempt_id, progress_percent=item.percent, progress_message=item.message)
+            if row.task_id in may_emit_progress:
+                may_emit_progress.remove(row.task_id)
+                ledger.note(row, event=EventType.PROGRESS, data={"percent": item.percent, "message": item.message})
+        canceled = row.cancel_requested_at is not None
+        results.append(Result(attempt_id, Answer.RENEWED, lease_until=lease_until, cancel_requested=canceled))
+    return results
+
+
+def lease_end(row: TaskRow, now_us: int) -> int:
+    """Returns when a lease granted now ends: no later than the deadline or attempt timeout plus the grace period."""
+    end = now_us + settings.ORBIT.lease_ms * US_PER_MS
+    for limit in (row.deadline_at, row.attempt_timeout_at):
+        if limit is not None:
+            end = min(end, limit + settings.ORBIT.finish_grace_ms * US_PER_MS)
+    return end
+
+
+def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str]) -> set[str]:
+    """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
+    if not task_ids:
+        return set()
+    found = tx.rows(
+        f"SELECT task_id, event_id FROM orbit_event WHERE task_id IN ({dialect.placeholders(task_ids)})"
+        " AND event_id > %s AND type = %s",
+        [*sorted(task_ids), ids.id_floor(tx.now_us - settings.ORBIT.lease_ms * US_PER_MS), EventType.PROGRESS.value],
+    )
+    events = Counter(task_id for task_id, event_id in found if event_id > ids.id_floor(rows[task_id].started_at or 0))
+    return {task_id for task_id in task_ids if events[task_id] < PROGRESS_EVENTS_PER_LEASE}

@@ -1,0 +1,100 @@
+"""Finds the tasks that a claim could take. Nothing here locks or changes a row."""
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
+from tasks_app.domain.tasks import claim_capacity, claim_index
+from tasks_app.domain.tasks.claim_capacity import Capacity
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimOrder, cap_urgent
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.states import Lane, TaskState
+
+
+def read_with_capacity(ledger: Ledger, order: ClaimOrder) -> tuple[Capacity, list[Candidate]]:
+    """Returns the capacity of a claim and its first candidates.
+
+    To save a round trip, the index is read together with the limits, before it is known which queues are open.
+    """
+    tx = ledger.tx
+    gates_query = claim_capacity.gates_query(tx, order)
+    ranges = claim_index.ranges_of(order.claimant, order.queue_ids)
+    if seeks := claim_index.direct_seeks(ranges):
+        rows_query = claim_index.rows_query(tx, seeks, order.limit, order.max_urgent, tried=0)
+        gate_rows, index_rows = tx.queries(gates_query, rows_query)
+        capacity = claim_capacity.from_gates(ledger, order, gate_rows)
+        return capacity, _eligible(index_rows, capacity, tried=())
+
+    gate_rows, *bounds = tx.queries(gates_query, *claim_index.bounds_queries(tx, ranges))
+    capacity = claim_capacity.from_gates(ledger, order, gate_rows)
+    seeks = claim_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    return capacity, _read_seeks(tx, seeks, capacity, tried=())
+
+
+def read(tx: Tx, order: ClaimOrder, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the first candidates of every open queue, except the tasks that the claim has already `tried`."""
+    ranges = claim_index.ranges_of(order.claimant, capacity.open_queues)
+    if not ranges:
+        return []
+    seeks = claim_index.direct_seeks(ranges)
+    if not seeks:
+        bounds = tx.queries(*claim_index.bounds_queries(tx, ranges))
+        seeks = claim_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
+    return _read_seeks(tx, seeks, capacity, tried)
+
+
+def _read_seeks(
+    tx: Tx, seeks: Sequence[claim_index.Seek], capacity: Capacity, tried: Collection[str]
+) -> list[Candidate]:
+    if not seeks:
+        return []
+    index_rows = tx.rows(*claim_index.rows_query(tx, seeks, capacity.total, capacity.urgent, tried=len(tried)))
+    return _eligible(index_rows, capacity, tried)
+
+
+def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+    """Returns the untried tasks of open queues in claim order. Urgent and normal tasks are capped per queue."""
+    eligible: list[Candidate] = []
+    counts: Counter[tuple[str, bool]] = Counter()
+    for candidate in map(Candidate._make, sorted(index_rows)):
+        if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
+            continue
+        group = (candidate.queue_id, candidate.is_urgent)
+        cap = min(capacity.total, capacity.urgent) if candidate.is_urgent else capacity.total
+        if counts[group] < cap:
+            counts[group] += 1
+            eligible.append(candidate)
+    return eligible
+
+
+def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int]]:
+    """Returns what `order` could claim now, in claim order, and the capacity of each queue."""
+    gate_rows = tx.rows(*claim_capacity.gates_query(tx, order))
+    capacity = claim_capacity.from_gates(Ledger(tx), order, gate_rows)
+    if capacity.total < 1:
+        return [], {}
+    candidates = read(tx, order, capacity, tried=())
+    return cap_urgent(candidates, capacity.urgent), capacity.by_queue
+
+
+def queues_with_work(queue_ids: Collection[str]) -> list[str]:
+    """Returns the queues that are neither paused nor full and have a task that some worker could claim."""
+    wanted = sorted(queue_ids)
+    if not wanted:
+        return []
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "task_to_claim")
+        # A scalar subquery: as an EXISTS it may be turned into a join that reads the whole queue.
+        has_work = " OR ".join(
+            f"(SELECT 1 FROM orbit_task{index} WHERE queue_id = q.queue_id AND state = %s AND lane = %s LIMIT 1) = 1"
+            for _ in (Lane.OPEN, Lane.KEYED)
+        )
+        rows = tx.rows(
+            "SELECT q.queue_id FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+            f" WHERE q.queue_id IN ({dialect.placeholders(wanted)}) AND {HAS_FREE_PERMIT_SQL} AND ({has_work})",
+            [*wanted, TaskState.READY.value, Lane.OPEN.value, TaskState.READY.value, Lane.KEYED.value],
+        )
+    return [queue_id for (queue_id,) in rows]

@@ -1,0 +1,132 @@
+"""Works out how many tasks a claim may take, from the limits of its queues and their application.
+
+The limits are read without locks. If they are out of date, the guarded counter updates at the end of the transaction
+raise `RunningLimit`, and the claim is rolled back.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
+from tasks_app.domain.limits.quotas import StartBudget
+from tasks_app.domain.tasks.claim_types import ClaimOrder, EmptyReason
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tasks.transitions import Ledger
+
+
+@dataclass(slots=True)
+class Capacity:
+    """How many more tasks a claim may take. A queue is "open" while it has capacity."""
+
+    total: int = 0
+    urgent: int = 0  # how many of the tasks may have a priority above 0
+    by_queue: dict[str, int] = field(default_factory=dict)
+    weights: dict[str, int] = field(default_factory=dict)
+    reason: EmptyReason | None = None  # why the first closed queue is closed
+    retry_at: int | None = None  # when a start rate allows the next start
+    has_start_rate: bool = False  # on the application or on any of the queues
+    has_max_running: bool = False  # on the application or on any of the queues
+
+    @property
+    def open_queues(self) -> list[str]:
+        return [queue_id for queue_id in self.by_queue if self.is_open(queue_id)]
+
+    def is_open(self, queue_id: str) -> bool:
+        return self.by_queue.get(queue_id, 0) > 0
+
+    def subtract(self, task: TaskRow) -> None:
+        """Accounts for a task that the claim has taken."""
+        self.total -= 1
+        self.by_queue[task.queue_id] -= 1
+        if task.priority > 0:
+            self.urgent -= 1
+
+
+def gates_query(tx: Tx, order: ClaimOrder) -> Query:
+    """Selects the limits of the requested queues and of their application, and the database clock."""
+    sql = (
+        f"SELECT q.queue_id, q.weight, q.paused, {GATE_COLUMNS}, {tx.now_sql} FROM orbit_queue q"
+        " JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(order.queue_ids)}) AND q.namespace_id = %s"
+    )
+    return sql, [*order.queue_ids, order.claimant.namespace_id]
+
+
+def from_gates(ledger: Ledger, order: ClaimOrder, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
+    """Returns the capacity for the rows of `gates_query`, including this transaction's unwritten changes."""
+    tx, limit = ledger.tx, order.limit
+    rows = [_queue_row(row) for row in gate_rows]
+    gates = [gate for row in rows for gate in (row.queue, row.application)]
+    capacity = Capacity(
+        urgent=order.max_urgent,
+        has_start_rate=any(gate.budget is not None for gate in gates),
+        has_max_running=any(gate.max_running is not None for gate in gates),
+    )
+    reservations = _count_reservations(tx, order) if capacity.has_start_rate else {}
+    for row in rows:
+        tx.saw_now(row.now_us)
+        queue = row.queue.after(ledger.running_change(row.queue_id))
+        application = row.application.after(ledger.running_change(order.claimant.application_id))
+        if row.paused:
+            capacity.reason = capacity.reason or EmptyReason.QUEUE_PAUSED
+            continue
+        if application.free_permits is not None:
+            limit = min(limit, application.free_permits)
+            if limit < 1:
+                return Capacity(reason=EmptyReason.APPLICATION_LIMIT)
+        if queue.is_full:
+            capacity.reason = capacity.reason or EmptyReason.QUEUE_LIMIT
+            continue
+        free = order.limit if queue.free_permits is None else queue.free_permits
+        if application.budget is not None:
+            reserved = sum(reservations.values())
+            limit = min(limit, application.budget.left(tx.now_us) - reserved)
+            if limit < 1:
+                return Capacity(
+                    reason=EmptyReason.START_RATE, retry_at=_next_start_at(tx, application.budget, reserved)
+                )
+        if queue.budget is not None:
+            reserved = reservations.get(row.queue_id, 0)
+            free = min(free, queue.budget.left(tx.now_us) - reserved)
+            if free < 1:
+                capacity.reason = capacity.reason or EmptyReason.START_RATE
+                capacity.retry_at = _next_start_at(tx, queue.budget, reserved)
+                continue
+        capacity.weights[row.queue_id] = row.weight
+        capacity.by_queue[row.queue_id] = free
+    capacity.total = limit if capacity.by_queue else 0
+    return capacity
+
+
+def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
+    """Returns when the budget allows one start more than is reserved, or None if the whole bucket is reserved."""
+    return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
+
+
+def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:
+    """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
+    sql = (
+        "SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t ON t.queue_id = q.queue_id"
+        " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
+    )
+    return dict(tx.rows(sql, [order.claimant.application_id]))
+
+
+class _QueueRow(NamedTuple):
+    """A row of `gates_query`."""
+
+    queue_id: str
+    weight: int
+    paused: bool
+    queue: Gate
+    application: Gate
+    now_us: int
+
+
+def _queue_row(row: Sequence[Any]) -> _QueueRow:
+    queue_id, weight, paused, *gate_columns, now_us = row
+    queue, application = gates_from(gate_columns)
+    return _QueueRow(queue_id, weight, paused, queue, application, now_us)

@@ -1,0 +1,130 @@
+"""Locks the tasks that a claim has chosen, and assigns them to the worker session."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django.conf import settings
+
+from tasks_app import ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.limits import resource_keys
+from tasks_app.domain.tasks.attempt_start import authorized_consumer, move_to_running
+from tasks_app.domain.tasks.claim_capacity import Capacity
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimOrder, Offer
+from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
+from tasks_app.domain.tasks.transitions import Ledger
+from tasks_app.domain.tenants.credentials import Principal, principal_query
+from tasks_app.instants import US_PER_MS
+from tasks_app.rules.attempt_items import Starter
+from tasks_app.states import EventType, Lane, RetryMode, TaskState
+
+
+class LockedOffers(NamedTuple):
+    offers: list[Offer]  # in the order in which the tasks were chosen
+    consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
+
+
+def lock_tasks(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> LockedOffers:
+    """Locks the chosen tasks that are still claimable, skipping those that others have locked.
+
+    The starter's credential is read in the same round trip, after the locks are granted.
+    """
+    position = {candidate.task_id: number for number, candidate in enumerate(chosen)}
+    sql = (
+        f"SELECT {TASK_COLUMNS}, payload, payload_version,"
+        " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
+        " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
+        f" FROM orbit_task WHERE task_id IN ({dialect.placeholders(chosen)})"
+        f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
+        f"{dialect.for_update(tx.connection, skip_locked=True)}"
+    )
+    credential_queries = [] if order.starter is None else [principal_query(tx, order.starter.credential_id)]
+    # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
+    rows, now, *credentials = tx.queries((sql, sorted(position)), tx.now_query(), *credential_queries)
+    tx.saw_now(now[0][0], again=True)
+    offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
+    consumer = authorized_consumer(tx, credentials[0]) if credentials else None
+    return LockedOffers(offers, consumer)
+
+
+def _offer_from(row: Sequence[Any]) -> Offer:
+    *task_columns, payload, payload_version, resource_key, traceparent, parent_queue_id = row
+    return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
+
+
+class KeyPermits:
+    """The free permits of the resource keys that one claim has locked."""
+
+    def __init__(self, tx: Tx, *, wait: bool) -> None:
+        self._tx = tx
+        self._wait = wait
+        self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
+
+    @property
+    def has_keys(self) -> bool:
+        return bool(self._free)
+
+    @property
+    def skipped_a_key(self) -> bool:
+        return None in self._free.values()
+
+    def lock(self, offers: Sequence[Offer]) -> None:
+        """Locks the resource keys of these tasks, in id order.
+
+        A later round may need a key that sorts before one that is already locked. Waiting for it could deadlock, so it
+        is skipped if it is locked. The transaction that holds a key's lock updates the tasks that wait for the key.
+        """
+        refs = {offer.task.resource_ref for offer in offers if offer.task.resource_ref is not None}
+        highest_locked = max((ref for ref, free in self._free.items() if free is not None), default=0)
+        for ref in sorted(refs - self._free.keys()):
+            skip_locked = not self._wait or ref < highest_locked
+            self._free[ref] = resource_keys.free_permits(self._tx, ref, skip_locked=skip_locked)
+
+    def acquire(self, task: TaskRow) -> bool:
+        """Takes a permit of the task's resource key, if it has one. If none is free, hides the task from claims."""
+        if task.resource_ref is None:
+            return True
+        free = self._free[task.resource_ref]
+        if free is None:
+            return False
+        if free == 0:
+            resource_keys.hold_back(self._tx, task.task_id)
+            return False
+        self._free[task.resource_ref] = free - 1
+        return True
+
+
+def assign_tasks(
+    ledger: Ledger, order: ClaimOrder, locked: LockedOffers, capacity: Capacity, permits: KeyPermits
+) -> list[Offer]:
+    """Expires, skips, starts or reserves each locked task. Returns those that the session now holds."""
+    assigned: list[Offer] = []
+    for offer in locked.offers:
+        task = offer.task
+        if task.is_past_deadline(ledger.tx.now_us):
+            ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
+        elif capacity.is_open(task.queue_id) and permits.acquire(task):
+            starter = order.starter if _may_start_immediately(task, locked.consumer, capacity) else None
+            _assign(ledger, task, order.claimant.session_id, starter)
+            capacity.subtract(task)
+            assigned.append(offer)
+    return assigned
+
+
+def _may_start_immediately(task: TaskRow, consumer: Principal | None, capacity: Capacity) -> bool:
+    """Whether the claim may start the task. Only a separate `start` spends start budgets and sends recorded steps."""
+    may_consume = consumer is not None and consumer.in_scope(task.queue_id)
+    needs_start_message = capacity.has_start_rate or bool(task.steps)
+    return may_consume and not needs_start_message and task.retry_mode == RetryMode.SAFE
+
+
+def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:
+    """Assigns the task to the session: RUNNING if there is a starter, otherwise RESERVED."""
+    now_us, token = ledger.tx.now_us, task.fencing_token + 1
+    changes = {"attempt_id": ids.new_id(now_us), "session_id": session_id, "fencing_token": token}
+    if starter is not None:
+        move_to_running(ledger, task, starter, changes)
+    else:
+        changes["lease_until"] = now_us + settings.ORBIT.reservation_ms * US_PER_MS
+        ledger.move(task, TaskState.RESERVED, changes=changes)

@@ -51,7 +51,7 @@ def test_an_attempt_that_goes_on_keeps_its_slot(tenant: Tenant):
     running = f.run_one(tenant)
     (result,), outcome = finish_and_claim([f.report_of(running, Report.CANCELED)], f.order(tenant, limit=1))
     assert (result.answer, f.state(running)) == (Answer.INVALID, TaskState.RUNNING)
-    assert outcome is not None and (outcome.offers, outcome.look_again) == ((), True)
+    assert outcome is not None and (outcome.offers, outcome.may_have_more) == ((), True)
 
 
 def test_what_cannot_be_claimed_does_not_hold_back_what_has_ended(tenant: Tenant, monkeypatch: pytest.MonkeyPatch):

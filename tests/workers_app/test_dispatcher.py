@@ -266,7 +266,7 @@ async def test_an_attempt_that_went_on_after_all_leaves_the_line_open(
     connection = Connection(dispatcher, 0)
     _, outcome = dispatcher.combined_claim({"c1": 1})
     database.tasks = 1
-    outcome.set_result(ClaimOutcome((), EmptyReason.NO_WORK, look_again=True))
+    outcome.set_result(ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True))
     await connection.has(1)
 
 

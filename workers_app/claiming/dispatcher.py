@@ -211,7 +211,7 @@ class Dispatcher:
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:
         offers = outcome.offers
-        if outcome.look_again:
+        if outcome.may_have_more:
             for queue_id in turn.queue_ids:
                 self._scheduler.clear(queue_id=queue_id, work_known=False)
         self._scheduler.finished(turn, len(offers), time.monotonic(), exhausted=0 < len(offers) < turn.limit)

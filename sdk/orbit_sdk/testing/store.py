@@ -86,7 +86,7 @@ def _error_of(report: Report) -> dict[str, Any] | None:
 
 
 def _step_unknown(step: str, *, cause: dict[str, Any] | None = None) -> dict[str, Any]:
-    message = "a step had begun, and nobody knows whether it happened"
+    message = "a step was started, but its outcome is unknown"
     return without_none({"code": "STEP_UNKNOWN", "message": message, "details": {"step": step}, "cause": cause})
 
 
@@ -255,7 +255,7 @@ class Store:
         elif task.attempts < task.max_attempts:
             self.move(task, TaskState.READY, "RETRY_SCHEDULED")
         else:
-            task.error = {"code": "WORKER_LOST", "message": "the worker was lost and no attempt is left"}
+            task.error = {"code": "WORKER_LOST", "message": "the worker was lost and the task has no retries left"}
             self.move(task, TaskState.FAILED)
 
     def signal(self, key: str, task_id: str, name: str, payload: Any) -> TaskRow:

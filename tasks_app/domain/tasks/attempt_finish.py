@@ -24,9 +24,9 @@ from tasks_app.rules.endings import ATTEMPT_TIMEOUT, STEP_UNKNOWN, WORKER_LOST, 
 from tasks_app.states import AttemptState, EventType, RetryPriority, TaskState
 
 _ERROR_MESSAGES = {
-    WORKER_LOST: "the worker was lost and no attempt is left",
+    WORKER_LOST: "the worker was lost and the task has no retries left",
     ATTEMPT_TIMEOUT: "the attempt took longer than attempt_timeout_ms",
-    STEP_UNKNOWN: "a step had begun, and nobody knows whether it happened",
+    STEP_UNKNOWN: "a step was started, but its outcome is unknown",
 }
 
 
@@ -71,9 +71,9 @@ def _finish_running(ledger: Ledger, item: FinishItem, digest: bytes, row: TaskRo
 def _validation_error(tx: Tx, item: FinishItem, ending: Ending) -> str | None:
     """Returns why the report is invalid, or None if it is valid."""
     if ending.invalid and item.outcome is Report.CANCELED:
-        return "CANCELED is for attempts that were asked to stop (cancel, deadline or time-out); this one was not"
+        return "CANCELED is valid only after a cancellation request, the deadline or the attempt timeout"
     if ending.invalid:
-        return "a step is open: report first whether it happened (`step` with DONE or UNDONE)"
+        return "a step is open: report its outcome first (`step` with DONE or UNDONE)"
     if item.wait is not None and (item.wait.until or 0) > tx.now_us + HORIZON_MS_MAX * US_PER_MS:
         return f"wait.until must be at most {HORIZON_MS_MAX} ms ahead"
     return None

@@ -92,5 +92,5 @@ class ClaimOutcome:
     offers: tuple[Offer, ...]
     reason: EmptyReason | None = None  # set when nothing was claimed
     retry_at: int | None = None  # when the start rate that blocked the claim allows another start, if known
-    look_again: bool = False  # more tasks may be claimable right now
+    may_have_more: bool = False  # more tasks may be claimable right now
     is_unlimited: bool = False  # no limit or resource key applied, so finishing a task unblocks no other

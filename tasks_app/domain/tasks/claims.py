@@ -109,7 +109,7 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
     return ClaimOutcome(
         offers=tuple(offers),
         reason=None if offers else EmptyReason.NO_WORK,
-        look_again=permits.skipped_a_key,
+        may_have_more=permits.skipped_a_key,
         is_unlimited=not (capacity.has_max_running or capacity.has_start_rate or permits.has_keys),
     )
 
@@ -123,7 +123,7 @@ def recover_offers(reserved: Sequence[Offer]) -> ClaimOutcome:
     tasks = Task.objects.filter(task_id__in=[offer.task.task_id for offer in reserved]).select_for_update()
     present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in reserved if offer.task.attempt_id in present)
-    return ClaimOutcome(offers, EmptyReason.NO_WORK, look_again=True)
+    return ClaimOutcome(offers, EmptyReason.NO_WORK, may_have_more=True)
 
 
 def record_metrics(outcome: ClaimOutcome) -> None:

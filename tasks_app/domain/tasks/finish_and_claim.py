@@ -28,7 +28,7 @@ def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[li
             raise
         if isinstance(error, RunningLimit):  # another node took the last permits meanwhile
             return attempts.finish(items, wait=False), _claim_separately(order)
-        telemetry.database_failed("a claim beside the end of attempts", error)
+        telemetry.database_failed("combined finish and claim", error)
         return attempts.finish(items, wait=False), None
     claims.record_metrics(outcome)
     return results, outcome
@@ -58,7 +58,7 @@ def _in_one_transaction(items: Sequence[FinishItem], order: ClaimOrder) -> tuple
 def _claim_freed_slots(ledger: Ledger, order: ClaimOrder, finished: Sequence[Result]) -> ClaimOutcome:
     if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in finished):
         # An attempt that did not end keeps its slot, so `order.limit` is too high.
-        return ClaimOutcome((), EmptyReason.NO_WORK, look_again=True)
+        return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
     if ledger.changes_resource_keys:
         ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
     return claims.claim_in(ledger, order, wait=False)
@@ -68,5 +68,5 @@ def _claim_separately(order: ClaimOrder) -> ClaimOutcome | None:
     try:
         return claims.claim(order)
     except Exception as error:  # the finish is committed, and its results must be returned
-        telemetry.database_failed("a claim after the end of attempts", error)
+        telemetry.database_failed("claim after finish", error)
         return None

@@ -19,7 +19,7 @@ from orbit_sdk.states import ENDS, EventType, Policy, TaskState
 from orbit_sdk.testing.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.worker.outcomes import Report
 
-_KEY_REUSED = "the idempotency key was used with other content"
+_KEY_REUSED = "the idempotency key was already used with different content"
 _NEVER = timedelta(days=10_000)
 _NOT_STARTED = (TaskState.SCHEDULED, TaskState.READY, TaskState.RESERVED)
 
@@ -111,7 +111,7 @@ class Store:
     def add_queue(self, name: str, **settings: Any) -> QueueRow:
         for queue in self.queues.values():
             if queue.name == name:
-                raise Refused("ALREADY_EXISTS", "it exists already", field="name", queue_id=queue.queue_id)
+                raise Refused("ALREADY_EXISTS", "the object already exists", field="name", queue_id=queue.queue_id)
         queue = QueueRow(secrets.token_hex(16), name, self.now(), self.now(), **settings)
         self.queues[queue.queue_id] = queue
         return queue
@@ -268,7 +268,7 @@ class Store:
         if task.state in ENDS:
             raise Refused("FAILED_PRECONDITION", f"the task is {task.state}")
         if step in task.steps:
-            raise Refused("ALREADY_EXISTS", "the task was given this signal before", field="name")
+            raise Refused("ALREADY_EXISTS", "the task has already received this signal", field="name")
         task.steps[step] = payload
         self.records["task.signal", key] = digest, {}
         self.add_event(task, "SIGNALED")
@@ -295,7 +295,7 @@ class Store:
 
     def check_revision(self, task: TaskRow, revision: str) -> None:
         if revision != str(task.revision):
-            message = "the object changed since the revision that was seen"
+            message = "the object has changed since the given revision"
             raise Refused("REVISION_CONFLICT", message, field="revision", reason=message, current=str(task.revision))
 
     def cancel(self, task_id: str, revision: str) -> TaskRow:
@@ -330,7 +330,7 @@ class Store:
             if document["decision"] == "CONTINUE":
                 step = document["step"]
                 if step["name"] != task.open_step:
-                    raise Refused("FAILED_PRECONDITION", "the task has no open step of that name")
+                    raise Refused("FAILED_PRECONDITION", "the task has no open step with that name")
                 task.steps[step["name"]] = step.get("result")
             task.open_step = None
             task.max_attempts += 1

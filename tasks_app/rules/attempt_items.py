@@ -1,7 +1,7 @@
-"""Defines the values of work on attempts: who claims, the items of a worker's messages, and their results.
+"""Data classes for work on attempts: the claimant, the items of a worker's messages, and their results.
 
-One object goes the whole way: the protocol parses an item, its connection adds what the worker did not send, the domain
-(`domain/tasks/attempts.py`) returns a `Result`, and the protocol writes that.
+One object passes through all layers. The protocol parses an item, the connection adds the fields that the worker does
+not send, the domain (`domain/tasks/attempts.py`) returns a `Result`, and the protocol serializes it.
 """
 
 import hashlib
@@ -26,7 +26,7 @@ class Answer(Enum):
     CANCELED = "CANCELED"
     EXPIRED = "EXPIRED"
     QUEUE_PAUSED = "QUEUE_PAUSED"
-    LIMITED = "LIMITED"  # a permit or budget was used up since the claim; the reservation is given back
+    LIMITED = "LIMITED"  # a permit or budget was exhausted since the claim; the reservation is released
     RENEWED = "RENEWED"
     RECORDED = "RECORDED"
     COMMITTED = "COMMITTED"

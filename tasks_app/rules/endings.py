@@ -1,7 +1,7 @@
-"""Decides what becomes of a RUNNING task when its attempt reports or its lease ends: the table of
-docs/reference/task-states.md as one function.
+"""Decides the next state of a RUNNING task when its attempt reports an outcome or its lease expires.
 
-Pure: the rows' own values, the clock and the jitter are arguments. `domain/tasks/attempt_finish.py` records the result.
+This implements the table in docs/reference/task-states.md as a pure function: the row's values, the clock and the
+jitter are arguments. `domain/tasks/attempt_finish.py` applies the result.
 """
 
 from dataclasses import dataclass
@@ -31,13 +31,13 @@ class Report(StrEnum):
     FAILED = "FAILED"
     CANCELED = "CANCELED"
     UNKNOWN = "UNKNOWN"  # the worker itself cannot know
-    WAITING = "WAITING"  # the task gives its slot back and is claimed again later
+    WAITING = "WAITING"  # the task releases its slot and is claimed again later
     LEASE_ENDED = "LEASE_ENDED"
 
 
 @dataclass(frozen=True)
 class Running:
-    """What the row of a RUNNING task says. `attempts` counts its starts, the running one included."""
+    """The relevant columns of a RUNNING task. `attempts` counts its starts, including the current one."""
 
     retry: RetryPolicy
     attempts: int
@@ -68,7 +68,7 @@ class Ending:
 
 
 def asked_of(running: Running, now_us: int) -> Asked:
-    """What the row asks of its attempt at `now_us`. A limit has passed at its very instant."""
+    """Returns why the attempt should stop at `now_us`. A limit counts as passed at its exact instant."""
     if running.cancel_requested:
         return Asked.CANCEL
     if running.deadline_at is not None and running.deadline_at <= now_us:
@@ -88,8 +88,7 @@ def ending_of(
     retryable: bool = True,
     retry_after_ms: int | None = None,
 ) -> Ending:
-    """The cell of the table that `running` and `report` meet in. `retryable` and `retry_after_ms` are those of a
-    FAILED."""
+    """Looks up `running` and `report` in the table. `retryable` and `retry_after_ms` apply to a FAILED report."""
     asked = asked_of(running, now_us)
     if report is Report.UNKNOWN:
         return _end(TaskState.UNKNOWN, AttemptState.UNKNOWN, running.losses)
@@ -127,7 +126,7 @@ _ATTEMPT_WITH_OPEN_STEP = {
 
 
 def _with_open_step(running: Running, report: Report, asked: Asked) -> Ending:
-    """Nobody knows whether the step happened, so nobody but a person may decide, whatever the retry mode."""
+    """The outcome of the open step is unknown, so an operator must decide, regardless of the retry mode."""
     state = _ATTEMPT_WITH_OPEN_STEP.get(report)
     if state is None or (report is Report.CANCELED and asked is Asked.NOTHING):
         return _invalid(running)
@@ -136,7 +135,7 @@ def _with_open_step(running: Running, report: Report, asked: Asked) -> Ending:
 
 
 def _canceled(running: Running, asked: Asked, now_us: int, random_unit: float) -> Ending:
-    """A worker may say CANCELED only where the row told it to stop."""
+    """A worker may report CANCELED only if the attempt was asked to stop."""
     if asked is Asked.NOTHING:
         return _invalid(running)
     if asked is Asked.CANCEL:
@@ -150,7 +149,7 @@ def _canceled(running: Running, asked: Asked, now_us: int, random_unit: float) -
 
 
 def _lease_ended(running: Running, asked: Asked, now_us: int, max_losses: int, random_unit: float) -> Ending:
-    """Nobody knows what the worker did. Only work that is safe to repeat gets an end or another attempt by itself."""
+    """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
     losses = running.losses + 1
     if running.retry.mode != RetryMode.SAFE:
         return _end(TaskState.UNKNOWN, AttemptState.LOST, losses)

@@ -66,7 +66,7 @@ class OrbitRequest(http.Request):
         if self._body_bytes + len(data) > self._body_bytes_max:
             self.channel.refuse(refusals.body_too_large(self._body_bytes_max))
         elif self.server.uploads_bytes + len(data) > server_limits.UPLOADS_BYTES_MAX:
-            self.channel.refuse(refusals.unavailable("the node receives too many bodies at once"))
+            self.channel.refuse(refusals.unavailable("the node is receiving too many request bodies at once"))
         else:
             self._body_bytes += len(data)
             self.server.uploads_bytes += len(data)
@@ -198,6 +198,7 @@ class OrbitChannel(http.HTTPChannel):
         self.is_processing = False
         self.waiting_since = self._request_at = time.monotonic()
         self._head_begun = False
+        self._seconds_allowed = server_limits.HEAD_SECONDS  # the limit that a 408 response reports
         self._deadline: float | None = self._request_at + server_limits.HEAD_SECONDS
         self._paused_at = 0.0
         self._lingered_bytes = 0
@@ -234,7 +235,8 @@ class OrbitChannel(http.HTTPChannel):
         if not self.is_processing and not self._head_begun:
             self._head_begun = True
             self._request_at = time.monotonic()
-            self._deadline = self._request_at + server_limits.HEAD_SECONDS
+            self._seconds_allowed = server_limits.HEAD_SECONDS
+            self._deadline = self._request_at + self._seconds_allowed
         super().dataReceived(data)
 
     def lineReceived(self, line: bytes) -> None:
@@ -246,10 +248,11 @@ class OrbitChannel(http.HTTPChannel):
             super().rawDataReceived(data)
 
     def lineLengthExceeded(self, line: bytes) -> None:
-        self.refuse(refusals.bad_request("the head of the request is too large"))
+        self.refuse(refusals.bad_request("the request headers are too large"))
 
     def allHeadersReceived(self) -> None:
-        self._deadline = self._request_at + server_limits.REQUEST_SECONDS
+        self._seconds_allowed = server_limits.REQUEST_SECONDS
+        self._deadline = self._request_at + self._seconds_allowed
         super().allHeadersReceived()
 
     def allContentReceived(self) -> None:
@@ -311,7 +314,7 @@ class OrbitChannel(http.HTTPChannel):
             if self.is_refused:
                 self.transport.abortConnection()
             else:
-                self.leave(refusals.too_slow(server_limits.REQUEST_SECONDS))
+                self.leave(refusals.too_slow(self._seconds_allowed))
 
     # -- Writing: the transport tells when the client stops reading
 

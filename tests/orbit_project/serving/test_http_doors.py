@@ -200,14 +200,18 @@ def test_head_that_trickles_is_cut_at_the_total_deadline(start_node: StartNode) 
     node = start_node(HEAD_SECONDS=1, TICK_SECONDS=0.1)
     connection = node.connect(b"GET /v1/echo HTTP/1.1\r\n")
     with trickling(connection, b"X-Drip: 1\r\n"):
-        assert connection.read_reply().status == 408
+        reply = connection.read_reply()
+    assert reply.status == 408
+    assert reply.json["error"]["message"] == "the request did not arrive within 1 s"
 
 
 def test_body_that_trickles_is_cut_at_the_total_deadline(start_node: StartNode) -> None:
     node = start_node(HEAD_SECONDS=1, REQUEST_SECONDS=2, TICK_SECONDS=0.1)
     connection = node.connect(head("POST /v1/echo", "Content-Length: 100000"))
     with trickling(connection, b"x"):
-        connection.read_reply().assert_refusal(408, "INVALID_ARGUMENT")
+        reply = connection.read_reply()
+    reply.assert_refusal(408, "INVALID_ARGUMENT")
+    assert reply.json["error"]["message"] == "the request did not arrive within 2 s"
     assert node.state("calls") == 0
 
 

@@ -47,16 +47,16 @@ def main() -> None:
 
 def leave(number: int, frame: object) -> None:
     """Handle a timeout or SIGTERM. The exception stops everything that `stage` started."""
-    raise SystemExit(f"lifecycle: {signal.Signals(number).name}, the story was not played to its end")
+    raise SystemExit(f"lifecycle: {signal.Signals(number).name}, the example did not finish")
 
 
 def create_and_progress(orbit: OrbitClient, node: FakeStorageNode) -> None:
-    say("create", f"gid {FIRST}: reserve, look, persist SUBMITTING, and only then ask the upstream, once")
+    say("create", f"gid {FIRST}: reserve, prepare, commit SUBMITTING, and only then call the upstream, once")
     operation = orbit.create_operation(FIRST, "gallery one", "ana")
     assert (operation.state, operation.status) == ("SUBMITTED", "SUBMITTED"), operation
     command = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == FIRST)
     assert command["operationId"] == operation.operation_id
-    safe("the intent was committed before the upstream heard of it; the storage node was told what is certain")
+    safe("the intent was committed before the upstream was called; the command was sent after the upstream accepted")
 
     say("progress", "the storage node reports 40 %")
     report = node.report({"gid": FIRST, "status": 1, "progress": 40})
@@ -64,11 +64,14 @@ def create_and_progress(orbit: OrbitClient, node: FakeStorageNode) -> None:
     shown = orbit.get_operation(FIRST)
     assert (shown.status, shown.progress) == ("DOWNLOADING", 40)
     texts = shown.status_text
-    safe(f"revision {shown.last_revision} of this very generation: {texts['zh']} / {texts['en']}")
+    safe(f"revision {shown.last_revision} of this generation: {texts['zh']} / {texts['en']}")
 
 
 def lose_an_acknowledgement(orbit: OrbitClient, node: FakeStorageNode) -> None:
-    say("lost ack", "the node reports, the answer is lost on the way, the node reconnects and sends it again")
+    say(
+        "lost ack",
+        "the node sends a report, the acknowledgement is lost, and the node reconnects and resends the report",
+    )
     node.lose_acks(1)
     report = node.report({"gid": FIRST, "status": 4, "progress": 100})
     node.wait_for(lambda event: event["event"] == "ack_lost" and event["reportId"] == report)
@@ -76,11 +79,11 @@ def lose_an_acknowledgement(orbit: OrbitClient, node: FakeStorageNode) -> None:
     node.connect()
     assert acknowledged(node, report) == "DUPLICATE"
     assert orbit.get_operation(FIRST).status == "COMPLETE"
-    safe("answered only after the commit, answered again from its receipt, told to nobody twice")
+    safe("acknowledged after the commit; the duplicate was acknowledged from its receipt, with no second notification")
 
 
 def lose_an_outcome(orbit: OrbitClient, upstream: FakeUpstream) -> None:
-    say("time-out", f"gid {SECOND}: the upstream takes it and then does not answer in time")
+    say("time-out", f"gid {SECOND}: the upstream accepts the submission, but its response times out")
     upstream.script({"submit": {str(SECOND): [f"slow:{2 * UPSTREAM_TIMEOUT_MS}"]}})
     operation = orbit.create_operation(SECOND, "gallery two", "ana")
     assert (operation.state, operation.status) == ("UNKNOWN", "SUBMIT_UNKNOWN"), operation
@@ -89,45 +92,47 @@ def lose_an_outcome(orbit: OrbitClient, upstream: FakeUpstream) -> None:
     except ApiError as refused:
         assert refused.code == "ALREADY_EXISTS"
     else:
-        raise SystemExit("a second click was not refused")
+        raise SystemExit("the repeated request was not rejected")
     assert upstream.submits(SECOND) == 1
-    safe("nobody guessed: not metered, not dispatched, and a second click asked the upstream nothing")
+    safe("the outcome is unknown: not metered, not dispatched, and a repeated request did not call the upstream")
 
 
 def reconcile(orbit: OrbitClient, upstream: FakeUpstream, node: FakeStorageNode) -> None:
     seen = orbit.get_operation(SECOND)
-    say("reconcile", "a person asks the upstream, read-only, and then decides")
-    looked_up = orbit.reconcile_operation(SECOND, seen.operation_id, seen.state, "LOOKUP", "asked before deciding")
+    say("reconcile", "an operator looks the gid up in the upstream (read-only) and then decides")
+    looked_up = orbit.reconcile_operation(
+        SECOND, seen.operation_id, seen.state, "LOOKUP", "checking before the decision"
+    )
     assert looked_up.lookup is not None and looked_up.lookup["found"] is True
     orbit.reconcile_operation(SECOND, seen.operation_id, seen.state, "SUBMITTED", "the upstream has it")
     assert orbit.get_operation(SECOND).state == "SUBMITTED"
     command = node.wait_for(lambda event: event["event"] == "command" and event["gid"] == SECOND)
     assert command["operationId"] == seen.operation_id
     assert upstream.submits(SECOND) == 1
-    safe("state, row and metering in one transaction; the same operation id; an audit entry with the reason")
+    safe("one transaction wrote the state, row, metering and audit entry; the operation id is unchanged")
 
 
 def delete_and_begin_anew(orbit: OrbitClient, node: FakeStorageNode) -> None:
     old = orbit.get_operation(FIRST)
-    say("delete", f"gid {FIRST}: first the wish is committed, then the node is told, then the node confirms")
+    say("delete", f"gid {FIRST}: commit the delete request, send it to the node, then wait for the node to confirm")
     pending = orbit.delete_operation(FIRST)
     assert pending.state == "DELETE_PENDING"
     command = node.wait_for(lambda event: event["event"] == "command" and event["action"] == "DELETE")
     assert command["operationId"] == pending.delete_operation_id
     assert acknowledged(node, node.report({"gid": FIRST, "deleted": True})) == "APPLIED"
     assert orbit.get_operation(FIRST).state == "DELETED"
-    safe("the row went only when the files were gone; the tombstone stays")
+    safe("the row was removed only after the files were deleted; the tombstone remains")
 
     say("tombstone", "a late report of the deleted generation arrives")
     late = node.report({"gid": FIRST, "status": 1}, operation_ids={str(FIRST): old.operation_id})
     assert acknowledged(node, late) == "IGNORED"
     assert orbit.get_operation(FIRST).state == "DELETED"
-    safe("acknowledged, so that the node stops repeating it, and it revived nothing")
+    safe("acknowledged so that the node stops resending it; the operation stays deleted")
 
     say("new generation", "only an explicit create brings the gid back")
     again = orbit.create_operation(FIRST, "gallery one", "ana")
     assert again.state == "SUBMITTED" and again.operation_id != old.operation_id
-    safe("a new operation id: nothing that belongs to the old one can touch it")
+    safe("it has a new operation id, so messages about the old operation cannot affect it")
 
 
 def acknowledged(node: FakeStorageNode, report_id: str) -> str:

@@ -44,34 +44,32 @@ def main() -> None:
             at_the_end.callback(orbit.pause_plan, plan.plan_id, note="the example is over")
             until(lambda: rendered["html"] >= 2)
 
-            say("2. Its next version renders another format; it fires once it is activated")
+            say("2. A new version renders another format; it fires after it is activated")
             as_pdf = orbit.plan_definition(report("pdf"), interval_ms=1000, misfire="SKIP", overlap="ALLOW")
             version = orbit.create_plan_version(plan.plan_id, as_pdf)
             try:
                 orbit.activate_plan(plan.plan_id, version.version, plan.revision)
-                raise AssertionError("an activation from an old view must be refused")
+                raise AssertionError("an activation with a stale revision must be rejected")
             except RevisionConflict as conflict:
-                say(f"   seen before the version was made: {conflict.code}; looked again")
+                say(f"   activation with a stale revision: {conflict.code}; reloaded the plan")
             orbit.activate_plan(plan.plan_id, version.version, orbit.get_plan(plan.plan_id).revision)
             until(lambda: rendered["pdf"] >= 1)
 
-            say("3. The queue takes nothing more: what was not fired is kept, with the reason")
+            say("3. The queue is full: the rejected firing is recorded with the reason")
             orbit.update_queue(queue.queue_id, orbit.get_queue(queue.queue_id).revision, max_unfinished=0)
             refused = until(lambda: [f for f in orbit.list_plan_firings(plan.plan_id) if f.status == "REFUSED"])[0]
             assert refused.error is not None and refused.task_id is None
             say(f"   {refused.status} {refused.error['code']}")
             orbit.update_queue(queue.queue_id, orbit.get_queue(queue.queue_id).revision, max_unfinished=None)
 
-            say("4. Paused, it fires by hand alone; the same key twice is one task")
+            say("4. A paused plan fires only when triggered; two triggers with the same key create one task")
             assert orbit.pause_plan(plan.plan_id, note="stock-taking").next_fire_times == ()
             accepted = orbit.trigger_plan(f"by-hand-{run}", plan.plan_id)
             again = orbit.trigger_plan(f"by-hand-{run}", plan.plan_id)
             assert (again.task_id, again.deduplicated) == (accepted.task_id, True)
             assert orbit.wait_task(accepted.task_id, timeout=SCENE_SECONDS).state is TaskState.SUCCEEDED
 
-            say(
-                "5. A plan by the clock of a place: 07:30 on working days in Shanghai is 23:30 of the day before in UTC"
-            )
+            say("5. A plan with a time zone: 07:30 on working days in Shanghai is 23:30 UTC on the previous day")
             by_clock = orbit.plan_definition(
                 report("html"), cron="30 7 * * 1-5", timezone="Asia/Shanghai", misfire="FIRE_ONCE", overlap="SKIP"
             )
@@ -83,7 +81,7 @@ def main() -> None:
 
         found = list(orbit.list_plan_firings(plan.plan_id))
     fired = [one.task_id for one in found if one.status == "ACCEPTED"]
-    assert len(fired) == len(set(fired)), "one firing is one task"
+    assert len(fired) == len(set(fired)), "each firing must create exactly one task"
     assert {one.version for one in found} == {1, 2}
     say("done: 2 versions fired, 1 refusal shown, 1 trigger, 2 plans paused")
 

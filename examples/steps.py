@@ -72,11 +72,13 @@ def main() -> None:
         left = orbit.wait_task(task_id, timeout=SCENE_SECONDS)
         assert left.state is TaskState.UNKNOWN and left.error is not None, left
         (step,) = orbit.task_steps(task_id)
-        print(f"{left.state}: did {step.name!r} happen? Its worker was killed, and nothing is run again")
+        print(
+            f"{left.state}: did {step.name!r} happen? Its worker was killed, and the step is not retried automatically"
+        )
 
         payments = books.read_text().split()
-        print(f"the provider's books have {len(payments)} payment: it did")
-        reason = "it stands in the provider's books"
+        print(f"the provider has recorded {len(payments)} payment, so it did")
+        reason = "confirmed in the provider's records"
         orbit.reconcile_task(
             task_id, left.revision, Decision.CONTINUE, reason, step=step.name, result={"id": payments[0]}
         )
@@ -87,7 +89,7 @@ def main() -> None:
     result = done.result
     print(f"{done.state}: {result['charge']}, {len(result['photos'])} photos, by {result['approved_by']}")
     assert books.read_text().split() == payments
-    print("charged once: the second worker found the charge recorded and went on behind it")
+    print("charged once: the second worker found the recorded charge and resumed after it")
 
 
 if __name__ == "__main__":

@@ -25,7 +25,9 @@ HELD = 4
 def main() -> None:
     signal.alarm(SCENE_SECONDS)
     credentials = Credentials.from_env()
-    assert credentials.policy is Policy.STRICT, "this example wants a STRICT namespace: docs/start/python.md makes one"
+    assert credentials.policy is Policy.STRICT, (
+        "this example needs a STRICT namespace; docs/start/python.md shows how to create one"
+    )
     run = secrets.token_hex(4)
     order: list[int] = []
     running, go_on = threading.Event(), threading.Event()
@@ -56,7 +58,7 @@ def main() -> None:
             assert worker.close() == 0
 
     assert [task.state for task in done] == [TaskState.SUCCEEDED] * (HELD + 1)
-    assert not any(task.result for task in done), "nothing that ran was asked to stop"
+    assert not any(task.result for task in done), "no running task may be asked to stop"
     assert {task.attempts for task in done} == {1}
     assert order == [0, 9, 0, 0, 0], order
     print(f"held={HELD} yielded={sum(task.yields for task in done)} interrupted=0")

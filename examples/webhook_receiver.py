@@ -72,7 +72,7 @@ class Receiver(BaseHTTPRequestHandler):
         try:
             pass_on(json.loads(body))
         except OSError as error:
-            self.log_error("not passed on: %s", error)
+            self.log_error("not forwarded: %s", error)
             return 502
         return 204
 

@@ -69,7 +69,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
     serving = asyncio.create_task(serve())
     while (message := await receive())["type"] == "websocket.receive":
         if message.get("bytes") is None:
-            connection.close(CloseReason.PROTOCOL, "a text message where frames are binary")
+            connection.close(CloseReason.PROTOCOL, "frames must be sent as binary messages, not text")
         else:
             await connection.feed(message["bytes"])
     transport.is_closed = True
@@ -81,7 +81,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
 async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     """Raises _Refused: 401 without a valid credential, 403 without `nodes:connect` or from a browser."""
     if handshakes.has_foreign_origin(scope):
-        raise _Refused(CloseReason.FORBIDDEN, "browsers may not connect here")
+        raise _Refused(CloseReason.FORBIDDEN, "connections from browsers are not allowed")
     if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:

@@ -63,12 +63,18 @@ NOTIFY_BATCH = 50
 NOTIFY_TIMEOUT_MS = 5_000
 NOTIFY_BACKOFF_MS_MIN, NOTIFY_BACKOFF_MS_MAX = 1_000, 300_000
 
-assert HALF_FRAMES_BYTES_MAX > PAUSED_BYTES_MAX, "one connection alone can not be over it"
+assert HALF_FRAMES_BYTES_MAX > PAUSED_BYTES_MAX, "a single connection must not be able to exceed the limit"
 assert UNAUTHENTICATED_FRAME_BYTES_MAX < FRAME_BYTES_MAX < PAUSED_BYTES_MAX
-assert DELIVERY_SCAN_SECONDS * 2 < 2, "a command leaves within 2 s"
-assert HEARTBEAT_SECONDS * 3 <= OWNER_SILENCE_SECONDS_MAX, "two beats may be late before a node counts as gone"
-assert OWNER_SILENCE_SECONDS_MAX + RECOVERY_SWEEP_SECONDS < 35, "an orphan is UNKNOWN within 35 s of its owner's death"
-assert SUBMIT_DELAY_SECONDS_MAX < OWNER_SILENCE_SECONDS_MAX, "no call begins after others may have recovered its intent"
+assert DELIVERY_SCAN_SECONDS * 2 < 2, "a command must be sent within 2 s"
+assert HEARTBEAT_SECONDS * 3 <= OWNER_SILENCE_SECONDS_MAX, (
+    "a node must be able to miss two heartbeats before it is considered dead"
+)
+assert OWNER_SILENCE_SECONDS_MAX + RECOVERY_SWEEP_SECONDS < 35, (
+    "an orphaned intent must become UNKNOWN within 35 s of its owner's death"
+)
+assert SUBMIT_DELAY_SECONDS_MAX < OWNER_SILENCE_SECONDS_MAX, (
+    "no call may start after another process could have recovered its intent"
+)
 
 
 def batches(keys: Sequence[int | str]) -> Iterator[Sequence[int | str]]:

@@ -121,5 +121,5 @@ class LifecycleMaintenance:
         except DATABASE_ERRORS as error:
             code = error_code(error)
             is_transient = is_lost(error) or code in ROLLED_BACK_CODES
-            self._refused = f"the database takes no changes (error {code})" if code and not is_transient else None
+            self._refused = f"the database does not accept writes (error {code})" if code and not is_transient else None
             telemetry.loop_failed("heartbeat", error)

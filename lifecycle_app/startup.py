@@ -55,10 +55,10 @@ class StartOrder:
         if self.is_recovered:
             return None
         if self._recovery_error is None:
-            return "the recovery of operation intents is not done yet"
+            return "the recovery of operation intents has not finished yet"
         return f"the recovery of operation intents failed ({self._recovery_error}); nothing is dispatched"
 
     def _advance(self, before: Step, after: Step) -> None:
         if self._step is not before:
-            raise StartOrderViolation(f"{after.name} comes after {before.name}, not after {self._step.name}")
+            raise StartOrderViolation(f"{after.name} must follow {before.name}, not {self._step.name}")
         self._step = after

@@ -11,14 +11,14 @@ from tasks_app.observability.telemetry import is_news
 
 logger = logging.getLogger("orbit.lifecycle")
 
-OPERATIONS = Counter("orbit_operations_total", "Creates that reached the upstream, by what is known", ["result"])
-REPORTS = Counter("orbit_node_reports_total", "Reports of storage nodes, by what was answered", ["result"])
+OPERATIONS = Counter("orbit_operations_total", "Create requests that reached the upstream, by outcome", ["result"])
+REPORTS = Counter("orbit_node_reports_total", "Reports from storage nodes, by acknowledgement", ["result"])
 COMMANDS = Counter("orbit_node_commands_total", "Commands sent to storage nodes", ["action"])
 NODES_CONNECTED = Gauge(
     "orbit_storage_nodes_connected", "Storage nodes connected to this process", multiprocess_mode="livesum"
 )
-NODE_CLOSES = Counter("orbit_node_closes_total", "Connections of storage nodes that ended, by reason", ["reason"])
-RECOVERED = Counter("orbit_intents_recovered_total", "Intents that a gone process left behind", ["result"])
+NODE_CLOSES = Counter("orbit_node_closes_total", "Closed storage node connections, by reason", ["reason"])
+RECOVERED = Counter("orbit_intents_recovered_total", "Intents recovered from dead processes", ["result"])
 NOTIFICATIONS = Counter("orbit_notifications_total", "Notifications sent, by outcome", ["result"])
 
 
@@ -43,7 +43,7 @@ def node_closed(name: str | None, peer: str, reason: CloseReason | None, detail:
 
 
 def legacy_message_passed_over(name: str | None, code: int) -> None:
-    logger.info("reserved legacy message passed over", extra={"storage_node": name, "frame_type": code})
+    logger.info("ignored a reserved legacy message", extra={"storage_node": name, "frame_type": code})
 
 
 def intents_recovered(*, unknown: int, released: int) -> None:
@@ -62,10 +62,10 @@ def loop_failed(name: str, error: Exception) -> None:
     if not is_news(name, type(error).__name__):
         return
     if is_away(error):
-        logger.error("a lifecycle loop waits for the database", extra={"loop": name, "error": str(error)})
+        logger.error("a lifecycle loop is waiting for the database", extra={"loop": name, "error": str(error)})
     else:
-        logger.error("a lifecycle loop met an error", extra={"loop": name}, exc_info=error)
+        logger.error("a lifecycle loop failed", extra={"loop": name}, exc_info=error)
 
 
 def fenced(node_id: str) -> None:
-    logger.error("another process has taken this node's name", extra={"node_id": node_id})
+    logger.error("another process is using this node's name", extra={"node_id": node_id})

@@ -17,7 +17,7 @@ def main() -> None:
         from django.core.management import execute_from_command_line
     except ImportError as missing:
         raise SystemExit(
-            f"manage.py: Django cannot be imported ({missing}). Type `make run` first, or use .venv/bin/python."
+            f"manage.py: Django cannot be imported ({missing}). Run `make run` first, or use .venv/bin/python."
         ) from missing
     execute_from_command_line(sys.argv)
 

@@ -22,7 +22,7 @@ DATA_DIR = BASE_DIR if IS_CHECKOUT else Path.cwd()
 try:
     ORBIT = load(os.environ, base=DATA_DIR)
 except ConfigurationError as error:
-    sys.stderr.write(f"orbit: the settings are wrong, nothing was started\n{error}\n")
+    sys.stderr.write(f"orbit: invalid settings; nothing was started\n{error}\n")
     raise SystemExit(2) from None
 
 DEBUG = ORBIT.debug

@@ -30,19 +30,24 @@ DEPLOYED = {
 }
 
 CHECKS = (
-    Check("lint", (RUFF, "check", "."), "make format, then fix what is left by hand"),
+    Check("lint", (RUFF, "check", "."), "make format, then fix the remaining errors by hand"),
     Check("layout", (RUFF, "format", "--check", "."), "make format"),
     Check("layers", (LINT_IMPORTS,), "fix the import, or change the contract in pyproject.toml and say why"),
-    Check("types", (MYPY,), "fix the types that the log names"),
-    Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the types that the log names", folder="sdk"),
-    Check("django", (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"), "fix what Django names", DEPLOYED),
+    Check("types", (MYPY,), "fix the type errors in the log"),
+    Check("types of sdk", (MYPY, "-p", "orbit_sdk"), "fix the type errors in the log", folder="sdk"),
+    Check(
+        "django",
+        (*CHECKOUT, "check", "--deploy", "--fail-level", "ERROR"),
+        "fix the errors that Django reports",
+        DEPLOYED,
+    ),
     Check(
         "migrations",
         (*CHECKOUT, "makemigrations", "--check", "--dry-run"),
-        ".venv/bin/python manage.py makemigrations, and give the migration a name that says why",
+        ".venv/bin/python manage.py makemigrations, and give the migration a descriptive name",
         DEBUG,
     ),
-    Check("schemas", SCHEMAS, "make schemas, then look at the difference: it is what callers see", DEBUG),
+    Check("schemas", SCHEMAS, "make schemas, then review the diff: it changes the public API", DEBUG),
 )
 
 
@@ -66,7 +71,7 @@ def main() -> int:
     for found in failures:
         explain(found)
     if not failures:
-        print(f" All well, in {steps.seconds():.0f} s.")
+        print(f" All checks passed in {steps.seconds():.0f} s.")
     return 1 if failures else 0
 
 

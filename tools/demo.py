@@ -28,7 +28,7 @@ def set_up(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT) -
     """Two steps: the database, and a credential for it."""
     orbit = partial(manage, environ, command=command, log=emptied(SETUP_LOG))
     with steps.step("database") as step:
-        orbit("migrate", "--verbosity", "0", cause="the database could not be brought to the current schema")
+        orbit("migrate", "--verbosity", "0", cause="the database could not be migrated")
         step.result = _database_result(environ)
     with steps.step("bootstrap") as step:
         # A new credential each time, good for a day: the file of an earlier run may belong to another database.
@@ -36,7 +36,7 @@ def set_up(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT) -
         orbit(
             *bootstrap_command("demo", CREDENTIALS),
             *("--queue", "work", "--expires-in", str(CREDENTIAL_SECONDS)),
-            cause="application, queue and credential could not be made",
+            cause="the application, queue and credential could not be created",
             next_command="rm -r var && make demo",
         )
         step.result = f"application demo, queue work, credential → {relative(CREDENTIALS)} (0600)"
@@ -80,7 +80,7 @@ def show(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT, pyt
         with steps.step("priority") as step:
             lines = run_example("priority", node.url, python=python)
             if lines[-2:] != EXPECTED_PRIORITY:
-                raise StepFailed("the example did not print what it must", log=LOGS / "example-priority.txt")
+                raise StepFailed("the example printed an unexpected result", log=LOGS / "example-priority.txt")
             step.result = "\n".join(EXPECTED_PRIORITY)
         with steps.step("batch") as step:
             step.result = "\n".join(run_example("batch", node.url, python=python))
@@ -92,10 +92,10 @@ def main() -> None:
     environment.ensure_step(steps, environment.RUN_GROUPS)
     set_up(steps, environ)
     show(steps, environ)
-    print("     what you saw: receipts survive a crash; a worker runs only what the database granted;")
-    print("                   nothing was retried blindly")
-    print(" Look at it:  make run   then open the admin address that it prints (one-time login, valid for 10 minutes)")
-    print(" Try it:      .venv/bin/orbit --help · the API's description at /docs/ while `make run` is up")
+    print("     this showed:  accepted tasks survive a crash; a worker runs a task only with a lease;")
+    print("                   no task with an unknown outcome was retried")
+    print(" Admin site:  make run   then open the login link that it prints (single use, valid for 10 minutes)")
+    print(" Try it:      .venv/bin/orbit --help · API documentation at /docs/ while `make run` is running")
     print(f" Done in {steps.seconds():.1f} s. Nothing is left running; var/ can be deleted.")
 
 

@@ -16,7 +16,7 @@ def main() -> int:
         raise StepFailed("PostgreSQL is not installed", next_command="apt-get install postgresql")
     suite.prepare()
     names = project_environments.names()
-    steps = Steps("Orbit · environments of the Django projects", len(names))
+    steps = Steps("Orbit · preparing environments for the Django projects", len(names))
     for name in names:
         with steps.step(name):
             try:

@@ -52,7 +52,7 @@ def main() -> int:
         findings.to_fix += subprocess.call(command, env=_own_environ(), stdin=subprocess.DEVNULL, cwd=ROOT)
         _round_trip(findings)
     _check_tests(findings)
-    print(f" {findings.to_fix} to fix" if findings.to_fix else " All well.")
+    print(f" {findings.to_fix} to fix" if findings.to_fix else " All checks passed.")
     return 1 if findings.to_fix else 0
 
 
@@ -85,9 +85,9 @@ def _check_settings(findings: Findings) -> bool:
         return findings.line("settings", False, "; ".join(wrong), "correct or unset these variables")
     known = {line["name"] for line in json.loads(done.stdout)}
     given = sorted(known & set(os.environ))
-    seen = ", ".join(given) if given else "all as by default"
+    seen = ", ".join(given) if given else "all defaults"
     if "ORBIT_SECRET_KEY" not in given:
-        seen += " (looked at in debug, since there is no ORBIT_SECRET_KEY)"
+        seen += " (checked in debug mode because ORBIT_SECRET_KEY is not set)"
     return findings.line("settings", True, seen)
 
 

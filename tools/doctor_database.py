@@ -44,7 +44,7 @@ def _check_server(findings: Findings) -> None:
     else:
         seen = f"{_ask('SELECT VERSION()')}, READ COMMITTED, UTC, strict, durable"
         skew = float(_ask("SELECT UNIX_TIMESTAMP(NOW(6))")) - time.time()
-        off = f"the database is {skew:+.3f} s off this machine"
+        off = f"the database clock differs from this machine's by {skew:+.3f} s"
         findings.line("clock", abs(skew) < SKEW_SECONDS_MAX, off, "run NTP on both")
     if not faults:
         findings.line("server", True, seen)

@@ -113,7 +113,7 @@ def _make() -> None:
         if _logged([sys.executable, "-m", "venv", *options, str(VENV)]):
             return
     raise StepFailed(
-        "Python could not make a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
+        "Python could not create a virtual environment", next_command="apt-get install python3-venv", log=INSTALL_LOG
     )
 
 
@@ -123,7 +123,7 @@ def _install(groups: list[str]) -> None:
     if not _logged([*install, *requirements]):
         raise StepFailed(
             f"pip could not install {', '.join(relative(_requirements(group)) for group in groups)}",
-            next_command="the same again, once the package index can be reached; the log says what pip missed",
+            next_command="retry when the package index is reachable; the log shows what pip could not find",
             log=INSTALL_LOG,
         )
     # The SDK's own folder, so that its examples and the command `orbit` run the code in this checkout.

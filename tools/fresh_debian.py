@@ -41,15 +41,15 @@ $(value ExecStartPost)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Try docs/deploy on a fresh Debian.")
+    parser = argparse.ArgumentParser(description="Test the deployment guide on a fresh Debian system.")
     parser.add_argument("--mirror", default="http://deb.debian.org/debian")
-    parser.add_argument("--share", action="append", default=[], help="a path that pip or apt of this machine needs")
+    parser.add_argument("--share", action="append", default=[], help="a path on this machine that pip or apt needs")
     options = parser.parse_args()
     [section] = SECTION.findall(PAGE.read_text())
     blocks = SHELL_BLOCK.findall(section)
     emptied(LOG)
     if os.geteuid() != 0:
-        raise StepFailed("a file system of its own needs root", next_command="sudo make deploy-test")
+        raise StepFailed("creating a separate root file system requires root", next_command="sudo make deploy-test")
     if shutil.which("debootstrap") is None:
         raise StepFailed("debootstrap is not installed", next_command="apt-get install debootstrap")
     steps = Steps("Orbit on a fresh Debian 12", 2 + len(blocks))

@@ -90,7 +90,9 @@ class Node:
         try:
             while not self._is_ready():
                 if self.process.poll() is not None:
-                    raise StepFailed(f"the server ended with {self.process.returncode} while starting", log=self.log)
+                    raise StepFailed(
+                        f"the server exited with status {self.process.returncode} during startup", log=self.log
+                    )
                 if time.monotonic() > deadline:
                     raise StepFailed(f"the server was not ready within {READY_SECONDS_MAX:.0f} s", log=self.log)
                 time.sleep(0.05)
@@ -102,7 +104,7 @@ class Node:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         status = self._stop()
         if error is None and status != 0:
-            raise StepFailed(f"the server ended with {status}", log=self.log)
+            raise StepFailed(f"the server exited with status {status}", log=self.log)
 
     def _is_ready(self) -> bool:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=2)

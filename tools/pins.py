@@ -39,7 +39,7 @@ def main() -> None:
         try:
             pins = closure(ranges)
         except metadata.PackageNotFoundError as missing:
-            print(f"{target.relative_to(ROOT)}: left as it is ({missing.name} is not installed here)")
+            print(f"{target.relative_to(ROOT)}: unchanged ({missing.name} is not installed)")
             continue
         lines = [f"# Everything that the group `{group}` of pyproject.toml pulls in. Written by `make pins`."]
         lines += [f"{name}=={version}" for name, version in sorted(pins.items())]

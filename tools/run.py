@@ -19,7 +19,7 @@ def main() -> None:
     set_up(steps, environ)
     with contextlib.ExitStack() as stack:
         node = start(steps, stack, Node(environ, port=USUAL_PORT))
-        cause = "no one-time login could be made"
+        cause = "the one-time login link could not be created"
         link = manage(environ, "orbit_login_link", "--url", node.url, log=SETUP_LOG, cause=cause)
         print(f" Admin:  {link.strip()}")
         print("         (logs you in once, within 10 minutes, from this machine only)")

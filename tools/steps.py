@@ -106,10 +106,10 @@ def run_program(
                 check=False,
             )
         except subprocess.TimeoutExpired:
-            raise StepFailed(f"{name} did not end within {seconds} s", next_command=next_command, log=log) from None
+            raise StepFailed(f"{name} did not finish within {seconds} s", next_command=next_command, log=log) from None
         errors.write(done.stdout)
     if done.returncode != 0:
-        raise StepFailed(cause or f"{name} ended with {done.returncode}", next_command=next_command, log=log)
+        raise StepFailed(cause or f"{name} exited with status {done.returncode}", next_command=next_command, log=log)
     return done.stdout.decode(errors="replace")
 
 
@@ -132,7 +132,7 @@ def explain(failure: StepFailed) -> None:
     print(f"\n{failure.step or 'it'} failed: {failure.cause}", file=sys.stderr)
     if failure.log is not None and failure.log.exists():
         tail = failure.log.read_text(errors="replace").splitlines()[-LOG_TAIL_LINES:]
-        print(f"  log:  {relative(failure.log)}, which ends with", file=sys.stderr)
+        print(f"  log:  {relative(failure.log)}; its last lines:", file=sys.stderr)
         for line in tail:
             print(f"        {line}", file=sys.stderr)
     print(f"  next: {failure.next_command}", file=sys.stderr)

@@ -122,9 +122,9 @@ def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on both engines; other arguments go to pytest.")
-    parser.add_argument("--fast", action="store_true", help="the pure logic, and the main job on SQLite")
-    parser.add_argument("--prepare", action="store_true", help="install what the tests need, run nothing")
-    parser.add_argument("--engine", choices=("sqlite", "mysql"), help="one engine alone (said so, not silently)")
+    parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
+    parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
+    parser.add_argument("--engine", choices=("sqlite", "mysql"), help="run the tests on one database engine only")
     options, arguments = parser.parse_known_args()
     prepare()
     if options.prepare:
@@ -132,9 +132,11 @@ def main() -> int:
     if options.fast:
         return run([FAST], arguments)
     if options.engine:
-        print(f"only {options.engine}, as asked for")
+        print(f"only {options.engine}, as requested")
     if chromium() is None:
-        print("left out: the tests in a browser, for want of Chromium   (apt-get install chromium-headless-shell)")
+        print(
+            "skipped: the browser tests, because Chromium is not installed   (apt-get install chromium-headless-shell)"
+        )
     parts = WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER)
     return run([part for part in parts if options.engine in (None, part.engine)], arguments)
 

@@ -51,7 +51,9 @@ class WorkerConsumer(AsyncConsumer):
             if has_room:
                 connection.opened()
             else:
-                reason = f"the node has {settings.ORBIT.max_connections} connections; try another one"
+                reason = (
+                    f"the node has reached its limit of {settings.ORBIT.max_connections} connections; try another node"
+                )
                 connection.end(CloseCode.NODE_FULL, reason)
             while (message := await receive())["type"] == "websocket.receive":
                 await connection.received(message.get("text"))
@@ -67,7 +69,7 @@ class WorkerConsumer(AsyncConsumer):
     async def _admit(self) -> Principal:
         """Checks the handshake in the order in which the HTTP API checks a request."""
         if handshakes.has_foreign_origin(self.scope):
-            raise _Refused(REFUSED_ACTION, "this origin may not open sockets here")
+            raise _Refused(REFUSED_ACTION, "WebSocket connections from this origin are not allowed")
         if not (token := handshakes.bearer_token(self.scope)):
             raise _Refused(REFUSED_TOKEN, "a bearer token is required")
         try:
@@ -75,11 +77,11 @@ class WorkerConsumer(AsyncConsumer):
         except Unauthenticated:
             raise _Refused(REFUSED_TOKEN, "the token is not valid") from None
         except (*AWAY, PoolSaturated):
-            raise _Refused(REFUSED_NOW, "the credential could not be looked at; try again") from None
+            raise _Refused(REFUSED_NOW, "the credential could not be verified; try again") from None
         if not principal.may(Action.WORKERS_CONNECT):
             raise _Refused(REFUSED_ACTION, f"the credential lacks the action {Action.WORKERS_CONNECT.value}")
         if SUBPROTOCOL not in self.scope.get("subprotocols", ()):
             raise _Refused(REFUSED_REQUEST, f"the subprotocol {SUBPROTOCOL} is required")
         if self._hub.is_draining:
-            raise _Refused(REFUSED_NOW, "the node is going down; connect elsewhere")
+            raise _Refused(REFUSED_NOW, "the node is shutting down; connect to another node")
         return principal

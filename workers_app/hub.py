@@ -38,7 +38,7 @@ WATCH_SECONDS = 1.0
 GOODBYE_SECONDS = 2.0
 CLAIM_WAITING_MAX = 16
 WATCH_WAITING_MAX = 512  # a full node of handshakes at once, and room for the watching beside them
-TAKEN_OVER = "the session goes on on another connection"
+TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
@@ -118,7 +118,7 @@ class WorkersHub:
     async def stop(self) -> None:
         self.begin_drain()
         for connection in list(self._connections.values()):
-            connection.end(CloseCode.NODE_RESTARTS, "the node restarts")
+            connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
         # The sockets close and report back; what had not started is given back by then.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_SECONDS):
@@ -147,7 +147,10 @@ class WorkersHub:
             (one for one in reversed(connections) if one.principal.application_id == most),
             key=lambda one: len(one.held),
         )
-        closing.end(CloseCode.NODE_FULL, "the node is full and made room for another application; try another one")
+        closing.end(
+            CloseCode.NODE_FULL,
+            "the node is full and needs this connection slot for another application; try another node",
+        )
         return True
 
     def connect(self, *, principal: Principal, address: str, outlet: Outlet) -> WorkerConnection:
@@ -261,7 +264,7 @@ class WorkersHub:
             if connection.connection_id in report.taken_over:
                 connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
             elif connection.connection_id in report.unauthorised:
-                connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or was narrowed")
+                connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or has lost permissions")
             elif connection.connection_id in report.sent_away:
                 connection.drain_for_operator()
             elif report.paused_queues:

@@ -37,7 +37,7 @@ def drain_session(
         if session is None:
             raise NotFound(ABSENT)
         if session.connection_id is None or session.connection_id != connection_id:
-            raise RevisionConflict("the worker left or connected again since it was seen")
+            raise RevisionConflict("the worker has disconnected or reconnected since the session was read")
         if session.drain_requested_at is not None:
             return False
         WorkerSession.objects.filter(session_id=session_id).update(drain_requested_at=tx.now_us)

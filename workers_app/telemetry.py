@@ -14,29 +14,36 @@ _log = structlog.get_logger("orbit.workers")
 _levels = logging.getLogger("orbit.workers")
 
 CONNECTIONS = Gauge("orbit_worker_connections", "Open worker connections of this node", multiprocess_mode="livesum")
-CONNECTIONS_CLOSED = Counter("orbit_worker_connections_closed_total", "Closed by this node, by close code", ["code"])
+CONNECTIONS_CLOSED = Counter(
+    "orbit_worker_connections_closed_total", "Worker connections closed by this node, by close code", ["code"]
+)
 MESSAGES = Counter("orbit_worker_messages_total", "Messages from workers, by type", ["type"])
 OFFERS = Counter("orbit_offers_total", "Offers sent")
-OFFERS_UNDELIVERED = Counter("orbit_offers_undelivered_total", "Reservations whose connection was gone or full by then")
+OFFERS_UNDELIVERED = Counter(
+    "orbit_offers_undelivered_total", "Reservations that could not be offered because the connection was closed or full"
+)
 REVOKES = Counter("orbit_revokes_total", "Reservations revoked, by reason", ["reason"])
 CANCEL_NOTICES = Counter("orbit_cancel_notices_total", "Running attempts asked to stop, by reason", ["reason"])
 RUNNING = Gauge(
     "orbit_node_attempts", "Attempts held by connections of this node, by state", ["state"], multiprocess_mode="livesum"
 )
 CLAIM_REQUESTS = Gauge(
-    "orbit_claim_requests", "Claim requests of this node, by standing", ["standing"], multiprocess_mode="livesum"
+    "orbit_claim_requests", "Claim requests on this node, by state", ["standing"], multiprocess_mode="livesum"
 )
 OCCUPANCY = Gauge(
     "orbit_scheduler_occupancy_ratio",
-    "Claims running over claims allowed at once, of this node",
+    "Running claims as a fraction of this node's concurrent claim limit",
     multiprocess_mode="livemax",
 )
-EMPTY_ANSWERS = Gauge("orbit_claim_empty_answers", "Remembered empty answers", multiprocess_mode="livesum")
-POOL_THREADS = Gauge("orbit_pool_threads", "Threads of a pool", ["pool"], multiprocess_mode="livesum")
-POOL_RUNNING = Gauge("orbit_pool_running", "Units in the database now", ["pool"], multiprocess_mode="livesum")
-POOL_WAITING = Gauge("orbit_pool_waiting", "Units that wait for a thread", ["pool"], multiprocess_mode="livesum")
+EMPTY_ANSWERS = Gauge("orbit_claim_empty_answers", "Cached empty claim results", multiprocess_mode="livesum")
+POOL_THREADS = Gauge("orbit_pool_threads", "Threads in a pool", ["pool"], multiprocess_mode="livesum")
+POOL_RUNNING = Gauge("orbit_pool_running", "Database jobs in progress", ["pool"], multiprocess_mode="livesum")
+POOL_WAITING = Gauge("orbit_pool_waiting", "Database jobs waiting for a thread", ["pool"], multiprocess_mode="livesum")
 POOL_SATURATION = Gauge(
-    "orbit_pool_saturation", "0 idle, 1 every thread busy, 2 the queue full too", ["pool"], multiprocess_mode="livemax"
+    "orbit_pool_saturation",
+    "Pool saturation: 0 is idle, 1 is all threads busy, 2 is all threads busy and the queue full",
+    ["pool"],
+    multiprocess_mode="livemax",
 )
 
 for _reason in RevokeReason:
@@ -75,7 +82,7 @@ def failed(what: str, error: BaseException) -> None:
     if is_busy(error):
         database_failed(what, error)
     else:
-        _log.error("work for workers failed", what=what, exc_info=error)
+        _log.error("a worker gateway operation failed", what=what, exc_info=error)
 
 
 def is_busy(error: BaseException) -> bool:

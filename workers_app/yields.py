@@ -85,7 +85,7 @@ class Yields:
         for one in yielded:
             connection.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
         if yielded:
-            self._background.spawn(self._bring_back(claimant.application_id), "return of what yielded")
+            self._background.spawn(self._bring_back(claimant.application_id), "requeueing yielded tasks")
             self._dispatcher.work_found(claimant.queue_ids)
 
     async def _bring_back(self, application_id: str) -> None:

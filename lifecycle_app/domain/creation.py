@@ -35,7 +35,7 @@ from tasks_app.instants import process_now_us, to_datetime
 
 # What this generation may be when the answer comes, unless an operator decided that it was never submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
-_SETTLED_OTHERWISE = "the operation was settled otherwise while it was being submitted"
+_SETTLED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
 
 @dataclass(frozen=True)
@@ -141,7 +141,7 @@ class Generation:
         crash_points.point("lifecycle.create.prepared")
         began_at = time.monotonic()
         if not self._begin_submit(prepared):
-            raise Unavailable("the reservation was taken back before anything was submitted")
+            raise Unavailable("the reservation was released; nothing was submitted")
         crash_points.point("lifecycle.create.submitting")
         if time.monotonic() - began_at > SUBMIT_DELAY_SECONDS_MAX:
             return None
@@ -149,7 +149,7 @@ class Generation:
             return upstream.submit(prepared, gid=self.gid, operation_id=self.operation_id)
         except Exception as error:
             # An adapter's fault after the call began: whether it had its effect is as unknown as after a time-out.
-            logger.exception("the upstream adapter failed inside submit")
+            logger.exception("the upstream adapter failed during submit")
             return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
@@ -179,7 +179,7 @@ class Generation:
     def _conclude(self, outcome: SubmitOutcome | None) -> IntentState:
         if outcome is None:
             self._release(*CALL_MAY_BE_OPEN)
-            raise Unavailable("the node stood still before it could submit; nothing was submitted")
+            raise Unavailable("the node stalled before it could submit; nothing was submitted")
         try:
             if outcome.result is SubmitResult.ACCEPTED:
                 self._record_accepted(outcome)
@@ -273,5 +273,5 @@ class Generation:
 
 
 def _already_exists(**facts: str) -> AlreadyExists:
-    detail = {"field": "gid", "reason": "has a live generation", **facts}
-    return AlreadyExists("the gid has a live generation already", details=[detail])
+    detail = {"field": "gid", "reason": "already has an active generation", **facts}
+    return AlreadyExists("the gid already has an active generation", details=[detail])

@@ -34,17 +34,19 @@ def rules() -> dict[str, QuerySet[Any, Any]]:
         | (Q(state=s.DELETE_PENDING) ^ Q(task__status__in=[d.DELETE_PENDING, d.DELETE_FAILED]))
     )
     return {
-        "an intent that is not DELETED has its visible row": (
+        "every intent that is not DELETED has a visible row": (
             intents.filter(~Exists(own_row.filter(same_gid)), state__in=HAS_TASK)
         ),
         "a tombstone has no visible row": LifecycleTask.objects.filter(is_deleted).values_list("gid"),
         "a tombstone has no favourites": Favorite.objects.filter(is_deleted).values_list("gid"),
-        "what a row shows fits its intent's state": intents.filter(Exists(own_row), shows_another_state),
-        "what was submitted through Orbit is metered": (
+        "the status of a visible row matches the state of its intent": intents.filter(
+            Exists(own_row), shows_another_state
+        ),
+        "every operation submitted through Orbit is metered": (
             intents.filter(~is_metered, state__in=HAS_TASK - NOT_CERTAIN).exclude(owner_node_id=NO_OWNER)
         ),
-        "what is not certain is not metered": intents.filter(is_metered, state__in=NOT_CERTAIN),
-        "the weekly sums are the sums of their entries": (
+        "no operation with an uncertain outcome is metered": intents.filter(is_metered, state__in=NOT_CERTAIN),
+        "each weekly sum equals the sum of its entries": (
             WeeklyUsage.objects.exclude(quantity=Coalesce(Subquery(week_sum), 0)).values_list("requester")
         ),
         "every entry is in a weekly sum": (

@@ -60,7 +60,9 @@ def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
         # When the sum alone has reached the limit only the next week helps; a reservation may be released at any time.
         retry_after_ms = ms_to_next_week(tx.now_us) if used >= limit else None
         detail = {"field": "requester", "reason": "weekly limit", "limit": limit, "used": used, "reserved": reserved}
-        raise QuotaExceeded("the requester's weekly limit is used up", details=[detail], retry_after_ms=retry_after_ms)
+        raise QuotaExceeded(
+            "the requester has reached the weekly limit", details=[detail], retry_after_ms=retry_after_ms
+        )
 
 
 def _add_to_week(tx: Tx, key: list[str], quantity: int) -> None:

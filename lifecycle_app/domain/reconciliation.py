@@ -154,13 +154,21 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
         raise _changed(intent.operation_id, intent.state)
     if verdict.decision not in DECISIONS[verdict.seen_state]:
         allowed = sorted(decision.value for decision in DECISIONS[verdict.seen_state])
-        detail = {"field": "decision", "reason": "does not fit the state", "state": intent.state, "allowed": allowed}
-        message = f"{verdict.decision} does not fit an operation in state {intent.state}"
+        detail = {
+            "field": "decision",
+            "reason": "is not allowed in this state",
+            "state": intent.state,
+            "allowed": allowed,
+        }
+        message = f"{verdict.decision} is not allowed for an operation in state {intent.state}"
         raise FailedPrecondition(message, details=[detail])
     return intent
 
 
 def _changed(operation_id: str | None, state: str) -> RevisionConflict:
     current = {"operation_id": operation_id, "state": state}
-    details = [{"field": name, "reason": "is not what was seen", "current": value} for name, value in current.items()]
-    return RevisionConflict("the operation changed since it was seen", details=details)
+    details = [
+        {"field": name, "reason": "does not match the current value", "current": value}
+        for name, value in current.items()
+    ]
+    return RevisionConflict("the operation has changed since it was read", details=details)

@@ -53,7 +53,9 @@ def connect(principal: Principal, name: str, *, token: str, owner: Owner) -> Con
     if token:
         principal = authenticate_node(token)
         if principal.namespace_id != namespace_id:
-            raise PermissionDenied("the identity's token belongs to another namespace than the connection's")
+            raise PermissionDenied(
+                "the token in the identity frame belongs to a different namespace than the connection"
+            )
 
     def run(tx: Tx) -> Connected:
         _require_room(namespace_id, name)

@@ -125,7 +125,7 @@ def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
     What was there before it comes back: nothing, or the tombstone of the generation before.
     """
     if intent.state not in NOT_CERTAIN:
-        raise IllegalMove(f"{intent.state} is not released")
+        raise IllegalMove(f"an intent in state {intent.state} cannot be released")
     _remove_task(intent)
     write_audit(tx, intent, why, before=intent.state, after=None)  # first: it names the generation that is forgotten
     if intent.tombstone is None:
@@ -253,4 +253,4 @@ def _update_all(as_read: QuerySet[Any], keys: list[str], **columns: Any) -> None
 
 def _require_matched(matched: int, expected: int = 1) -> None:
     if matched != expected:
-        raise StaleGuard("a row of the lifecycle changed although it was locked")
+        raise StaleGuard("a lifecycle row changed while it was locked")

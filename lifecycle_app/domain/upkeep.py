@@ -40,7 +40,7 @@ def _retained_days() -> int:
 def _findings() -> Iterator[Finding]:
     for rule, breakers in broken_rules().items():
         for breaker in breakers:
-            yield Finding(CHECK, breaker, f"does not hold: {rule}")
+            yield Finding(CHECK, breaker, f"invariant violated: {rule}")
 
 
 def unknown_intents(tenants: Tenants = None) -> Need:

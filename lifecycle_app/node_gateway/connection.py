@@ -33,9 +33,9 @@ T = TypeVar("T")
 
 _INBOX_MAX = 2  # pieces waiting to be read, each at most one message; beyond it the transport waits
 
-REPLACED = CloseReason.REPLACED, "a newer connection of this node took its place"
-_DATABASE_AWAY = CloseReason.TRY_LATER, "the database does not answer"
-_NOT_READING = CloseReason.TIMEOUT, "the node does not take what is sent"
+REPLACED = CloseReason.REPLACED, "replaced by a newer connection from the same storage node"
+_DATABASE_AWAY = CloseReason.TRY_LATER, "the database is not responding"
+_NOT_READING = CloseReason.TIMEOUT, "the storage node is not reading its messages"
 
 
 class Transport(Protocol):
@@ -169,7 +169,9 @@ class NodeConnection:
         except Unauthenticated:
             return self._session.close(CloseReason.UNAUTHENTICATED, "the credential is not valid")
         except PermissionDenied:
-            return self._session.close(CloseReason.FORBIDDEN, "the credential may not connect as this node")
+            return self._session.close(
+                CloseReason.FORBIDDEN, "the credential is not allowed to connect as this storage node"
+            )
         except FailedPrecondition as refusal:
             return self._session.close(CloseReason.FORBIDDEN, refusal.message)
         except AWAY:
@@ -228,7 +230,7 @@ class NodeConnection:
         while not self._inbox.empty():
             self._inbox.get_nowait()  # unblocks `feed`: nobody reads the inbox any more
         closed = self._closed
-        reason, detail = (None, "the node left") if closed is None else (closed.reason, closed.detail)
+        reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
         self._session.close(reason or CloseReason.PROTOCOL, detail)
         await self._transport.close(reason, detail)
         telemetry.node_closed(self._name, self.peer, reason, detail)

@@ -25,7 +25,7 @@ from tasks_app.runtime.threads import BoundedPool
 
 CHECK_SECONDS = 1.0  # between two looks for replaced connections and ended credentials
 POOL_THREADS = 4
-TOO_MANY = "there are too many connections"
+TOO_MANY = "too many connections"
 
 
 class NodeGateway:
@@ -65,7 +65,7 @@ class NodeGateway:
         self._stopping.set()
         wakeups.DELIVER.set()
         for connection in self.identified().values():
-            connection.close(CloseReason.RESTART, "the node restarts")
+            connection.close(CloseReason.RESTART, "the node is restarting")
 
     # -- Connections
 
@@ -84,7 +84,7 @@ class NodeGateway:
                     telemetry.node_closed(None, connection.peer, CloseReason.TRY_LATER, TOO_MANY)
                     return False
                 if stranger is not None:
-                    stranger.close(CloseReason.TRY_LATER, "made room for a newer connection")
+                    stranger.close(CloseReason.TRY_LATER, "closed to make room for a newer connection")
             self._open[connection] = None
             return True
 
@@ -134,7 +134,7 @@ class NodeGateway:
                 return
             largest = max(self._holdings, key=self._holdings.__getitem__)
             self._held_bytes -= self._holdings.pop(largest)
-        largest.close(CloseReason.TRY_LATER, "too much of frames that are not whole is held")
+        largest.close(CloseReason.TRY_LATER, "too much data is buffered in incomplete frames")
 
     def identified(self) -> dict[Connected, NodeConnection]:
         with self._lock:

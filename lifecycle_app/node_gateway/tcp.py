@@ -60,7 +60,7 @@ class TcpNodeServer:
         Raises OSError where the address cannot be had, StartOrderViolation before recovery.
         """
         if not self._gateway.order.may_connect:
-            raise StartOrderViolation("storage nodes connect after recovery")
+            raise StartOrderViolation("storage nodes cannot connect until recovery is complete")
         self._server = await asyncio.start_server(
             self._accepted, host or None, port, limit=READ_BYTES, backlog=ACCEPTED_AT_ONCE, reuse_port=is_shared
         )

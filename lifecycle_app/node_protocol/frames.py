@@ -52,7 +52,7 @@ LENGTHS_MAX: Mapping[FrameType, int] = dict.fromkeys(FrameType, FRAME_BYTES_MAX)
 def encode_frame(frame_type: FrameType, body: bytes) -> bytes:
     """Raises ValueError for a body over the limit: what Orbit itself sends is always shorter."""
     if len(body) > FRAME_BYTES_MAX:
-        raise ValueError(f"a frame of type {int(frame_type)} may hold {FRAME_BYTES_MAX} bytes, not {len(body)}")
+        raise ValueError(f"a frame of type {int(frame_type)} is limited to {FRAME_BYTES_MAX} bytes; got {len(body)}")
     return _HEADER.pack(frame_type, len(body)) + body
 
 
@@ -66,7 +66,7 @@ def read_header(data: bytes | bytearray, at: int, lengths_max: Mapping[FrameType
     if limit is None:
         raise FrameRefused(f"frame type {code} is not accepted at this point")
     if length > limit:
-        raise FrameTooLarge(f"frame type {code} announces {length} bytes, not at most {limit}")
+        raise FrameTooLarge(f"frame type {code} declares {length} bytes; the limit is {limit}")
     return frame_type, length
 
 
@@ -113,4 +113,4 @@ def check_whole(message: bytes) -> None:
         _, length = read_header(message, at, LENGTHS_MAX)
         at += FRAME_HEADER_BYTES + length
     if at != len(message) or not message:
-        raise FrameRefused("a message must hold one or more whole frames")
+        raise FrameRefused("a message must contain one or more complete frames")

@@ -113,7 +113,7 @@ class _Members:
         self._members = node.members()
         if unknown := self._members.keys() - known:
             if {_spelling(key) for key in unknown} & {_spelling(name) for name in known}:
-                raise _Invalid("has a member whose name is a known one in another spelling")
+                raise _Invalid("has a field whose name is a different spelling of a known field")
 
     def has(self, key: str) -> bool:
         """Serialisers of other languages write optional members that are not set as null."""
@@ -136,7 +136,7 @@ class _Members:
         if _INTEGER.fullmatch(written) is None:
             raise _Invalid(f"{key} must be an integer")
         if not minimum <= int(written) <= maximum:
-            raise _Invalid(f"{key} must lie between {minimum} and {maximum}")
+            raise _Invalid(f"{key} must be between {minimum} and {maximum}")
         return int(written)
 
 

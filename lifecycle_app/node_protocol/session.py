@@ -90,7 +90,7 @@ class NodeSession:
             except FrameRefused as refused:
                 return self._closed_by(refused)
         if self.state is SessionState.IDENTIFYING and self._decoder.buffered + len(data) > limits.PAUSED_BYTES_MAX:
-            return self.close(CloseReason.PROTOCOL, "too many bytes before the identity was settled")
+            return self.close(CloseReason.PROTOCOL, "too many bytes were sent before the identity was verified")
         self._decoder.feed(data)
         return self._read()
 

@@ -164,12 +164,14 @@ def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
     """What the upstream knows of the gid. Raises UpstreamFailed where it does not say that."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
-        reason = "the upstream gave no whole answer" if answer.fault else "the upstream did not answer as agreed"
+        reason = (
+            "the upstream did not send a complete response" if answer.fault else "the upstream's response is not valid"
+        )
         raise _failed(step, reason, evidence_of(request, answer))
     named = document.members().get("gid")
     if named is not None and named.kind != "null" and named.raw not in (str(gid), f'"{gid}"'):
         # A mixed-up answer, of a cache perhaps, must not lead to a side effect.
-        raise _failed(step, "the upstream answered about another gid", evidence_of(request, answer))
+        raise _failed(step, "the upstream's response is for a different gid", evidence_of(request, answer))
     return document
 
 

@@ -45,7 +45,7 @@ class UpstreamTurns:
         while len(self._begun) >= self._places:
             patience = min(last, min(self._begun.values()) + self._slow_seconds) - time.monotonic()
             if patience <= 0:
-                raise Unavailable("too many operations wait for the upstream; nothing was submitted")
+                raise Unavailable("too many operations are waiting for the upstream; nothing was submitted")
             self._freed.wait(patience)
 
 

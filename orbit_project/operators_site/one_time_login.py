@@ -33,7 +33,7 @@ def is_allowed() -> bool:
 def make_link(base_url: str) -> str:
     """A link that logs in as the first superuser, who is made (without a password) where there is none."""
     if not is_allowed():
-        raise CommandError("one-time logins exist on loopback and with ORBIT_DEBUG=1 only")
+        raise CommandError("one-time logins are available only on loopback with ORBIT_DEBUG=1")
     user = User.objects.filter(is_superuser=True, is_active=True).order_by("pk").first()
     if user is None:
         user = User.objects.create_superuser(USER_NAME, password=None)

@@ -19,13 +19,15 @@ _access = DirectLogger("orbit.access")
 
 HTTP_SECONDS = Histogram(
     "orbit_http_request_seconds",
-    "From the first byte of a request to the last byte of its answer handed to the system",
+    "Time from the first byte of a request until the last byte of its response is written to the socket",
     ["method", "status_class"],
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30),
 )
-REFUSED = Counter("orbit_http_refused_total", "Requests and handshakes answered by the node itself", ["code"])
-THROTTLED = Counter("orbit_throttled_total", "Work that waited because its caller overloads the node", ["kind"])
-WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections cut for not reading")
+REFUSED = Counter(
+    "orbit_http_refused_total", "Requests and handshakes rejected before they reached the application", ["code"]
+)
+THROTTLED = Counter("orbit_throttled_total", "Jobs delayed because their caller is overloading the node", ["kind"])
+WEBSOCKETS_CUT = Counter("orbit_websockets_cut_total", "WebSocket connections closed because the peer stopped reading")
 
 KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PATCH", "PUT", "DELETE", "OPTIONS"})
 
@@ -49,24 +51,29 @@ def access(head: Head, *, status: int, response_bytes: int, seconds: float, clie
 def refused(refusal: Refusal) -> None:
     """A request or a handshake was answered before it was complete."""
     REFUSED.labels(code=refusal.code).inc()
-    _log.info("refused at the door", status=refusal.status, code=refusal.code, request_id=refusal.request_id)
+    _log.info(
+        "request rejected before it reached the application",
+        status=refusal.status,
+        code=refusal.code,
+        request_id=refusal.request_id,
+    )
 
 
 def throttled(caller: str, kind: str, *, is_first: bool) -> None:
     """`caller` is an application's id or an address. It is logged once for each overload."""
     THROTTLED.labels(kind=kind).inc()
     if is_first:
-        _log.warning("a caller overloads the node and is slowed down", caller=caller)
+        _log.warning("throttling a caller that is overloading the node", caller=caller)
 
 
 def flooding(caller: str) -> None:
     _log.warning(
-        "a caller floods the node; its frequent plans, due tasks and progress events are cut back", caller=caller
+        "a caller is flooding the node; limiting its frequent plans, due tasks and progress events", caller=caller
     )
 
 
 def front_failed(error: BaseException) -> None:
-    _log.error("a request could not be answered", exc_info=error)
+    _log.error("failed to handle a request", exc_info=error)
 
 
 def caller_unknown(error: BaseException) -> None:
@@ -83,7 +90,7 @@ def websocket_failed(error: BaseException) -> None:
 
 
 def twisted_failed(traceback: str) -> None:
-    _log.error("a failure inside the server", traceback=traceback)
+    _log.error("internal server error", traceback=traceback)
 
 
 def node_ready(configuration: Configuration, roles: Sequence[str]) -> None:
@@ -93,11 +100,11 @@ def node_ready(configuration: Configuration, roles: Sequence[str]) -> None:
 
 def process_ended(*, number: int, status: int, restart_seconds: float) -> None:
     """By itself, or killed by somebody (a negative status is the signal)."""
-    _log.error("a process of the node ended", process=number, status=status, restart_seconds=restart_seconds)
+    _log.error("a node process exited", process=number, status=status, restart_seconds=restart_seconds)
 
 
 def process_hangs(*, pid: int) -> None:
-    _log.error("a process of the node gives no sign of life and is killed", pid=pid)
+    _log.error("killing an unresponsive node process", pid=pid)
 
 
 def accept_failed(error: OSError) -> None:
@@ -116,12 +123,14 @@ def drain_ended(*, attempts_running: int, requests_open: int) -> None:
 def long_polls_looked(error: BaseException | None) -> None:
     """Once when polls begin to fail, once when they work again. A database that is away needs no traceback."""
     if error is None:
-        _log.info("long polls see changes again")
+        _log.info("change detection for long polls has recovered")
     elif is_away(error):
-        _log.warning("long polls see no changes: the database does not answer", error=type(error).__name__)
+        _log.warning(
+            "change detection for long polls failed: the database is not responding", error=type(error).__name__
+        )
     else:
-        _log.error("long polls see no changes", exc_info=error)
+        _log.error("change detection for long polls failed", exc_info=error)
 
 
 def role_failed(role: str, error: BaseException) -> None:
-    _log.error("a part of the node failed", role=role, exc_info=error)
+    _log.error("a node component failed", role=role, exc_info=error)

@@ -63,7 +63,7 @@ def test_one_process_per_core_is_refused_where_the_number_of_cores_is_unknown(mo
     monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     monkeypatch.setattr(os, "cpu_count", lambda: None)
 
-    with pytest.raises(CommandError, match=r"--processes 0: .* give the number of processes"):
+    with pytest.raises(CommandError, match=r"--processes 0: .* specify the number of processes"):
         call_command("orbit_serve", "--processes", "0")
 
 

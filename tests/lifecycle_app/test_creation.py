@@ -104,7 +104,7 @@ class TestBounds:
         assert site.intent(GID).state == S.SUBMITTING, "this process sweeps it when the database is back"
 
     def test_a_reservation_that_recovery_took_back_is_not_submitted(self, site: Site):
-        with pytest.raises(Unavailable, match="taken back"):
+        with pytest.raises(Unavailable, match="reservation was released"):
             site.create(GID, upstream=site.play.meanwhile(prepare=lambda: site.take_for_dead(GID)))
         assert site.play.submits(GID) == 0
 
@@ -124,7 +124,7 @@ class TestLateAnswers:
     """The answer comes when an operator has already decided: nothing is revived."""
 
     def test_a_refusal_after_an_operator_said_submitted_changes_nothing_and_is_seen(self, site: Site):
-        with pytest.raises(FailedPrecondition, match="settled otherwise"):
+        with pytest.raises(FailedPrecondition, match="resolved by another"):
             create_while_an_operator_decides(site, Decision.SUBMITTED, "refuse")
         assert site.state(GID) == "SUBMITTED"
         assert site.audited(GID)[-1] == "operation.late_answer"
@@ -136,7 +136,7 @@ class TestLateAnswers:
 
     @in_turn("word", ["drop_after_effect", "error", "cut"])
     def test_a_lost_outcome_after_an_operator_said_not_submitted_is_told_as_what_it_is(self, site: Site, word):
-        with pytest.raises(FailedPrecondition, match="settled otherwise"):
+        with pytest.raises(FailedPrecondition, match="resolved by another"):
             create_while_an_operator_decides(site, Decision.NOT_SUBMITTED, word)
         assert not site.has_intent(GID)
 

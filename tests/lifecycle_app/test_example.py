@@ -44,6 +44,6 @@ def test_a_story_that_is_cut_short_says_so_and_leaves_no_process_behind():
     play.send_signal(signal.SIGTERM)
     _, errors = play.communicate(timeout=60)
     assert play.returncode == 1
-    assert "SIGTERM, the story was not played to its end" in errors
+    assert "SIGTERM, the example did not finish" in errors
     with pytest.raises(ProcessLookupError):
         os.killpg(play.pid, 0)

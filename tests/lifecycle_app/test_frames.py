@@ -120,7 +120,7 @@ def test_what_is_held_never_grows_past_what_was_fed_and_shrinks_as_frames_are_re
 
 def test_more_than_the_limit_is_never_encoded():
     assert encode_frame(FrameType.TASK_REPORT, b"x" * FRAME_BYTES_MAX)
-    with pytest.raises(ValueError, match="may hold"):
+    with pytest.raises(ValueError, match="is limited to"):
         encode_frame(FrameType.TASK_REPORT, b"x" * (FRAME_BYTES_MAX + 1))
 
 

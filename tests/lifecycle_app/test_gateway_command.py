@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 def test_without_an_address_it_says_what_is_missing(world_database):
     done = manage(world_database[0], "orbit_node_gateway", check=False)
     assert done.returncode == 2
-    assert "give --bind HOST:PORT or set ORBIT_NODE_ADDR" in done.stderr
+    assert "pass --bind HOST:PORT or set ORBIT_NODE_ADDR" in done.stderr
 
 
 def test_an_address_that_is_none_is_refused(world_database):

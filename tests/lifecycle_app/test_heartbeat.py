@@ -40,7 +40,7 @@ def test_a_node_that_starts_while_the_database_is_away_takes_its_name_when_it_is
 @pytest.mark.parametrize(
     ("code", "problem"),
     [
-        (1114, "the database takes no changes (error 1114)"),  # no room left
+        (1114, "the database does not accept writes (error 1114)"),  # no room left
         (1290, None),  # a replica now: the check of the database itself says so, and takes it back at once
         (1205, None),  # a lock was waited for
     ],

@@ -7,18 +7,18 @@ from lifecycle_app.domain.invariants import broken_rules, rules
 from tests.lifecycle_app.site import Site
 
 BREAKS = {
-    "an intent that is not DELETED has its visible row": "DELETE FROM orbit_lifecycle_task WHERE gid = 1",
+    "every intent that is not DELETED has a visible row": "DELETE FROM orbit_lifecycle_task WHERE gid = 1",
     "a tombstone has no visible row": "UPDATE orbit_lifecycle_task SET gid = 4 WHERE gid = 1",
     "a tombstone has no favourites": "UPDATE orbit_favorite SET gid = 4",
-    "what a row shows fits its intent's state": (
+    "the status of a visible row matches the state of its intent": (
         "UPDATE orbit_lifecycle_task SET status = 'DELETE_FAILED' WHERE gid = 1"
     ),
-    "what was submitted through Orbit is metered": "DELETE FROM orbit_usage_entry WHERE gid = 1",
-    "what is not certain is not metered": (
+    "every operation submitted through Orbit is metered": "DELETE FROM orbit_usage_entry WHERE gid = 1",
+    "no operation with an uncertain outcome is metered": (
         "UPDATE orbit_usage_entry SET operation_id = (SELECT operation_id FROM orbit_operation_intent WHERE gid = 2)"
         " WHERE gid = 1"
     ),
-    "the weekly sums are the sums of their entries": "UPDATE orbit_weekly_usage SET quantity = quantity + 1",
+    "each weekly sum equals the sum of its entries": "UPDATE orbit_weekly_usage SET quantity = quantity + 1",
     "every entry is in a weekly sum": "DELETE FROM orbit_weekly_usage",
 }
 

@@ -208,7 +208,7 @@ def test_a_report_that_is_not_one_is_refused(members):
 @pytest.mark.parametrize("member", ["operationIDs", "operation_ids", "ReportId", "gallerytasks"])
 def test_a_known_name_in_another_spelling_is_refused(member):
     """Passed over, it would acknowledge a report whose operation ids were not read."""
-    with pytest.raises(FrameRefused, match="another spelling"):
+    with pytest.raises(FrameRefused, match="different spelling"):
         messages.parse(report(**{member: {}}))
 
 

@@ -70,4 +70,4 @@ def test_orbit_check_looks_at_the_lifecycle_too() -> None:
     WeeklyUsage.objects.create(namespace_id=make_tenant().namespace_id, requester="ada", week="2026-W48", quantity=5)
     (finding,) = checks.run_check("lifecycle")
     assert finding.object_id == "ada"
-    assert "weekly sums" in finding.text and not finding.is_note
+    assert "weekly sum" in finding.text and not finding.is_note

@@ -262,7 +262,7 @@ class TestAnotherSubject:
     @pytest.mark.parametrize("body", [b'{"gid": 8, "name": "n"}', b'{"gid": "8"}', b'{"gid": {}}', b'{"gid": 7.0}'])
     def test_an_answer_about_another_gid_prepares_and_finds_nothing(self, body):
         for call in ("prepare", "lookup"):
-            with serving(body) as upstream, pytest.raises(UpstreamFailed, match="another gid"):
+            with serving(body) as upstream, pytest.raises(UpstreamFailed, match="different gid"):
                 getattr(upstream.adapter, call)(7)
 
     @pytest.mark.parametrize("body", [b"{}", b'{"gid": null}', b'{"gid": 7}', b'{"gid": "7"}'])

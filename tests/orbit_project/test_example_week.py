@@ -70,7 +70,7 @@ def test_a_week_holds_together_and_has_what_an_operator_meets(database: None):
 def test_a_database_that_holds_anything_is_refused_and_left_as_it_is(database: None):
     make_tenant()
     before = snapshot()
-    with pytest.raises(CommandError, match=r"holds rows already \(orbit_application\)"):
+    with pytest.raises(CommandError, match=r"already contains rows \(orbit_application\)"):
         write(tasks=1000)
     assert snapshot() == before
 

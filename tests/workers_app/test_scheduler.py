@@ -433,7 +433,7 @@ def test_orders_are_reported_once_and_within_their_limit() -> None:
 def test_a_connection_registers_once() -> None:
     node = Node()
     node.connect("a")
-    with pytest.raises(ValueError, match="registered already"):
+    with pytest.raises(ValueError, match="already registered"):
         node.connect("a")
     with pytest.raises(ValueError, match="negative"):
         node.request("a", -1)

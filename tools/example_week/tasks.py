@@ -182,7 +182,7 @@ class TaskMaker:
         is_old = task.accepted_at < self._ends_at - WEEK_US // 7
         if task.state is S.FAILED and is_old and dice.randrange(100) < 92:  # somebody has looked at most of them
             task.dismissed_at = at + length + dice.randrange(600, 20 * 3600) * US_PER_SECOND
-            reason = {"reason": "known, the sender was told"}
+            reason = {"reason": "known issue; the sender was notified"}
             task.events.append((task.dismissed_at, EventType.DISMISSED, task.state, reason))
 
     def _leave_unfinished(self, task: Story) -> None:

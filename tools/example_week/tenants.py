@@ -72,13 +72,13 @@ FULL: Final = ("payments", "payout")  # its limit of unfinished tasks is reached
 PAUSED: Final = ("reports", "nightly")
 
 ERRORS: Final = {
-    "invoice.render": ("TEMPLATE_BROKEN", "the template names a field that the order does not have"),
+    "invoice.render": ("TEMPLATE_BROKEN", "the template uses a field that the order does not have"),
     "mail.send": ("MAILBOX_FULL", "550 5.2.2 mailbox full"),
-    "feed.fetch": ("UPSTREAM_TIMEOUT", "the feed did not answer within 30 s"),
+    "feed.fetch": ("UPSTREAM_TIMEOUT", "the feed did not respond within 30 s"),
     "video.transcode": ("CODEC_UNSUPPORTED", "no decoder for this stream"),
     "payment.capture": ("CARD_DECLINED", "the issuer declined the payment"),
-    "webhook.call": ("HTTP_410", "the receiver says that it is gone"),
+    "webhook.call": ("HTTP_410", "the receiver returned 410 Gone"),
     "report.build": ("OUT_OF_MEMORY", "the worker ran out of memory at 4096 MiB"),
-    "document.index": ("MAPPING_CONFLICT", "field `price` is a text in the index and a number here"),
+    "document.index": ("MAPPING_CONFLICT", "field `price` is a string in the index but a number here"),
 }
 OTHER_ERROR: Final = ("INTERNAL", "the handler raised an exception")

@@ -43,8 +43,8 @@ def write_week(tasks: int, *, seed: int, ends_at: int | None, on_progress: Calla
     """
     for model in (models.Application, Task, models.Event, models.AuditEntry, Node, OperationIntent):
         if model._default_manager.exists():
-            found = f"the database holds rows already ({model._meta.db_table})"
-            raise FailedPrecondition(f"{found}: an example week is written into an empty one only")
+            found = f"the database already contains rows ({model._meta.db_table})"
+            raise FailedPrecondition(f"{found}: the example week can only be written to an empty database")
     if ends_at is None:
         ends_at = run_transaction(lambda tx: tx.now_us)
     places = {
@@ -195,7 +195,7 @@ def _write_audit_trail(tx: Tx, places: Mapping[tuple[str, str], Place], maker: T
 def _make_plans(places: Mapping[tuple[str, str], Place], ends_at: int) -> None:
     wanted = (
         ("reports", "nightly", "nightly figures", {"cron": "30 2 * * *", "timezone": "Europe/Berlin"}),
-        ("billing", "invoices", "invoices of the month", {"cron": "0 6 1 * *", "timezone": "Asia/Shanghai"}),
+        ("billing", "invoices", "monthly invoices", {"cron": "0 6 1 * *", "timezone": "Asia/Shanghai"}),
         ("imports", "prices", "prices", {"interval_ms": 900_000}),
         ("search", "rebuild", "rebuild on Sundays", {"cron": "15 3 * * 0", "timezone": "America/New_York"}),
         ("billing", "dunning", "reminders", {"cron": "0 9-17/2 * * 1-5", "timezone": "Europe/Berlin"}),

@@ -241,7 +241,7 @@ def main() -> None:
     parser.add_argument("--name", required=True)
     parser.add_argument("--token", required=True)
     parser.add_argument("--legacy", action="store_true", help="never answer the hello")
-    parser.add_argument("--auto", action="store_true", help="download and delete without being told how")
+    parser.add_argument("--auto", action="store_true", help="download and delete automatically, without a script")
     options = parser.parse_args()
 
     speaks_v2 = not vars(options).pop("legacy")

@@ -98,7 +98,7 @@ class ClaimScheduler:
     def register(self, connection_id: Hashable, claimant: Claimant) -> None:
         """Adds a connection, without a request. Raises ValueError if the id is in use."""
         if connection_id in self._connections:
-            raise ValueError(f"connection {connection_id!r} is registered already")
+            raise ValueError(f"connection {connection_id!r} is already registered")
         application = self._turns.application(claimant.application_id)
         application.connections += 1
         waitlist_sets = self._waitlist_sets(application, claimant)

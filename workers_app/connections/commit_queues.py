@@ -66,7 +66,7 @@ class CommitQueue(Generic[T]):
         pause = LOCKED_PAUSE_SECONDS_MIN
         while locked := [number for number, result in enumerate(results) if result.answer is Answer.LOCKED]:
             if time.monotonic() >= give_up_at:
-                raise OperationalError("a task is held by another transaction")
+                raise OperationalError("a task is locked by another transaction")
             await asyncio.sleep(pause)
             pause = min(2 * pause, LOCKED_PAUSE_SECONDS_MAX)
             retried = await self._batcher.run([items[number] for number in locked], key=application_id)

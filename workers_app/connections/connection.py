@@ -163,7 +163,7 @@ class WorkerConnection:
                 close = self._in_db_thread(
                     lambda: sessions.close_session(session_id, self.connection_id, unstarted=unstarted)
                 )
-                await logging_errors(close, "close of a session")
+                await logging_errors(close, "closing a session")
         finally:
             self._node.forget(self)
 
@@ -171,7 +171,7 @@ class WorkerConnection:
 
     async def _hello(self, hello: client_messages.Hello) -> None:
         if self._hello_timer is None:  # The first hello canceled the timer.
-            raise ProtocolError("hello was said already")
+            raise ProtocolError("hello was already sent")
         self._cancel_hello_timer()
         hello.check_policy(self.principal.policy)
         try:
@@ -185,7 +185,7 @@ class WorkerConnection:
             return
         except Exception as error:  # The worker has received nothing yet, so it can simply reconnect.
             telemetry.failed("hello", error)
-            self.end(CloseCode.NODE_RESTARTS, "the session could not be opened now; connect again")
+            self.end(CloseCode.NODE_RESTARTS, "the session could not be opened; reconnect")
             return
         claimant = self.claimant = self._open(hello, opened)
         await self._outlet.send(self._welcome(hello, opened))
@@ -262,9 +262,9 @@ class WorkerConnection:
         except Exception as error:
             telemetry.failed(kind, error)
             if telemetry.is_busy(error):
-                answer = server_messages.error(code="UNAVAILABLE", message="repeat the same message", re=message.seq)
+                answer = server_messages.error(code="UNAVAILABLE", message="retry the same message", re=message.seq)
             else:
-                answer = server_messages.error(code="INTERNAL", message="something went wrong", re=message.seq)
+                answer = server_messages.error(code="INTERNAL", message="internal server error", re=message.seq)
         await self._outlet.send(answer)
         if isinstance(message, client_messages.Drain) and self._worker_drain is WorkerDrain.REQUESTED:
             self._worker_drain = WorkerDrain.ANSWERED
@@ -511,7 +511,7 @@ class WorkerConnection:
         if len(self.held) or self.has_ended:
             return
         if self._server_drain is ServerDrain.CLOSE_WHEN_EMPTY and self._worker_drain is WorkerDrain.NONE:
-            self.end(CloseCode.NODE_RESTARTS, "an operator asked for a drain; connect again")
+            self.end(CloseCode.NODE_RESTARTS, "an operator requested a drain; reconnect")
         elif self._worker_drain is WorkerDrain.ANSWERED:
             self._worker_drain = WorkerDrain.COMPLETE
             self._background.spawn(self._send_drained())

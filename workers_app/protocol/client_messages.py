@@ -166,7 +166,7 @@ def parse_client_message(text: str) -> ClientMessage:
         if kind == "hello":
             return _hello(node)
         if kind is None or kind not in _READERS:
-            raise InvalidArgument.field("type", "is required" if kind is None else "is not a message of this protocol")
+            raise InvalidArgument.field("type", "is required" if kind is None else "is not a known message type")
         members, read = _READERS[kind]
         return read(seq or _seq(fields), read_object(node, required=("type", "seq", *members)))
     except InvalidArgument as fault:
@@ -194,9 +194,9 @@ def _hello(node: Node) -> Hello:
     elements = fields.required_elements("handlers", at_least=1, at_most=limits.HELLO_HANDLERS_MAX)
     handlers = tuple(map(_capability, elements))
     if len(set(queues)) != len(queues):
-        raise InvalidArgument.field("queues", "must not name a queue twice")
+        raise InvalidArgument.field("queues", "must not list a queue twice")
     if len(set(handlers)) != len(handlers):
-        raise InvalidArgument.field("handlers", "must not name a handler twice in one version")
+        raise InvalidArgument.field("handlers", "must not list the same handler and version twice")
     return Hello(
         normal_reserved_slots=_integer(fields, "normal_reserved_slots", 0, limits.CAPACITY_MAX),
         worker_name=_printable(fields, "worker_name"),
@@ -320,7 +320,7 @@ def _step_item(node: Node) -> StepItem:
     elif name.startswith(limits.SIGNAL_PREFIX):
         item.fault = InvalidArgument.field("name", f"must not begin with {limits.SIGNAL_PREFIX}")
     elif item.result is not None and item.event is not attempt_items.StepEvent.DONE:
-        item.fault = InvalidArgument.field("result", f"does not go with event {item.event.value}")
+        item.fault = InvalidArgument.field("result", f"is not allowed with event {item.event.value}")
     return item
 
 
@@ -343,7 +343,7 @@ def _finish_item(node: Node) -> FinishItem:
 
 def _wait(wait: Fields) -> tuple[attempt_items.Wait | None, OrbitError | None]:
     if not wait.names():
-        return None, InvalidArgument.field("wait", "must name what is waited for")
+        return None, InvalidArgument.field("wait", "must specify what to wait for")
     until, signals = wait.instant("until"), wait.node_of("signals")
     names: tuple[str, ...] = ()
     if signals is not None:
@@ -363,7 +363,7 @@ def _combination_fault(outcome: Report, fields: Fields) -> OrbitError | None:
     required, allowed = _OUTCOME_MEMBERS[outcome]
     for name in _REPORT_MEMBERS:
         if name in fields and name not in allowed:
-            return InvalidArgument.field(name, f"does not go with outcome {outcome}")
+            return InvalidArgument.field(name, f"is not allowed with outcome {outcome}")
     if required is not None and required not in fields:
         return InvalidArgument.field(required, f"is required with outcome {outcome}")
     return None

@@ -27,13 +27,13 @@ class Command(DjangoMigrate):
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
         connection.close()  # the checks have opened it, with the time-outs of a node
-        say_waiting = partial(self.stderr.write, "another process migrates this database; waiting for it")
+        say_waiting = partial(self.stderr.write, "another process is migrating this database; waiting for it to finish")
         try:
             with long_statements(connection), migration_lock(connection, waiting=say_waiting):
                 self._convert_tables(connection, options)
                 super().handle(*args, **options)
         except MigrationLockTimeout:
-            raise CommandError("another process has been migrating this database for too long") from None
+            raise CommandError("timed out waiting for another process to finish migrating this database") from None
 
     def _convert_tables(self, connection: BaseDatabaseWrapper, options: dict[str, Any]) -> None:
         tables = tables_without_innodb(connection)

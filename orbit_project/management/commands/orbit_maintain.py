@@ -33,7 +33,7 @@ class Command(BaseCommand):
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
             lifecycle.recover_first()
             lifecycle.start()
-            self.stdout.write("orbit maintenance runs")
+            self.stdout.write("orbit maintenance is running")
             self.stdout.flush()
             runner.run(stop.wait())
             stop_all(maintenance, wait_seconds=STOP_SECONDS)

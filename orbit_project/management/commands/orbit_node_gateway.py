@@ -32,7 +32,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, bind: Address | None, **options: Any) -> None:
         if bind is None:
-            raise CommandError("nowhere to listen: give --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
+            raise CommandError("no address to listen on: pass --bind HOST:PORT or set ORBIT_NODE_ADDR", returncode=2)
         try:
             asyncio.run(self._serve(bind))
         except OSError as error:

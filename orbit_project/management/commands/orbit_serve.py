@@ -79,7 +79,7 @@ class Command(BaseCommand):
         # Only some systems, Linux among them, report which cores this process may use.
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
         if cores is None:
-            raise CommandError("--processes 0: this system does not report its cores; give the number of processes")
+            raise CommandError("--processes 0: cannot detect the number of cores; specify the number of processes")
         if cores > PROCESSES_MAX:
             self.stderr.write(f"--processes 0: found {cores} cores; starting the maximum of {PROCESSES_MAX} processes")
         return min(cores, PROCESSES_MAX)
@@ -97,7 +97,7 @@ class Command(BaseCommand):
         arguments = [f"--bind={address}", f"--roles={','.join(roles)}", f"--drain-timeout={drain_timeout}"]
         supervisor = Supervisor(listener, arguments=arguments, stop_seconds=drain_timeout + LEAVE_SECONDS)
         if not asyncio.run(supervisor.run(processes)):
-            raise CommandError("a process of the node could not start: it has said why")
+            raise CommandError("a node process failed to start; see its error above")
 
     def _move_to(self, address: Address) -> None:
         """What the settings derive from the address follows the one that is really bound."""
@@ -106,7 +106,7 @@ class Command(BaseCommand):
         try:
             settings.ORBIT = settings.ORBIT.bound_to(address)
         except ConfigurationError as error:
-            raise CommandError(f"the settings do not fit {address}:\n{error}", returncode=2) from None
+            raise CommandError(f"the settings are not valid for {address}:\n{error}", returncode=2) from None
         settings.ALLOWED_HOSTS = list(settings.ORBIT.allowed_hosts)
 
     def _check_database(self) -> None:
@@ -118,7 +118,7 @@ class Command(BaseCommand):
         except ImproperlyConfigured as error:
             raise CommandError(str(error)) from None
         except OperationalError as error:
-            self.stderr.write(f"the database does not answer yet: {error}")
+            self.stderr.write(f"the database is not responding yet: {error}")
         finally:
             connection.close()
 

@@ -184,7 +184,7 @@ class HttpFront:
 
     def _refuse_as_busy(self, exchange: OrbitRequest, key: str) -> None:
         exchange.drop_body()
-        busy = refusals.unavailable("the node is busy; repeat the same request", close=False)
+        busy = refusals.unavailable("the node is busy; retry the same request", close=False)
         self._respond_later(exchange, key, busy)
 
     def _respond_later(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:

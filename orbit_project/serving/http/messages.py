@@ -61,17 +61,17 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
     """The head of a Twisted request whose target is in origin form. Raises InvalidArgument if it is malformed."""
     raw_path, _, query = request.uri.partition(b"?")
     if not request.uri.isascii():
-        raise InvalidArgument("the path or the query holds bytes that are not ASCII")
+        raise InvalidArgument("the path or query contains non-ASCII bytes")
     path = unquote_to_bytes(raw_path)
     try:
         path.decode()  # Django would keep other escapes as they are, and a name in a path would be stored as `%FF`
     except UnicodeDecodeError:
-        raise InvalidArgument("the escapes in the path are not UTF-8") from None
+        raise InvalidArgument("the percent-encoded bytes in the path are not valid UTF-8") from None
     headers = []
     for name, values in request.requestHeaders.getAllRawHeaders():
         for value in values:
             if INVALID_HEADER_VALUE_BYTES.intersection(value):
-                raise InvalidArgument("a header value holds control characters")
+                raise InvalidArgument("a header value contains control characters")
             # An underscore could pass for the dash of another header once names are upper-cased (CVE-2015-0219).
             if b"_" not in name:
                 headers.append((name.decode("latin-1").lower(), value.decode("latin-1")))
@@ -83,7 +83,7 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
         raise InvalidArgument("the Host header is missing")
     if authority is not None:
         if not authority or b"@" in authority:
-            raise InvalidArgument("the target of the request names no host")
+            raise InvalidArgument("the request target has no host")
         headers = [pair for pair in headers if pair not in hosts] + [("host", authority.decode("latin-1"))]
     peer, server = request.channel.getPeer(), request.channel.getHost()
     return Head(

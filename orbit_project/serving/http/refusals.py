@@ -57,7 +57,7 @@ def unavailable(reason: str, *, close: bool = True) -> Refusal:
 
 
 def draining() -> Refusal:
-    return unavailable("the node is going down; repeat the same request elsewhere")
+    return unavailable("the node is shutting down; retry the same request on another node")
 
 
 def not_found(*, close: bool = False) -> Refusal:
@@ -65,7 +65,7 @@ def not_found(*, close: bool = False) -> Refusal:
 
 
 def upgrade_required() -> Refusal:
-    error = InvalidArgument("this path is spoken to by WebSocket; the request asks for no upgrade")
+    error = InvalidArgument("this path requires a WebSocket upgrade")
     return Refusal(426, error, headers=[("Upgrade", "websocket"), ("Connection", "Upgrade")], close=False)
 
 
@@ -78,5 +78,5 @@ def of_handshake(close_code: int | None, reason: str | None) -> Refusal:
     if close_code == 4404:
         return not_found(close=True)
     if close_code in (4429, 1012, 1013):
-        return unavailable(reason or "the node takes no connections now")
+        return unavailable(reason or "the node is not accepting connections")
     return Refusal(403, errors.PermissionDenied(reason))

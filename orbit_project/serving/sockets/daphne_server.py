@@ -162,7 +162,7 @@ class OrbitServer(Server):
         for channel in list(self.channels):
             channel.leave(refusals.draining())
         for websocket in list(self.websockets):
-            websocket.serverClose(CLOSE_RESTART, "the node goes down")
+            websocket.serverClose(CLOSE_RESTART, "the node is shutting down")
 
     async def _tick(self) -> None:
         while True:

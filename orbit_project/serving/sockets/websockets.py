@@ -118,9 +118,9 @@ class OrbitWebSocket(WebSocketProtocol):
         if self.state != self.STATE_OPEN:
             return
         if self._unsent_since is not None and now - self._unsent_since > limits.UNSENT_SECONDS_MAX:
-            self._cut("unsent data for too long")
+            self._cut("the peer has not read its data for too long")
         elif not self.is_reading_paused and now - self.last_sign_at > self.server.silence_seconds:
-            self.serverClose(CLOSE_SILENT, "no sign of life")
+            self.serverClose(CLOSE_SILENT, "the peer is not responding")
         elif now - self.last_ping_at >= limits.PING_SECONDS:
             self.last_ping_at = now
             self.sendPing()

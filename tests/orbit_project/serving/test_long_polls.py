@@ -104,6 +104,6 @@ async def test_outage_is_logged_when_it_begins_and_when_it_ends_however_often_is
     assert await LongPolls(pool, changed).hold(wait, caller="a", arrived_at=time.monotonic()) is False
     pool.close(wait_seconds=10)
     assert [record.msg["event"] for record in caplog.records] == [
-        "long polls see no changes: the database does not answer",
-        "long polls see changes again",
+        "change detection for long polls failed: the database is not responding",
+        "change detection for long polls has recovered",
     ]

@@ -119,6 +119,6 @@ def test_workers_of_one_node_do_what_another_accepted(node_for: Callable, orbit_
 
 def test_maintenance_alone_runs_until_it_is_told_to_stop(orbit_site: Site, start_command: Callable) -> None:
     process, line = start_command(orbit_site.database_url, "orbit_maintain")
-    assert line == "orbit maintenance runs\n"
+    assert line == "orbit maintenance is running\n"
     signal_another_thread(process.pid, signal.SIGTERM)
     assert process.wait(30) == 0

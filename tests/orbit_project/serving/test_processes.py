@@ -116,7 +116,7 @@ def test_nothing_is_lost_while_processes_are_killed_under_load(start_orbit_serve
                 assert client.wait_task(task_id, timeout=60).state == TaskState.SUCCEEDED
     assert ran == dict.fromkeys(range(TASKS), 1)
     until_ready(orbit, 4)
-    ended = [event for event in orbit.server.log_events() if event["event"] == "a process of the node ended"]
+    ended = [event for event in orbit.server.log_events() if event["event"] == "a node process exited"]
     assert sorted((event["process"], event["status"]) for event in ended) == [(1, -9), (2, -9)]
     assert orbit.server.stop() == 0
 
@@ -197,7 +197,7 @@ def test_a_node_whose_processes_cannot_start_ends_with_an_error(start_orbit_serv
         orbit = start_orbit_server(wait=False, arguments=TWO, ORBIT_NODE_ADDR=address)
         assert orbit.server.process is not None
         assert orbit.server.process.wait(60) == 1
-    assert "could not start" in orbit.server.log_tail()
+    assert "failed to start" in orbit.server.log_tail()
 
 
 def test_a_process_that_ends_again_and_again_is_started_ever_later() -> None:

@@ -179,7 +179,7 @@ def test_reader_that_stops_is_cut_after_the_time_for_unsent_data(start_node: Sta
     node = start_node(UNSENT_SECONDS_MAX=1, TICK_SECONDS=0.1)
     connection = opened(node, "/v1/flood/1000", receive_buffer=4096)
     begin = time.monotonic()
-    node.await_line("unsent data for too long")
+    node.await_line("the peer has not read its data for too long")
     assert time.monotonic() - begin < 10
     assert len(connection.read_until_closed()) < 64 * 1024 * 1024
 

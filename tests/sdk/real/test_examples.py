@@ -38,10 +38,10 @@ OUTPUTS = {
         "room made: 4 ACCEPTED with the same keys, 8 run, 0 doubled",
     ],
     "steps.py": [
-        "UNKNOWN: did 'charge' happen? Its worker was killed, and nothing is run again",
-        "the provider's books have 1 payment: it did",
+        "UNKNOWN: did 'charge' happen? Its worker was killed, and the step is not retried automatically",
+        "the provider has recorded 1 payment, so it did",
         "SUCCEEDED: payment-4711, 3 photos, by ann",
-        "charged once: the second worker found the charge recorded and went on behind it",
+        "charged once: the second worker found the recorded charge and resumed after it",
     ],
     "outbox.py": ["committed=3 rolled_back=1", "lost_answers=1 sent=3 tasks=3 doubled=0"],
 }
@@ -72,12 +72,12 @@ def test_strict_yield_refuses_an_aged_namespace(shell: Shell) -> None:
 def test_plans_tells_its_story_and_leaves_nothing_that_fires(shell: Shell, orbit: OrbitClient) -> None:
     assert lines_of(shell, "plans.py") == [
         "1. A plan that renders a report every second",
-        "2. Its next version renders another format; it fires once it is activated",
-        "   seen before the version was made: REVISION_CONFLICT; looked again",
-        "3. The queue takes nothing more: what was not fired is kept, with the reason",
+        "2. A new version renders another format; it fires after it is activated",
+        "   activation with a stale revision: REVISION_CONFLICT; reloaded the plan",
+        "3. The queue is full: the rejected firing is recorded with the reason",
         "   REFUSED QUEUE_FULL",
-        "4. Paused, it fires by hand alone; the same key twice is one task",
-        "5. A plan by the clock of a place: 07:30 on working days in Shanghai is 23:30 of the day before in UTC",
+        "4. A paused plan fires only when triggered; two triggers with the same key create one task",
+        "5. A plan with a time zone: 07:30 on working days in Shanghai is 23:30 UTC on the previous day",
         "done: 2 versions fired, 1 refusal shown, 1 trigger, 2 plans paused",
     ]
     left = [plan for plan in orbit.list_plans() if plan.name.startswith(("report-", "mornings-"))]

@@ -24,7 +24,7 @@ class WebSocketTransport:
     def __init__(self, scope: dict[str, Any], send: Any) -> None:
         client = scope.get("client")
         self.peer = f"{client[0]}:{client[1]}" if client else "?"
-        self.is_closed = False  # from whichever side: then no close frame is sent
+        self.is_closed = False  # by either side; no close frame is sent after that
         self._send = send
 
     async def send(self, data: bytes) -> None:
@@ -53,7 +53,7 @@ async def storage_node_socket(scope: dict[str, Any], receive: Any, send: Any) ->
         principal = await _principal(gateway, scope)
         connection = NodeConnection(gateway, transport, principal=principal, whole_messages=True)
         if not gateway.admit(connection):
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # a client that is refused at once is back at once
+            await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately
             raise _Refused(CloseReason.TRY_LATER, TOO_MANY)
     except _Refused as refused:
         await transport.close(*refused.args)
@@ -85,7 +85,8 @@ async def _principal(gateway: NodeGateway, scope: dict[str, Any]) -> Principal:
     if not (token := handshakes.bearer_token(scope)):
         raise _Refused(CloseReason.UNAUTHENTICATED)
     try:
-        # Not the bare token: a stranger could send an application's id, and use that application's share.
+        # Not the bare token: an anonymous client could send an application's id as its token and use that application's
+        # share.
         return await gateway.pool.run(partial(storage_nodes.authenticate_node, token), key=("token", token))
     except Unauthenticated:
         raise _Refused(CloseReason.UNAUTHENTICATED) from None

@@ -26,7 +26,7 @@ class Kind(StrEnum):
     NODE_ERROR = "NODE_ERROR"
 
 
-# Of what can come again and again, only the latest are kept; the call itself is never pushed out.
+# Only the latest entries of repeatable kinds are kept. The entry for the call itself is never dropped.
 _KEPT = {Kind.LOOKUP: EVIDENCE_LOOKUPS_MAX, Kind.REPORT: EVIDENCE_REPORTS_MAX, Kind.NODE_ERROR: EVIDENCE_REPORTS_MAX}
 
 

@@ -18,12 +18,12 @@ NAMESPACE_STORAGE_NODES_MAX = 10_000  # names that have ever connected
 FRAME_HEADER_BYTES = 5
 FRAME_BYTES_MAX = 1024 * KIB  # the JSON of one frame, without its header
 NODE_MESSAGE_BYTES_MAX = FRAME_HEADER_BYTES + FRAME_BYTES_MAX  # of a WebSocket: one frame of the greatest length fits
-UNAUTHENTICATED_FRAME_BYTES_MAX = 4 * KIB  # an Identity is small; a stranger gets no more
-PAUSED_BYTES_MAX = 2 * (FRAME_HEADER_BYTES + FRAME_BYTES_MAX)  # held while the database is asked who a node is
-HALF_FRAMES_BYTES_MAX = 64 * KIB * KIB  # of frames that are not whole yet, of all connections of a process together
+UNAUTHENTICATED_FRAME_BYTES_MAX = 4 * KIB  # an Identity frame is small, and an unauthenticated peer needs no more
+PAUSED_BYTES_MAX = 2 * (FRAME_HEADER_BYTES + FRAME_BYTES_MAX)  # buffered while the database authenticates a node
+HALF_FRAMES_BYTES_MAX = 64 * KIB * KIB  # in incomplete frames, across all connections of a process
 FRAME_JSON_DEPTH_MAX = 8  # no message is nested deeper than 3 levels
 NODE_CONNECTIONS_MAX = 1024  # of one process, over TCP and WebSocket together
-ENDING_CONNECTIONS_MAX = 32  # beside them, on their way out
+ENDING_CONNECTIONS_MAX = 32  # in addition, connections that are being closed
 IDENTITY_SECONDS = 5
 HELLO_SECONDS = 5
 REPORT_ID_LENGTH_MAX = 128
@@ -32,7 +32,7 @@ REPORT_TASKS_MAX = 50_000  # entries of one report: more than fit into a frame w
 NODE_ERROR_LENGTH_MAX = 1000  # of a node's error text; the rest is cut off
 
 # -- Upstream
-UPSTREAM_ANSWER_BYTES_MAX = 256 * KIB  # read no further: what is longer is unreadable
+UPSTREAM_ANSWER_BYTES_MAX = 256 * KIB  # a longer response is treated as unreadable
 UPSTREAM_EXCERPT_LENGTH_MAX = 2000  # of an answer that is no JSON, kept as evidence
 UPSTREAM_CALLS_MAX = 4  # at once and per process, and never more than half of the API's threads
 SUBMIT_DELAY_SECONDS_MAX = 10  # between the commit of SUBMITTING and the call; later, the call is not made at all
@@ -47,13 +47,13 @@ EVIDENCE_LOOKUPS_MAX = 5
 
 # -- Orbit nodes
 HEARTBEAT_SECONDS = 5
-OWNER_SILENCE_SECONDS_MAX = 30  # then what it left behind is recovered by another node
+OWNER_SILENCE_SECONDS_MAX = 30  # after this, another node recovers its intents
 RECOVERY_SWEEP_SECONDS = 2
 
 # -- Delivery
 DELIVERY_SCAN_SECONDS = 0.5
 DELIVERY_BATCH = 200
-GHOST_SECONDS = 10  # after which a connection that its process does not have is taken for ended
+GHOST_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
 AWAY_SECONDS = 60  # after which a storage node that holds unfinished rows needs an operator
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5

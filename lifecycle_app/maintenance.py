@@ -60,8 +60,8 @@ class LifecycleMaintenance:
         self._owner = owner
         self._order = order
         self._roles = " ".join(sorted(roles))
-        self._has_name = False  # the first beat that reaches the database takes it, however late that is
-        self._refused: str | None = None  # why the database answers and does not take the heartbeat
+        self._has_name = False  # taken by the first heartbeat that reaches the database, however late
+        self._refused: str | None = None  # why a reachable database rejects the heartbeat
         self._loops = [
             Loop("heartbeat", HEARTBEAT_SECONDS, self._beat, load=load),
             Loop("recovery", RECOVERY_SWEEP_SECONDS, self._recover, load=load),
@@ -85,7 +85,7 @@ class LifecycleMaintenance:
             self._beat(NodeState.STOPPED)
 
     def problem(self) -> str | None:
-        """For `/readyz`: a server that answers reads only, such as an old primary after a failover."""
+        """For `/readyz`: reports a read-only database, such as an old primary after a failover."""
         return self._refused
 
     def _recover(self) -> None:
@@ -97,14 +97,14 @@ class LifecycleMaintenance:
                 recovery.record_run(self._owner, None)
                 self._order.recovery_ended(None)
                 wakeups.DELIVER.set()
-        except DATABASE_ERRORS as error:  # whatever the database said: the start continues, and nothing is dispatched
+        except DATABASE_ERRORS as error:  # startup continues after any database error, but nothing is dispatched
             self._recovery_failed(error)
 
     def _recovery_failed(self, error: Exception) -> None:
         telemetry.recovery_failed(str(error))
         if self._order.is_recovered:
             return
-        # The class says enough for a page that is open to all; the log has the driver's text.
+        # The public page shows only the exception class. The log has the driver's message.
         self._order.recovery_ended(type(error).__name__)
         try:
             recovery.record_run(self._owner, str(error))

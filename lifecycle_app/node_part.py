@@ -47,7 +47,7 @@ class LifecyclePart:
         self._tcp: TcpNodeServer | None = None
 
     async def start(self) -> None:
-        """Bind, recover, accept connections, deliver. Raises OSError if the address cannot be had."""
+        """Binds, recovers, accepts connections and starts delivery. Raises OSError if the address cannot be bound."""
         set_owner(self.owner)
         self.order.bound()
         readiness.register("lifecycle recovery", self.order.problem)
@@ -61,7 +61,7 @@ class LifecyclePart:
         self._maintenance.start()
 
     def begin_drain(self) -> None:
-        """Storage nodes stay until the end: their reports are worth having, and they reconnect elsewhere."""
+        """Does nothing. Storage nodes stay connected and keep reporting until shutdown, then reconnect elsewhere."""
 
     async def stop(self) -> None:
         if self.gateway is not None:

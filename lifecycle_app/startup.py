@@ -9,7 +9,7 @@ from enum import IntEnum
 
 
 class StartOrderViolation(Exception):
-    """A step was taken before the one that must come first: a fault of the composing code."""
+    """A startup step ran out of order. This is a bug in the caller."""
 
 
 class Step(IntEnum):
@@ -20,7 +20,7 @@ class Step(IntEnum):
 
 
 class StartOrder:
-    """How far the start of a process has got. Every step goes through it, so that none can be taken early."""
+    """Tracks the progress of startup. Every step is recorded here, so that none can run early."""
 
     def __init__(self) -> None:
         self._step = Step.NEW

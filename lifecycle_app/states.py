@@ -8,7 +8,7 @@ from django.utils.translation import gettext_lazy as _
 
 
 class IntentState(models.TextChoices):
-    """Who enters a state and who leaves it."""
+    """The states of an intent. The comments list the transitions into and out of each state."""
 
     RESERVED = "RESERVED", _("Reserved")  # in: create. out: submit begins; released (prepare failed, owner died)
     SUBMITTING = "SUBMITTING", _("Submitting")  # in: committed before the one call. out: its outcome; recovery
@@ -29,10 +29,10 @@ MOVES: dict[IntentState, frozenset[IntentState]] = {
     S.DELETED: frozenset({S.RESERVED}),
 }
 
-# Not metered, and no storage node may be sent it. Only these can be released, which is no move: the generation is
-# forgotten, because the upstream certainly does not know it.
+# These states are not metered and never sent to a storage node. Only they can be released. A release is not a
+# transition: the generation is removed, because it certainly did not reach the upstream.
 NOT_CERTAIN = frozenset({S.RESERVED, S.SUBMITTING, S.UNKNOWN})
-CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the owner of the one call may still bring its answer
+CALL_MAY_BE_OPEN = frozenset({S.SUBMITTING, S.UNKNOWN})  # the process that made the call may still report its outcome
 DELETING = frozenset({S.DELETE_PENDING, S.DELETED})  # carry a delete_operation_id
 HAS_TASK = frozenset(set(S) - {S.DELETED})
 

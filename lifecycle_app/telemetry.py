@@ -58,7 +58,7 @@ def recovery_failed(error: str) -> None:
 
 
 def loop_failed(name: str, error: Exception) -> None:
-    """A background loop continues after this. A database that is away is no fault of ours, and needs no traceback."""
+    """Logs an error in a background loop, which then continues. A database outage gets no traceback."""
     if not is_news(name, type(error).__name__):
         return
     if is_away(error):

@@ -1,4 +1,4 @@
-"""Events within a process that wake a periodic loop early. Each loop also looks by itself."""
+"""In-process events that wake a periodic loop early. Each loop also polls."""
 
 import threading
 

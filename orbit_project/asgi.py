@@ -1,5 +1,8 @@
-"""The ASGI application, for tools that ask for one. `manage.py orbit_serve` is how a node is run: it serves HTTP from
-a bounded pool of threads, which plain ASGI under Django does not do (one database connection per request)."""
+"""The ASGI application, for tools that require one.
+
+Run a node with `manage.py orbit_serve` instead. It serves HTTP from a bounded thread pool, whereas Django under plain
+ASGI opens a database connection for every request.
+"""
 
 import os
 

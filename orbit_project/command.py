@@ -8,7 +8,7 @@ def main() -> None:
     if sys.platform == "win32":
         raise SystemExit("orbit: the server does not run on Windows. Use WSL 2 or a Linux container.")
     if _only_explains(sys.argv[1:]):
-        # Help says the same whatever the settings are, also where there are none yet, or wrong ones.
+        # Help must work even if the settings are missing or invalid.
         for name in [name for name in os.environ if name.startswith("ORBIT_")]:
             del os.environ[name]
         os.environ["ORBIT_DEBUG"] = "1"
@@ -23,6 +23,6 @@ def main() -> None:
 
 
 def _only_explains(arguments: list[str]) -> bool:
-    """Whether nothing but help is asked for; arguments after `--` are for another program."""
+    """Whether the arguments only request help. Arguments after `--` belong to another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)

@@ -15,7 +15,7 @@ from workers_app.protocol.schema import worker_asyncapi, worker_schema
 
 
 def _served(document: Callable[[], dict[str, Any]], content_type: str) -> Callable[[HttpRequest], HttpResponse]:
-    """A view of a document that is made once."""
+    """Returns a view that serves a document, which is built only once."""
 
     @cache
     def body() -> bytes:
@@ -30,5 +30,5 @@ def _served(document: Callable[[], dict[str, Any]], content_type: str) -> Callab
 
 
 worker_json_schema = _served(worker_schema, "application/schema+json")  # every message, both directions
-worker_asyncapi_document = _served(worker_asyncapi, "application/json")  # the channel, and what answers what
+worker_asyncapi_document = _served(worker_asyncapi, "application/json")  # the channel, and the reply to each message
 node_asyncapi_document = _served(node_asyncapi, "application/json")  # the frames of version 2, both directions

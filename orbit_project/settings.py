@@ -1,4 +1,4 @@
-"""Django's settings. What an operator may choose is read and checked in `configuration.py`."""
+"""Django settings. `config/configuration.py` reads and validates the values that an operator can set."""
 
 import os
 import sys
@@ -14,7 +14,7 @@ from tasks_app import limits
 
 PACKAGE = Path(__file__).resolve().parent
 IS_CHECKOUT = (PACKAGE.parent / "manage.py").exists()
-# Templates and translations are here; in an installed package they stand inside it (setup.py).
+# Contains the templates and translations. In an installed package they are inside the package (setup.py).
 BASE_DIR = PACKAGE.parent if IS_CHECKOUT else PACKAGE
 # Relative paths of data files start here.
 DATA_DIR = BASE_DIR if IS_CHECKOUT else Path.cwd()
@@ -33,7 +33,7 @@ INSTALLED_APPS = [
     "django_otp",
     "django_otp.plugins.otp_totp",
     "django_otp.plugins.otp_static",
-    "orbit_project",  # behind those, whose pages it takes out of the operators' site
+    "orbit_project",  # after the apps whose pages it removes from the admin site
     "tasks_app",
     "workers_app",
     "lifecycle_app",
@@ -69,13 +69,13 @@ MIDDLEWARE = [
     "orbit_project.operators_site.middleware.PageAuthenticationMiddleware",
     "orbit_project.operators_site.middleware.PageMessageMiddleware",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
-    "axes.middleware.AxesMiddleware",  # last: it answers for a login that was refused
+    "axes.middleware.AxesMiddleware",  # last, because it replaces the response to a locked-out login
 ]
 
 ROOT_URLCONF = "orbit_project.urls"
 WSGI_APPLICATION = "orbit_project.wsgi.application"
 ASGI_APPLICATION = "orbit_project.asgi.application"
-APPEND_SLASH = False  # a path of the API with a slash too many is an unknown path, not a redirect
+APPEND_SLASH = False  # an API path with a wrong trailing slash gets 404, not a redirect
 
 TEMPLATES = [
     {
@@ -97,7 +97,7 @@ DATABASES = {"default": database_settings(ORBIT.database_url, base=DATA_DIR)}
 SILENCED_SYSTEM_CHECKS = [
     "fields.W163",  # SQLite keeps no comments on columns and tables; the server databases do
     "models.W046",
-    "security.W004",  # TLS ends at the proxy, which redirects and says so to browsers
+    "security.W004",  # the proxy terminates TLS, redirects to HTTPS and sets HSTS
     "security.W008",
 ]
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
@@ -105,7 +105,7 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 # -- HTTP
 REST_FRAMEWORK = {
     "DEFAULT_SCHEMA_CLASS": "drf_spectacular.openapi.AutoSchema",
-    # The edges in tasks_app/api name their own; nothing is inherited by accident.
+    # The views in tasks_app/api set these explicitly, so that nothing is inherited by accident.
     "DEFAULT_AUTHENTICATION_CLASSES": [],
     "DEFAULT_PERMISSION_CLASSES": [],
     "DEFAULT_RENDERER_CLASSES": ["rest_framework.renderers.JSONRenderer"],
@@ -118,14 +118,14 @@ SPECTACULAR_SETTINGS = {
     "VERSION": "1",
     "OAS_VERSION": "3.1.1",
     "SERVERS": [{"url": "/", "description": "The node that serves this document."}],
-    "SORT_OPERATIONS": False,  # the order of the addresses: tasks come first
+    "SORT_OPERATIONS": False,  # keep the order of the URLs, with tasks first
     "SERVE_INCLUDE_SCHEMA": False,
     "POSTPROCESSING_HOOKS": ["tasks_app.api.openapi.complete"],
     "SWAGGER_UI_DIST": "SIDECAR",
     "SWAGGER_UI_FAVICON_HREF": "SIDECAR",
     "REDOC_DIST": "SIDECAR",
 }
-# The larger body limit; the smaller one of most paths is kept where the body streams in.
+# The larger body limit. The smaller limit of most paths is enforced as the body streams in.
 DATA_UPLOAD_MAX_MEMORY_SIZE = limits.BATCH_BODY_BYTES_MAX
 
 # -- Safety of the pages
@@ -146,15 +146,15 @@ AUTH_PASSWORD_VALIDATORS = [
 ]
 FORMAT_MODULE_PATH = ["orbit_project.formats"]
 LOGIN_URL = "admin:login"
-LOGIN_REDIRECT_URL = "admin:index"  # who comes to the login page by its own address has nowhere else to go
-# Guessing is slowed down per user and address: after five wrong passwords that pair waits, and nobody else does.
+LOGIN_REDIRECT_URL = "admin:index"  # for users who open the login page directly
+# Five wrong passwords temporarily lock out that combination of user and address, and no other.
 AUTHENTICATION_BACKENDS = ["axes.backends.AxesStandaloneBackend", "django.contrib.auth.backends.ModelBackend"]
 AXES_FAILURE_LIMIT = 5
 AXES_COOLOFF_TIME = timedelta(minutes=10)
 AXES_LOCKOUT_PARAMETERS = [["username", "ip_address"]]
 AXES_RESET_ON_SUCCESS = True
 AXES_HTTP_RESPONSE_CODE = 429
-AXES_ENABLE_ADMIN = False  # its pages could be edited; the site's own are read-only
+AXES_ENABLE_ADMIN = False  # its admin pages allow editing; Orbit's own are read-only
 AXES_VERBOSE = False
 OTP_TOTP_ISSUER = "Orbit"
 

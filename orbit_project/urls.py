@@ -1,4 +1,4 @@
-"""Every address that a node answers over HTTP, composed from the apps."""
+"""The HTTP URLs of a node, collected from the apps."""
 
 from django.contrib import admin
 from django.urls import include, path
@@ -10,7 +10,7 @@ from orbit_project.protocol_documents import node_asyncapi_document, worker_asyn
 from tasks_app.api import urls as tasks_api
 
 urlpatterns = [
-    path("", RedirectView.as_view(url="/admin/")),  # where a person goes who types the address of a node
+    path("", RedirectView.as_view(url="/admin/")),  # for a user who opens the node's address in a browser
     path("admin/one-time-login", one_time_login, name="one-time-login"),
     path("admin/i18n/", include("django.conf.urls.i18n")),
     path("admin/", admin.site.urls),
@@ -19,7 +19,7 @@ urlpatterns = [
     path("v1/worker-schema.json", worker_json_schema),
     path("v1/worker-asyncapi.json", worker_asyncapi_document),
     path("v1/node-asyncapi.json", node_asyncapi_document),
-    *tasks_api.unknown,  # last: every path under /v1 answers in the envelope
+    *tasks_api.unknown,  # last, so that unknown paths under /v1 get the JSON envelope
 ]
 
 handler400 = "tasks_app.api.errors.bad_request"

@@ -19,12 +19,12 @@ from orbit_project.serving.maintenance import counting  # noqa: E402
 
 @cache
 def _store_counts() -> None:
-    """From the first request on: a thread that was started earlier would not survive the fork of a server's worker."""
+    """Starts storing counters at the first request. A thread started earlier would not survive the server's fork."""
     counting().start()
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> Iterable[bytes]:
-    """Django behind the same rule about proxies as a node: who is not trusted cannot choose the caller's address."""
+    """Applies a node's trusted proxy rules before Django, so that clients cannot spoof their address."""
     _store_counts()
     headers = {
         "x-forwarded-for": environ.get("HTTP_X_FORWARDED_FOR", ""),

@@ -11,7 +11,7 @@ from tools.suite import prepare
 
 @dataclass(frozen=True)
 class Check:
-    """One program that must end with 0, and what to type when it does not."""
+    """A command that must succeed, and the fix to suggest if it fails."""
 
     name: str
     command: Command
@@ -23,7 +23,7 @@ class Check:
 RUFF, MYPY, LINT_IMPORTS = (VENV / "bin" / name for name in ("ruff", "mypy", "lint-imports"))
 SCHEMAS = (PYTHON, "-m", "tools.schemas")
 DEBUG = {"ORBIT_DEBUG": "1", "ORBIT_DATABASE_URL": "sqlite:///var/check.sqlite3"}
-# As in production: what Django's deployment checks look at must hold where it matters.
+# Use production settings, because Django's deployment checks apply to those.
 DEPLOYED = {
     "ORBIT_SECRET_KEY": "check-only-7f3aQm2LwXy9TzB4cVn8RkPd5sGh1jUe6oIa0fEMxHq",
     "ORBIT_DATABASE_URL": "sqlite:///var/check.sqlite3",

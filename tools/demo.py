@@ -53,7 +53,7 @@ def _database_result(environ: dict[str, str]) -> str:
 
 
 def start(steps: Steps, stack: ExitStack, node: Node) -> Node:
-    """One step: the node runs until the stack is unwound."""
+    """Starts the node as one step. It runs until the stack is unwound."""
     with steps.step("server") as step:
         stack.enter_context(node)
         step.result = f"{node.url:<29} ready"

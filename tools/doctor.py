@@ -1,7 +1,7 @@
-"""`make doctor`: says what is missing on this machine, and how to install it.
+"""`make doctor`: reports what is missing on this machine, and how to install it.
 
-It looks at the database that the environment's own ORBIT_… settings name, and changes nothing in it; the round trip at
-the end runs on a database of its own, which is removed again.
+It inspects the database configured by the ORBIT_… variables without changing it. The final round trip uses a temporary
+database.
 """
 
 import json
@@ -97,7 +97,7 @@ def _own_environ() -> dict[str, str]:
 
 
 def _round_trip(findings: Findings) -> None:
-    """Submit, claim and finish through a node, on a database that exists for this alone."""
+    """Submits, claims and finishes tasks through a node, on a temporary database."""
     began = time.monotonic()
     log = emptied(LOGS / "doctor.txt")
     try:

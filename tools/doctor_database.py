@@ -35,7 +35,7 @@ def main() -> int:
 
 
 def _check_server(findings: Findings) -> None:
-    """What Orbit asks of a database before it trusts it with a receipt, and that its clock agrees with ours."""
+    """Checks the database settings that Orbit needs for durability, and that its clock matches this machine's."""
     faults = server_faults(connection)
     for fault in faults:
         findings.line("server", False, fault, "docs/reference/settings.md, Databases")

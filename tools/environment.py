@@ -35,7 +35,7 @@ def clean_environ(**more: str) -> dict[str, str]:
 
 
 def own_settings() -> dict[str, str]:
-    """The `ORBIT_…` variables of whoever runs this."""
+    """Returns the user's `ORBIT_…` variables."""
     return {name: value for name, value in os.environ.items() if name.startswith("ORBIT_")}
 
 
@@ -140,7 +140,7 @@ def _pip() -> list[str]:
 
 
 def _logged(command: list[str]) -> bool:
-    """Run a command with its output in the install log; whether it ended with 0."""
+    """Runs a command with its output in the install log, and returns whether it succeeded."""
     with INSTALL_LOG.open("ab") as log:
         log.write(f"$ {' '.join(command)}\n".encode())
         log.flush()

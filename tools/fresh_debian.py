@@ -55,7 +55,7 @@ def main() -> None:
     steps = Steps("Orbit on a fresh Debian 12", 2 + len(blocks))
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="orbit-debian-")))
-        root.chmod(0o755)  # it is everybody's "/"
+        root.chmod(0o755)  # it becomes "/" for every user
         with steps.step("system"):
             _run(["debootstrap", "--variant=minbase", "bookworm", root, options.mirror])
             for path in ("/proc", *options.share):
@@ -86,7 +86,7 @@ def _mounted(path: Path, root: Path) -> Iterator[None]:
         target.parent.mkdir(parents=True, exist_ok=True)
         target.touch()
     _run(["mount", "--bind", path, target])
-    _run(["mount", "-o", "remount,ro,bind", target])  # what is done in there stays in there
+    _run(["mount", "-o", "remount,ro,bind", target])  # keeps changes inside the new system
     try:
         yield
     finally:
@@ -94,7 +94,7 @@ def _mounted(path: Path, root: Path) -> Iterator[None]:
 
 
 def _end_processes_below(root: Path) -> None:
-    """What the page started goes on running; its processes are those whose root directory is the fresh system."""
+    """Stops the processes that the guide started, which are those whose root directory is the new system."""
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             if (process / "root").readlink() == root:

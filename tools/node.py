@@ -30,7 +30,7 @@ def free_port(wanted: int = 0) -> int:
 
 
 def debug_environ(**more: str) -> dict[str, str]:
-    """The environment of a node for trying out: debug, a secret key of this checkout's own."""
+    """Returns the environment of a development node: debug mode and this checkout's secret key."""
     if not SECRET_KEY_FILE.exists():
         SECRET_KEY_FILE.parent.mkdir(parents=True, exist_ok=True)
         SECRET_KEY_FILE.touch(mode=0o600)
@@ -117,7 +117,7 @@ class Node:
             connection.close()
 
     def _stop(self) -> int:
-        """Ask the node to drain and end; its exit status. One that does not obey is killed."""
+        """Drains and stops the node, and returns its exit status. Kills it if it does not exit."""
         self.process.terminate()
         try:
             return self.process.wait(STOP_SECONDS_MAX)

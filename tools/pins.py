@@ -1,7 +1,7 @@
 """`make pins`: writes requirements/*.txt from the ranges in pyproject.toml and the installed versions.
 
-Each file is the whole closure of one group, so that an install never resolves anything by itself. A group whose
-packages are not installed is left as it is, and said so.
+Each file lists all transitive dependencies of one group, so that pip never has to resolve versions. A group whose
+packages are not installed is skipped and reported.
 """
 
 import tomllib

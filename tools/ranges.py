@@ -1,8 +1,7 @@
-"""`make ranges`: runs the SDK's tests with the lowest and with the newest versions that sdk/pyproject.toml allows.
+"""`make ranges`: runs the SDK's tests with the oldest and newest versions that sdk/pyproject.toml allows.
 
-Programs install the SDK beside libraries of their own choice, so its ranges are wide, and this says whether they hold.
-Each set of versions has an environment of its own, of the Python that runs this: Django 6 needs 3.12
-(`make ranges PYTHON=python3.12`).
+The SDK's version ranges are wide because it is installed alongside users' own libraries. Each set of versions gets its
+own environment, based on the Python that runs this. Django 6 needs 3.12 (`make ranges PYTHON=python3.12`).
 """
 
 import re

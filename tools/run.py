@@ -1,4 +1,4 @@
-"""`make run`: the same set-up as the demo, then a node that stays, with a one-time login to the operators' site."""
+"""`make run`: sets up like the demo, then runs a node and prints a one-time login link for the admin site."""
 
 import contextlib
 import platform

@@ -16,7 +16,7 @@ DOCTOR = "make doctor"
 
 
 class StepFailed(Exception):
-    """One step could not be done: `cause` in one sentence, the command to type next, and the log if there is one."""
+    """A step failed. Has a one-sentence `cause`, the command to run next, and the log if there is one."""
 
     def __init__(self, cause: str, *, next_command: str = DOCTOR, log: Path | None = None) -> None:
         self.cause = cause
@@ -114,7 +114,7 @@ def run_program(
 
 
 def run_main(work: Callable[[], int | None]) -> int:
-    """Do what a `make` command is for; its exit status. A SIGTERM ends it as Ctrl-C does, so that no server is left."""
+    """Runs a `make` command and returns its exit status. SIGTERM acts like Ctrl-C, so no server is left running."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         return work() or 0

@@ -1,7 +1,7 @@
 """`make test`: runs the test suite on SQLite and on a MariaDB that it installs and starts if needed.
 
-It says first which engines will run, and never leaves one out without failing. The server that it starts lives in a
-temporary directory; on a server that is given by ORBIT_TEST_MYSQL_URL it only touches databases that it makes itself.
+It first prints which engines will run, and fails if one is unavailable. The server that it starts uses a temporary
+directory. On a server given by ORBIT_TEST_MYSQL_URL, it uses only databases that it creates.
 """
 
 import argparse
@@ -37,9 +37,9 @@ class Part:
     dist: tuple[str, ...] = ("loadfile", "--no-loadscope-reorder")
 
 
-# What needs no database runs once, with SQLite. What only passes on what the domain says (pages, commands, requests,
-# most tests that start a node) is marked `one_engine` and runs on MariaDB. There are more processes than cores because
-# tests with nodes spend much of their time waiting for leases and time-outs.
+# Tests without a database run once, with SQLite. Tests of layers above the domain (pages, commands, requests, most
+# tests that start a node) are marked `one_engine` and run on MariaDB. There are more processes than cores because tests
+# with nodes spend much of their time waiting for leases and timeouts.
 WHOLE = (
     Part("parallel", "not serial and not browser and (not one_engine or sqlite_only)", "sqlite", 4),
     Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 5),

@@ -62,7 +62,8 @@ def ensure() -> list[str]:
         )
     emptied(LOG)
     as_root = [*sudo, "env", "DEBIAN_FRONTEND=noninteractive"]
-    with contextlib.suppress(StepFailed):  # stale lists of other sources do not matter: the install shows what does
+    # errors from unrelated package sources are harmless; the install reports real ones
+    with contextlib.suppress(StepFailed):
         run_program([*as_root, "apt-get", "update"], log=LOG)
     cause = f"apt could not install {', '.join(names)}"
     run_program([*as_root, *command.split()], log=LOG, cause=cause, next_command=f"sudo {command}")

@@ -15,10 +15,10 @@ from workers_app.models import WorkerSession
 
 
 def connected_workers(namespace_id: str) -> list[Worker]:
-    """Connected sessions that are not draining, have a capacity, and whose node gave a sign of life.
+    """Returns the connected sessions that have capacity, are not draining, and have a recent heartbeat.
 
-    A node marks them every few seconds. Those of one that was killed stay in the table for some minutes, and must not
-    pass for free slots meanwhile.
+    A node updates the heartbeat of its sessions every few seconds. The sessions of a killed node stay in the table for
+    several minutes and must not be counted as free slots.
     """
     with reading() as tx:
         alive = WorkerSession.objects.filter(seen_at__gt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
@@ -38,7 +38,7 @@ def connected_workers(namespace_id: str) -> list[Worker]:
 
 
 def silent_workers(tenants: Tenants = None) -> Need:
-    """Sessions of those applications that count as connected although their node gave no sign for some time."""
+    """Returns these applications' sessions that are marked as connected but have no recent heartbeat."""
     with reading() as tx:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - SILENT_NODE_SECONDS * US_PER_SECOND)
     silent = only_of(silent.filter(connection_id__isnull=False), "namespace__application_id", tenants)

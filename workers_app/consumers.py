@@ -18,7 +18,8 @@ from workers_app.hub import WorkersHub
 from workers_app.protocol.client_messages import SUBPROTOCOL
 from workers_app.protocol.closing import CloseCode
 
-# Before the accept a close code becomes a status: 400, 401, 403, 503 (`orbit_project.serving.sockets.websockets`).
+# Before the accept, a close code is sent as HTTP status 400, 401, 403 or 503 (see
+# `orbit_project.serving.sockets.websockets`).
 REFUSED_REQUEST, REFUSED_TOKEN, REFUSED_ACTION, REFUSED_NOW = 4400, 4401, 4403, 1013
 
 
@@ -45,7 +46,7 @@ class WorkerConsumer(AsyncConsumer):
         await send({"type": "websocket.accept", "subprotocol": SUBPROTOCOL})
         has_room = self._hub.make_room_for(principal.application_id)
         if not has_room:
-            await asyncio.sleep(limits.REFUSAL_SECONDS)  # a client that is refused at once is back at once
+            await asyncio.sleep(limits.REFUSAL_SECONDS)  # otherwise a rejected client would reconnect immediately
         connection = self._hub.connect(principal=principal, address=(scope.get("client") or ("", 0))[0], outlet=self)
         try:
             if has_room:
@@ -57,7 +58,7 @@ class WorkerConsumer(AsyncConsumer):
                 connection.end(CloseCode.NODE_FULL, reason)
             while (message := await receive())["type"] == "websocket.receive":
                 await connection.received(message.get("text"))
-        finally:  # also after an error: reservations must not wait for their leases
+        finally:  # also after an error, so that reservations are released before their leases expire
             await connection.lost()
 
     async def send(self, text: str) -> None:

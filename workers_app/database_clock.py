@@ -1,8 +1,8 @@
 """Estimates the database's clock from a recent reading and this machine's monotonic clock.
 
-It times notices (a deadline passed, a reservation ran out) and never decides anything: the database does, by its own
-clock. A reading is already old when it arrives, so this clock runs late, never early: a
-worker is not told that a deadline has passed before it has.
+The estimate only times notices to workers (a deadline passed, a reservation expired). The database makes all decisions
+by its own clock. A reading is already old when it arrives, so the estimate can be late but never early, and a worker is
+never notified of a deadline before it has passed.
 """
 
 import time
@@ -13,14 +13,14 @@ READING_MAX_AGE_SECONDS = 60.0
 
 
 class DatabaseClock:
-    """Starts as the process's clock until the first reading."""
+    """Uses the process's clock until the first reading arrives."""
 
     def __init__(self) -> None:
         self._offset_us = process_now_us() - time.monotonic_ns() // 1000
         self._noted_at = float("-inf")
 
     def note(self, now_us: int) -> None:
-        """A reading of the database's clock, just received. The least late of recent readings is kept."""
+        """Records a reading that was just received. Of the recent readings, the one with the least delay is kept."""
         offset = now_us - time.monotonic_ns() // 1000
         now = time.monotonic()
         if offset > self._offset_us or now - self._noted_at > READING_MAX_AGE_SECONDS:

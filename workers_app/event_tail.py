@@ -1,9 +1,11 @@
-"""Reads what other nodes committed, every 100 ms, and passes it on as hints.
+"""Polls the events that other nodes committed, every 100 ms, and publishes them as hints.
 
-A hint never authorises anything, so this read may be cheap and incomplete: an event whose transaction commits after
-younger ones were read may be missed, which costs a scan cycle at most. Events of this process's own commits had their
-hints already; they are recognised by task and state. The task alone would not do: a task accepted here often ends on
-another node a moment later, and a worker here may wait for its permit.
+A hint never authorises anything, so the poll can be cheap and incomplete. It may miss an event that commits after newer
+events were read, which delays work by at most one scan cycle.
+
+This process's own commits have already published their hints, so their events are skipped. They are matched by task and
+state. The task alone is not enough: a task accepted here often finishes on another node a moment later, and a local
+worker may be waiting for its permit.
 """
 
 import time
@@ -20,7 +22,7 @@ from tasks_app.states import EventType, TaskState
 
 ROWS_MAX = 500
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
-OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # where every transaction is slow
+OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
 OWN_SECONDS = 2.0
 
 _FREES_PERMITS = frozenset(TaskState) - {TaskState.READY, TaskState.RESERVED, TaskState.RUNNING}
@@ -45,7 +47,7 @@ class EventTail:
         self._own: OrderedDict[tuple[str, str], float] = OrderedDict()  # (task, state) -> when it was committed here
 
     def own(self, hint: Hint) -> None:
-        """Remembers a commit of this process, so that its event is not passed on a second time."""
+        """Records a commit of this process, so that its event is not published twice."""
         state = TaskState.READY.value if hint.kind is HintKind.WORK_ADDED else hint.detail
         if hint.task_id and hint.kind in (HintKind.WORK_ADDED, HintKind.TASK_CHANGED):
             now = self._own[hint.task_id, state] = time.monotonic()
@@ -54,9 +56,9 @@ class EventTail:
                 self._own.popitem(last=False)
 
     def read(self) -> tuple[list[TailEvent], int]:
-        """The events since the last read (none on the first), and the database's clock.
+        """Returns the events since the last read (none on the first read) and the database's clock.
 
-        Beyond `ROWS_MAX` the oldest are left out: the node is busy then, and claims anyway.
+        If there are more than `ROWS_MAX`, the oldest are skipped: a node that busy is claiming anyway.
         """
         with reading() as tx:
             now_us = tx.now_us
@@ -75,7 +77,7 @@ class EventTail:
         return events, now_us
 
     def news(self, events: Iterable[TailEvent]) -> list[Hint]:
-        """The hints for those events; each event counts once."""
+        """Returns the hints for those events, once per event."""
         now = time.monotonic()
         found: list[Hint] = []
         for event in events:
@@ -85,7 +87,7 @@ class EventTail:
             if len(self._seen) > ROWS_MAX * 4:
                 self._seen.popitem(last=False)
             is_own = now - self._own.get((event.task_id, event.state), float("-inf")) < OWN_SECONDS
-            # Cancels and revokes are passed on even for own commits: a connection that knows already ignores them.
+            # Cancellations and revocations are published even for local commits. A connection ignores duplicates.
             if event.type == EventType.CANCEL_REQUESTED:
                 found.append(_hint(HintKind.CANCEL_REQUESTED, event, detail="REQUESTED"))
             if event.state in (TaskState.CANCELED, TaskState.EXPIRED):

@@ -1,4 +1,4 @@
-"""Passes hints from threads into the event loop, many with one wake-up."""
+"""Relays hints from threads to the event loop, in batches with one wake-up each."""
 
 import asyncio
 from collections import deque
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from tasks_app.runtime import hints
 from tasks_app.runtime.hints import Hint
 
-PENDING_MAX = 100_000  # past that the oldest are dropped: a lost hint costs at most a scan cycle
+PENDING_MAX = 100_000  # beyond this the oldest are dropped; a lost hint delays work by at most one scan cycle
 
 
 class HintRelay:
@@ -34,13 +34,13 @@ class HintRelay:
         self._loop = None
 
     def tell(self, hint: Hint, *, but: Callable[[Hint], None] | None = None) -> None:
-        """Calls the subscribers, except `but`: the one that found the hint among the events of other nodes."""
+        """Calls the subscribers except `but`, which is the one that read the hint from another node's events."""
         for subscriber in self._subscribers:
             if subscriber != but:
                 subscriber(hint)
 
     def _take(self, hint: Hint) -> None:
-        """In the publishing thread."""
+        """Queues a hint. Runs in the publishing thread."""
         loop = self._loop
         self._pending.append(hint)
         if loop is not None and not self._is_waking and not loop.is_closed():

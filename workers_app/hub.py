@@ -2,8 +2,8 @@
 
 - every 100 ms: leases, deadlines and time-outs that have passed, and the events of other nodes;
 - every second: sessions that were taken over, credentials that are no longer valid, paused queues;
-- every scan cycle: room for urgent tasks, and queues that nobody could claim from;
-- at a drain: tell every worker, wait, close with 1012.
+- every scan cycle: room for urgent tasks, and queues that were skipped;
+- on a drain: notify every worker, wait, then close with 1012.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ TICK_SECONDS = 0.1
 WATCH_SECONDS = 1.0
 GOODBYE_SECONDS = 2.0
 CLAIM_WAITING_MAX = 16
-WATCH_WAITING_MAX = 512  # a full node of handshakes at once, and room for the watching beside them
+WATCH_WAITING_MAX = 512  # room for a handshake on every connection at once, plus the periodic checks
 TAKEN_OVER = "the session was resumed on another connection"
 
 
@@ -59,7 +59,8 @@ class WorkersHub:
             billed_as=Use.RUNNING_TASKS,
             load=load,
         )
-        # Handshakes, watching and the event tail have two threads of their own: they must not wait for what workers do.
+        # Handshakes, periodic checks and the event tail have two dedicated threads, so they never wait behind workers'
+        # requests.
         self.watch_pool = BoundedPool("orbit-watch", threads=2, waiting_max=WATCH_WAITING_MAX)
         limits = SchedulerLimits(
             claims_at_once=configuration.claim_pool,
@@ -119,7 +120,7 @@ class WorkersHub:
         self.begin_drain()
         for connection in list(self._connections.values()):
             connection.end(CloseCode.NODE_RESTARTS, "the node is restarting")
-        # The sockets close and report back; what had not started is given back by then.
+        # Wait for the sockets to close, which releases their unstarted attempts.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GOODBYE_SECONDS):
                 while self._connections:  # noqa: ASYNC110 - once in the life of a node
@@ -133,8 +134,10 @@ class WorkersHub:
     # -- Connections
 
     def make_room_for(self, application_id: str) -> bool:
-        """Whether the application may have one more connection. One application alone may have them all; on a full node
-        it then gives one up to any that has fewer: the one that holds least, among equals the newest.
+        """Returns whether the application may open another connection.
+
+        One application may use all connections. On a full node it loses one to any application that has fewer. The
+        connection that holds the fewest attempts is closed, and the newest one breaks a tie.
         """
         connections = [one for one in self._connections.values() if not one.has_ended]
         if len(connections) < settings.ORBIT.max_connections:

@@ -1,7 +1,7 @@
-"""Defines the model of worker sessions: what a worker announced, and where it is connected.
+"""The worker session model: what a worker announced, and which node it is connected to.
 
-A session outlives its connection: a worker that comes back with its `session_id` goes on with what it holds. It owns
-nothing by its name; what it holds is in the task rows.
+A session outlives its connection. A worker that reconnects with its `session_id` keeps its attempts. Those attempts are
+recorded in the task rows, not in the session.
 """
 
 from django.db import models
@@ -51,7 +51,7 @@ class WorkerSession(models.Model):
         ]
         indexes = [
             models.Index(fields=["namespace", "session_id"], name="worker_session_in_namespace"),
-            # Retention: sessions without a connection, longest first.
+            # For retention: disconnected sessions, oldest first.
             models.Index(fields=["disconnected_at"], name="worker_session_to_prune"),
         ]
 

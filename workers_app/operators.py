@@ -16,7 +16,7 @@ STARTS_LOOKED_AT = 10_000
 
 
 class Right(Enum):
-    """Django permissions, declared by the models that they are about."""
+    """Django permissions, each declared by the model that it applies to."""
 
     DRAIN = "workers_app.drain_workersession"
 
@@ -24,9 +24,10 @@ class Right(Enum):
 def drain_session(
     operator: Operator, namespace_id: str, session_id: str, *, connection_id: str | None, reason: str
 ) -> bool:
-    """Sends a worker away from the connection that the operator saw; its node acts within a second. False if it was
-    asked before. Raises PermissionDenied, NotFound, and RevisionConflict if another connection, or none, owns the
-    session by now.
+    """Requests a drain of the connection that the operator saw. Its node starts the drain within a second.
+
+    Returns False if a drain was already requested. Raises PermissionDenied or NotFound, or RevisionConflict if that
+    connection no longer owns the session.
     """
     operator.require(Right.DRAIN)
     reason = given_reason(reason)
@@ -52,10 +53,10 @@ def drain_session(
 
 
 def lost_leases(session_ids: Collection[str]) -> dict[str, int]:
-    """Attempts of each session that ended by a lost lease; sessions without one are left out.
+    """Counts each session's attempts that ended with a lost lease. Sessions with none are omitted.
 
-    No index leads from a session to its attempts, and every start would pay for one. The newest `STARTS_LOOKED_AT`
-    starts of all workers are searched instead, so only recent losses are counted.
+    Attempts are not indexed by session, because that index would slow down every start. The query searches the newest
+    `STARTS_LOOKED_AT` starts of all workers instead, so it counts only recent losses.
     """
     if not session_ids:
         return {}

@@ -1,8 +1,8 @@
-"""Opens, resumes, watches, closes and deletes worker sessions.
+"""Opens, resumes, checks, closes and deletes worker sessions.
 
-Worker name, session and connection are three things. The row of a session names the one connection that owns it. The
-previous owner is closed with 4409, at once on the same node and within a second on another. What a session holds is in
-the task rows, and stays there until it is released, finished or runs out.
+A worker name, a session and a connection are distinct. A session's row names the one connection that owns it. The
+previous owner is closed with 4409, immediately on the same node and within a second on another node. A session's
+attempts are recorded in the task rows until they are released, finish or expire.
 """
 
 import json
@@ -43,10 +43,10 @@ class OpenedSession:
 
 
 def open_session(principal: Principal, hello: Hello, *, node_id: str, connection_id: str) -> OpenedSession:
-    """Makes a session, or takes over the one that `hello` names (same credential, not gone for too long).
+    """Creates a session, or resumes the one in `hello` if it has the same credential and has not expired.
 
-    Raises NotFound for a queue that is not the namespace's, PermissionDenied for one out of scope or a credential that
-    may not consume, Unauthenticated for one that is no longer valid.
+    Raises NotFound if a queue is not in the namespace, PermissionDenied if a queue is out of scope or the credential
+    may not consume, and Unauthenticated if the credential is no longer valid.
     """
     # Handlers without tasks are created too, so that the first submit finds a claimant.
     capabilities = {
@@ -54,7 +54,7 @@ def open_session(principal: Principal, hello: Hello, *, node_id: str, connection
         for with_steps in ((False, True) if hello.steps else (False,))
         for handler, ref in handler_refs(principal.namespace_id, hello.handlers, with_steps=with_steps).items()
     }
-    # Made beforehand: run again after a lost COMMIT, the unit finds its own row and takes it over from itself.
+    # Generated outside the transaction, so that a retry after a lost COMMIT finds its own row and resumes it.
     new_id = ids.new_id(run_transaction(lambda tx: tx.now_us))
     owner = {"namespace_id": principal.namespace_id, "credential_id": principal.credential_id}
 
@@ -103,7 +103,7 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
 
 
 def _held_by(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
-    """What the session holds in those queues and has not run out, oldest reservation first."""
+    """Returns the session's unexpired attempts in those queues, oldest reservation first."""
     rows = tx.rows(
         f"SELECT {TASK_COLUMNS} FROM orbit_task WHERE queue_id IN ({dialect.placeholders(queue_ids)})"  # noqa: S608
         " AND state IN ('RESERVED', 'RUNNING') AND session_id = %s AND lease_until > %s ORDER BY attempt_id",
@@ -123,7 +123,7 @@ class Connected:
 class WatchReport:
     now_us: int
     taken_over: frozenset[str]  # connections that no longer own their session
-    unauthorised: frozenset[str]  # connections whose credential was revoked, expired or narrowed
+    unauthorised: frozenset[str]  # connections whose credential was revoked, has expired or has lost permissions
     sent_away: frozenset[str | None]  # connections that an operator asked to drain
     paused_queues: frozenset[str]
 
@@ -138,7 +138,7 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
         taken_over = set()
         for one in connected:
             owner = owners.get(one.claimant.session_id, "")
-            if owner is None:  # taken for dead while the database could not be reached
+            if owner is None:  # marked as dead while the database was unreachable
                 unowned = WorkerSession.objects.filter(pk=one.claimant.session_id, connection_id=None)
                 unowned.update(connection_id=one.connection_id, disconnected_at=None, seen_at=tx.now_us)
             elif owner != one.connection_id:
@@ -151,7 +151,7 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
             or not all(map(principal.in_scope, one.claimant.queue_ids))
         )
         if mark_seen:
-            # A locked row is marked the next time: it must not hold up the watch over all applications.
+            # Skip a locked row until the next check, so that it does not delay the check for all applications.
             free = sessions.filter(connection_id__isnull=False).select_for_update(skip_locked=True)
             WorkerSession.objects.filter(pk__in=list(free.values_list("pk", flat=True))).update(seen_at=tx.now_us)
         sent_away = frozenset(owner for _, owner, asked_at in rows if asked_at is not None)
@@ -177,11 +177,11 @@ def announce(session_id: str, connection_id: str, *, capacity: int, draining: bo
 
 
 def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[Held] = ()) -> bool:
-    """The connection is gone, and its unstarted reservations go back. Returns False if another connection, on whatever
-    node, owns the session by now: that one keeps what its `welcome` listed, and only later reservations go back.
+    """Marks the session as disconnected and releases its unstarted reservations.
 
-    One transaction, which locks the session's row: a resuming connection either hears of the reservations and keeps
-    them, or does not hear of them at all.
+    Returns False if another connection, on any node, now owns the session. That connection keeps the attempts listed in
+    its `welcome`, and only later reservations are released. The transaction locks the session's row, so a resuming
+    connection either receives a reservation and keeps it, or never receives it.
     """
     session = WorkerSession.objects.filter(pk=session_id)
 
@@ -189,7 +189,7 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[He
         closed = session.filter(connection_id=connection_id).update(connection_id=None, disconnected_at=tx.now_us)
         returning = unstarted
         if unstarted and not closed and (resumed := session.select_for_update().first()):
-            # A node goes on claiming for a connection until it hears of the takeover, within a second.
+            # A node keeps claiming for a connection until it detects the takeover, which takes up to a second.
             first = ids.id_floor(from_datetime(resumed.connected_at))
             returning = [held for held in unstarted if held.attempt_id >= first]
         if returning:
@@ -200,8 +200,10 @@ def close_session(session_id: str, connection_id: str, *, unstarted: Sequence[He
 
 
 def prune() -> int:
-    """Deletes a batch of sessions that lost their connection long ago; attempts keep their ids. A session whose node
-    gave no sign for minutes counts as disconnected since then."""
+    """Deletes a batch of sessions that disconnected long ago. Attempts keep their session ids.
+
+    A session that has had no heartbeat for minutes counts as disconnected since its last heartbeat.
+    """
 
     def run(tx: Tx) -> int:
         silent = WorkerSession.objects.filter(seen_at__lt=tx.now_us - DEAD_AFTER_SECONDS * US_PER_SECOND)

@@ -67,18 +67,18 @@ def attempt_reported(session_id: str, attempt_id: str, task_id: str, state: str)
 
 
 def connection_closed(*, session_id: str | None, code: int, reason: str) -> None:
-    """The node closed it."""
+    """Records a connection that this node closed."""
     CONNECTIONS_CLOSED.labels(code=str(code)).inc()
     _log.info("connection closed", session_id=session_id, code=code, reason=reason)
 
 
 def connection_lost(*, session_id: str | None, reserved: int, running: int) -> None:
-    """`reserved` went back at once; `running` go on under their leases."""
+    """Logs a disconnect. The `reserved` attempts were released; the `running` ones keep their leases."""
     _log.info("connection lost", session_id=session_id, reserved=reserved, running=running)
 
 
 def failed(what: str, error: BaseException) -> None:
-    """Logs an outage or overload with one line now and then, and any other error with its traceback."""
+    """Logs an outage or overload as one rate-limited line, and any other error with its traceback."""
     if is_busy(error):
         database_failed(what, error)
     else:
@@ -86,7 +86,7 @@ def failed(what: str, error: BaseException) -> None:
 
 
 def is_busy(error: BaseException) -> bool:
-    """The request itself is fine and can be repeated later."""
+    """Whether the error is temporary, so that the same request can be retried later."""
     return isinstance(error, PoolSaturated) or is_away(error)
 
 

@@ -1,7 +1,7 @@
-"""Makes room for urgent tasks in a STRICT namespace: takes unstarted reservations back from full sessions.
+"""Makes room for urgent tasks in a STRICT namespace by revoking unstarted reservations of full sessions.
 
-A session is checked when an urgent task is accepted on this node, and on each scan. Which reservations yield is decided
-in the transaction (`tasks_app/domain/tasks/yields.py`).
+A session is checked when an urgent task is accepted on this node, and on each scan. The transaction decides which
+reservations yield (`tasks_app/domain/tasks/yields.py`).
 """
 
 import asyncio
@@ -63,7 +63,8 @@ class Yields:
             self._background.spawn(self._check_in_turn(connection))
 
     async def _check_in_turn(self, connection: WorkerConnection) -> None:
-        # After an error the next scan checks again. A reservation that yielded unnoticed ends by its lease.
+        # After an error, the next scan checks again. A reservation that yielded unnoticed is dropped when its lease
+        # expires.
         await logging_errors(self._make_room(connection), "yield")
         self._checking.remove(connection)
         if connection in self._check_again:
@@ -89,16 +90,16 @@ class Yields:
             self._dispatcher.work_found(claimant.queue_ids)
 
     async def _bring_back(self, application_id: str) -> None:
-        """Makes yielded tasks claimable as soon as their short delay is over; maintenance would come too late."""
+        """Makes yielded tasks claimable as soon as their short delay ends, without waiting for maintenance."""
         await asyncio.sleep(settings.ORBIT.yield_delay_ms * (1 + YIELD_JITTER_RATIO) / 1000)
         await self._pool.run(lambda: sweeps.sweep_due(self._load), key=application_id)
 
 
 def urgent_limit(free_urgent_slots: int | None, unstarted: Iterable[int]) -> int | None:
-    """How many tasks above priority 0 a check must see, given the priorities of the session's reservations.
+    """Returns how many tasks above priority 0 a check must read, given the priorities of the reservations.
 
-    They are those that find a free urgent slot, and those that could replace another above 0. More would hide the
-    normal tasks behind them, for which `normal_reserved_slots` keeps places.
+    These are the tasks that fit a free urgent slot or could replace another urgent reservation. Reading more would hide
+    the normal tasks behind them, for which `normal_reserved_slots` reserves slots.
     """
     if free_urgent_slots is None:
         return None

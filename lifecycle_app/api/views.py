@@ -164,7 +164,7 @@ class OperationReconcile(_OperationChange):
         decision = Decision(_one_of(fields, "decision", Decision.values))
         verdict = Verdict(namespace_id, number, operation_id, state, decision, fields.required_string("reason"))
         looked_up = reconciliation.reconcile(verdict, upstream=configured_upstream(), actor=self.actor)
-        data: dict[str, Any] = {"operation": None}  # if it was released, as if it had never been asked for
+        data: dict[str, Any] = {"operation": None}  # if it was released, respond as if it had never been created
         with suppress(NotFound):
             data["operation"] = self.shown(operations.get(namespace_id, number))
         if looked_up is not None:
@@ -212,7 +212,7 @@ class OperationFavorite(Endpoint):
 
 
 def _document(intent: OperationIntent, *, with_evidence: bool = True) -> dict[str, Any]:
-    """A tombstone is shown without the members of its row, a row that never had an intent without an operation id."""
+    """Builds an operation's document. A tombstone has no row fields, and a row with no intent has no operation id."""
     row = intent.task
     members = {
         "gid": intent.gid,

@@ -1,5 +1,5 @@
-"""Operations of the lifecycle: create, delete, apply a report, deliver, recover, reconcile.
+"""Lifecycle operations: create, delete, apply a report, deliver, recover and reconcile.
 
-Rows are locked in one order: intents (by gid) -> rows of those intents -> weekly usage -> storage nodes. Every verb
-that changes an intent locks it first, so all that happens to one gid happens one after the other.
+Rows are locked in this order: intents (by gid), their visible rows, weekly usage, storage nodes. Every function that
+changes an intent locks it first, so all changes to one gid are serialised.
 """

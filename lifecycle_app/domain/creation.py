@@ -1,4 +1,4 @@
-"""Creates an object at the upstream at most once: records the intent, asks once, stores what is known afterwards.
+"""Creates an object at the upstream at most once: records the intent, calls once, and stores the outcome.
 
     transaction 1  RESERVED + placeholder row       the UNIQUE (namespace, gid) makes one winner; losers cause nothing
                    upstream.prepare                 read-only; a failure releases the reservation
@@ -33,7 +33,7 @@ from tasks_app.domain import audit
 from tasks_app.errors import AlreadyExists, FailedPrecondition, Unavailable
 from tasks_app.instants import process_now_us, to_datetime
 
-# What this generation may be when the answer comes, unless an operator decided that it was never submitted.
+# The states that this generation can be in when the response arrives, unless an operator marked it as not submitted.
 _MAY_BE_SUBMITTED = (*CALL_MAY_BE_OPEN, IntentState.SUBMITTED, IntentState.DELETE_PENDING)
 _SETTLED_OTHERWISE = "the operation was resolved by another request or process during the submission"
 
@@ -51,11 +51,13 @@ class Generation:
     operation_id: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
     def create(self, upstream: Upstream | None) -> IntentState:
-        """Submits the gid to the upstream, once, and returns what is known of it: SUBMITTED or UNKNOWN.
+        """Submits the gid to the upstream once, and returns the resulting state: SUBMITTED or UNKNOWN.
 
-        Raises AlreadyExists (any state but DELETED, in `details`), QuotaExceeded, UpstreamFailed (prepare failed or an
-        explicit refusal: the reservation is released), Unavailable (no upstream, too many calls at once, the database
-        is away: nothing was submitted), FailedPrecondition (an operator settled the intent otherwise during the call).
+        Raises AlreadyExists if the gid is in any state but DELETED (given in `details`), and QuotaExceeded at the
+        weekly limit. Raises UpstreamFailed, and releases the reservation, if prepare fails or the upstream rejects the
+        submission. Raises Unavailable, with nothing submitted, if there is no upstream, too many calls are in progress
+        or the database is unreachable. Raises FailedPrecondition if an operator resolved the intent differently during
+        the call.
         """
         if upstream is None:
             raise Unavailable("no upstream is configured")
@@ -77,7 +79,7 @@ class Generation:
         return state
 
     def as_unknown(self) -> OperationIntent:
-        """An unsaved intent to show when the database went away after the call."""
+        """Returns an unsaved intent to show if the database became unreachable after the call."""
         now = to_datetime(process_now_us())
         status = DisplayStatus.SUBMIT_UNKNOWN
         row = LifecycleTask(name=self.name, requester=self.requester, status=status, updated_at=now)
@@ -100,8 +102,8 @@ class Generation:
             except CommitOutcomeUnknown as error:
                 raise Unavailable() from error  # swept as an orphan of this process once the database is back
             except IntegrityError as error:
-                # Another create of this gid committed while this one waited. The next try finds it and answers with its
-                # state, unless it has released the gid again.
+                # A concurrent create of this gid committed first. The retry finds it and reports its state, unless it
+                # has released the gid by then.
                 if not violated(error, "intent_gid_unique", "lifecycle_task_gid_unique"):
                     raise
 
@@ -109,12 +111,13 @@ class Generation:
         tombstone = transitions.lock_intent(self.namespace_id, self.gid)
         has_row = tombstone is None and LifecycleTask.objects.of(self.namespace_id, self.gid).exists()
         if has_row:
-            # A locking read of an absent intent locks nothing: a concurrent create may have committed both since.
+            # A locking read of a missing intent locks nothing, so a concurrent create may have committed both rows
+            # since.
             tombstone = transitions.lock_intent(self.namespace_id, self.gid)
         if tombstone is not None and tombstone.state != IntentState.DELETED:
             raise _already_exists(state=tombstone.state, operation_id=tombstone.operation_id)
         if tombstone is None and has_row:
-            raise _already_exists(state=IntentState.SUBMITTED.value)  # a row older than intents
+            raise _already_exists(state=IntentState.SUBMITTED.value)  # a row that predates intents
         now = to_datetime(tx.now_us)
         task = LifecycleTask.objects.create(
             task_id=ids.new_id(tx.now_us),
@@ -135,8 +138,7 @@ class Generation:
     # -- Transaction 2 and the call
 
     def _call(self, upstream: Upstream) -> SubmitOutcome | None:
-        """None when the call was not made, because this process stood still so long that others may have recovered
-        the intent."""
+        """Calls the upstream. Returns None instead if this process stalled so long that the intent may be recovered."""
         prepared = upstream.prepare(self.gid)
         crash_points.point("lifecycle.create.prepared")
         began_at = time.monotonic()
@@ -148,12 +150,12 @@ class Generation:
         try:
             return upstream.submit(prepared, gid=self.gid, operation_id=self.operation_id)
         except Exception as error:
-            # An adapter's fault after the call began: whether it had its effect is as unknown as after a time-out.
+            # The adapter failed after the call began, so the outcome is unknown, as after a timeout.
             logger.exception("the upstream adapter failed during submit")
             return SubmitOutcome(SubmitResult.UNKNOWN, {"request": "submit", "fault": type(error).__name__})
 
     def _begin_submit(self, prepared: Prepared) -> bool:
-        """Persists SUBMITTING. False when the reservation is not ours any more: nothing may be called then."""
+        """Commits SUBMITTING. Returns False if the reservation was lost; the upstream must not be called then."""
 
         def run(tx: Tx) -> bool:
             intent = self._locked(IntentState.RESERVED)
@@ -188,7 +190,7 @@ class Generation:
                 self._record_refused(outcome)
                 raise refusal(outcome)
         except DATABASE_ERRORS:
-            # The upstream has answered and the answer could not be stored, nor metered.
+            # The upstream responded, but the outcome could not be stored or metered.
             logger.exception("an outcome could not be recorded", extra={"operation_id": self.operation_id})
         return self._record_unknown(outcome)
 
@@ -196,10 +198,10 @@ class Generation:
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is None:
-                # An operator decided that it was not submitted, and it was. Nothing is revived.
+                # An operator marked it as not submitted, although it was. The intent is not restored.
                 self._audit_late_answer(tx, outcome)
                 return False
-            if intent.state in CALL_MAY_BE_OPEN:  # else an operator decided first, and was right
+            if intent.state in CALL_MAY_BE_OPEN:  # otherwise an operator already made the same decision
                 why = Why(self.actor, "operation.submitted", data={"answer": outcome.evidence})
                 transitions.mark_submitted(tx, intent, why)
                 crash_points.point("lifecycle.create.before_submitted")
@@ -214,7 +216,7 @@ class Generation:
         def run(tx: Tx) -> bool:
             intent = self._locked(*_MAY_BE_SUBMITTED)
             if intent is not None and intent.state not in CALL_MAY_BE_OPEN:
-                self._audit_late_answer(tx, outcome)  # an operator decided that it was submitted, and it was not
+                self._audit_late_answer(tx, outcome)  # an operator marked it as submitted, although it was not
                 return False
             if intent is not None:
                 transitions.release(tx, intent, Why(self.actor, "operation.refused", data={"answer": outcome.evidence}))
@@ -232,7 +234,8 @@ class Generation:
             if intent is None:
                 return None
             if intent.state not in CALL_MAY_BE_OPEN:
-                return IntentState.SUBMITTED  # the answer to COMMIT was lost, not the commit; or an operator was first
+                # the commit succeeded but its response was lost, or an operator decided first
+                return IntentState.SUBMITTED
             facts = {"result": outcome.result.value, **outcome.evidence}
             transitions.mark_unknown(tx, intent, evidence.Kind.SUBMIT, facts, Why(self.actor, "operation.unknown"))
             crash_points.point("lifecycle.create.before_unknown")
@@ -250,7 +253,7 @@ class Generation:
         return state
 
     def _audit_late_answer(self, tx: Tx, outcome: SubmitOutcome) -> None:
-        """The upstream's answer contradicts a decision that was taken before it came: operators must see that."""
+        """Audits an upstream response that contradicts an earlier decision, so that operators can see it."""
         data = {"operation_id": self.operation_id, "result": outcome.result.value, "answer": outcome.evidence}
         action = "operation.late_answer"
         audit.write(tx, self.actor, action, OBJECT_TYPE, str(self.gid), namespace_id=self.namespace_id, data=data)

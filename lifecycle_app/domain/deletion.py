@@ -25,7 +25,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         task = LifecycleTask.objects.of(namespace_id, gid).select_for_update().first()
         if task is None:
             raise NotFound(ABSENT)
-        # A locking read of an absent intent locks nothing: whoever held the row until now may have added one.
+        # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
         intent = intent or transitions.lock_intent(namespace_id, gid) or transitions.adopt(tx, task)
         if intent.state in NOT_CERTAIN:
             reason = "must be reconciled first" if intent.state == IntentState.UNKNOWN else "is being submitted"
@@ -41,7 +41,7 @@ def request_delete(namespace_id: str, gid: int, *, actor: Actor) -> None:
         crash_points.point("lifecycle.delete.before_requested")
 
     def look_again(tx: Tx) -> None:
-        """The answer to COMMIT was lost. A repeat changes nothing, unless the node has confirmed meanwhile."""
+        """Handles a lost COMMIT response. Repeating changes nothing, unless the node has confirmed meanwhile."""
         intent = transitions.lock_intent(namespace_id, gid)
         if intent is None or intent.state != IntentState.DELETED:
             run(tx)

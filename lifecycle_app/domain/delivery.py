@@ -1,8 +1,8 @@
-"""Chooses which commands a storage node is sent, and repeats them until the node has answered.
+"""Selects the commands to send to a storage node, and repeats them until the node responds.
 
-A row waits for delivery from the moment that it is certain until its node's first applied report. On each connection of
-the node it is sent once, whichever process holds it; the mark that it was sent is committed before it leaves, so that a
-crash in between costs at most a repeat on the next connection, always with the same operation id.
+A row is pending delivery from when its outcome is certain until the node's first report about it is applied. It is sent
+once per connection, by the process that holds that connection. It is marked as sent and committed before sending, so
+after a crash in between it is sent on the next connection, with the same operation id.
 """
 
 from collections.abc import Collection
@@ -62,8 +62,8 @@ def least_loaded(load: dict[str, int]) -> str:
 
 
 def with_work(connections: Collection[Connected]) -> list[Connected]:
-    """The connections on which something waits to be sent: one query for all of them, however many are idle."""
-    # By namespace: to name a thousand idle connections in the query would cost more than to run it.
+    """Returns the connections that have commands to send, with one query however many connections are idle."""
+    # Filter by namespace: listing a thousand idle connections would cost more than the query itself.
     rows = _WAITING.filter(storage_node__isnull=False, namespace_id__in={one.namespace_id for one in connections})
     here = {one.connection_id for one in connections}
     sent = rows.values_list("storage_node_id", "sent_connection_id").distinct()
@@ -85,7 +85,7 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
 
     def run(tx: Tx, *, marked_too: bool = False) -> list[Command]:
         if not connected.row().exists():
-            return []  # what is marked on a replaced connection would wait for the newer one for nothing
+            return []  # commands marked on a replaced connection would needlessly wait for the newer one
         intents = OperationIntent.objects.select_for_update().filter(namespace_id=connected.namespace_id, gid__in=gids)
         commands = []
         for intent in intents.order_by("gid"):
@@ -102,8 +102,8 @@ def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Comma
         crash_points.point("lifecycle.deliver.before_marked")
         return commands
 
-    # When the answer to COMMIT is lost, what is marked was marked here and never left: without a second look it would
-    # wait for the node's next connection.
+    # If the COMMIT response is lost, the rows were marked here but never sent. Without this check they would wait for
+    # the node's next connection.
     commands = run_transaction(run, on_unknown=lambda: run_transaction(partial(run, marked_too=True)))
     crash_points.point("lifecycle.deliver.marked")
     return commands

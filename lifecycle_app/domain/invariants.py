@@ -14,13 +14,13 @@ _FOUND_MAX = 100
 
 
 def broken_rules() -> dict[str, list[str]]:
-    """The rules that do not hold, each with up to a hundred gids or requesters that break it."""
+    """Returns the violated rules, each with up to 100 gids or requesters that violate it."""
     found = {rule: [str(name) for (name,) in query[:_FOUND_MAX]] for rule, query in rules().items()}
     return {rule: names for rule, names in found.items() if names}
 
 
 def rules() -> dict[str, QuerySet[Any, Any]]:
-    """Each rule with the query for what breaks it."""
+    """Returns each rule with the query that finds its violations."""
     s, d = IntentState, DisplayStatus
     intents = OperationIntent.objects.values_list("gid")
     same_gid, same_week = _same("namespace_id", "gid"), _same("namespace_id", "requester", "week")

@@ -1,4 +1,4 @@
-"""Counts what a requester created in a week, in the transaction that makes it certain, and applies the weekly limit."""
+"""Meters what a requester creates per week, in the transaction that confirms it, and enforces the weekly limit."""
 
 from datetime import timedelta
 
@@ -37,15 +37,15 @@ def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
 
 
 def ensure_week(namespace_id: str, requester: str) -> None:
-    """Makes the requester's row of this week, in a transaction of its own, so that no other one waits for it."""
+    """Creates the requester's row for this week in a separate transaction, so that no other transaction waits."""
     run_transaction(lambda tx: _add_to_week(tx, [namespace_id, requester, iso_week(tx.now_us)], 0))
 
 
 def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
-    """Raises QuotaExceeded when this week's sum plus 1 for each open reservation is at the namespace's limit.
+    """Raises QuotaExceeded if this week's sum, plus 1 per open reservation, reaches the namespace's limit.
 
-    The caller's own reservation is among the open ones already. The lock on the week's row makes simultaneous creates
-    of one requester come one after the other, so the limit is exact. Raises WeekRowMissing when there is no such row.
+    The open reservations include the caller's own. Locking the week's row serialises a requester's concurrent creates,
+    so the limit is exact. Raises WeekRowMissing if that row does not exist.
     """
     limit = Namespace.objects.values_list("weekly_limit", flat=True).get(pk=namespace_id)
     if limit is None:
@@ -57,7 +57,8 @@ def require_room(tx: Tx, namespace_id: str, requester: str) -> None:
     intents = OperationIntent.objects.filter(namespace_id=namespace_id, task__requester=requester)
     used, reserved = week.quantity, intents.filter(state__in=NOT_CERTAIN).count() - 1
     if used + reserved >= limit:
-        # When the sum alone has reached the limit only the next week helps; a reservation may be released at any time.
+        # If the sum alone has reached the limit, the caller must wait for next week. A reservation may be released
+        # sooner.
         retry_after_ms = ms_to_next_week(tx.now_us) if used >= limit else None
         detail = {"field": "requester", "reason": "weekly limit", "limit": limit, "used": used, "reserved": reserved}
         raise QuotaExceeded(

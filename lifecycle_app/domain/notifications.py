@@ -1,7 +1,7 @@
-"""Stores notifications in the transaction that they report, and sends them to a webhook afterwards.
+"""Stores notifications in the transaction that they report on, and sends them to a webhook afterwards.
 
-A crash between commit and sending loses none; a slow receiver delays nobody; the receiver sees one id however often it
-is sent. There is one per generation and status, so that a repeated report notifies nobody twice.
+A crash between commit and sending loses nothing, and a slow receiver blocks no request. Every delivery of a
+notification has the same id. There is one per generation and status, so a repeated report sends no duplicate.
 """
 
 import json
@@ -18,7 +18,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.instants import US_PER_MS, format_rfc3339, to_datetime
 from tasks_app.outbound.http_call import call_once
 
-# While one process sends a notification, the others leave it alone for at least this long.
+# While one process sends a notification, other processes skip it for at least this long.
 _SENDING_MS = 4 * limits.NOTIFY_TIMEOUT_MS
 _ANSWER_BYTES_MAX = 4096
 
@@ -50,7 +50,7 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]]) -> None:
 
 
 def send_due() -> None:
-    """Sends every notification whose time has come."""
+    """Sends every notification that is due."""
     url = settings.ORBIT.notify_url
     while url is not None and (due := take_due()):
         for notification in due:
@@ -58,7 +58,7 @@ def send_due() -> None:
 
 
 def take_due() -> list[Notification]:
-    """Notifications whose time has come; taken means that nobody else sends them for a while."""
+    """Claims the due notifications, so that no other process sends them for a while."""
 
     def run(tx: Tx) -> list[Notification]:
         rows = Notification.objects.filter(next_attempt_at__lte=tx.now_us).order_by("next_attempt_at")

@@ -1,8 +1,7 @@
-"""Reads operations for the API (an intent with its visible row, which a tombstone has not), and keeps favourites.
+"""Reads operations for the API, and stores favourites. An operation is an intent plus its visible row, if any.
 
-A row that never had an intent is from before Orbit kept them: it was certainly submitted, and has no generation yet
-that an `operation_id` could name. It is shown with an unsaved intent that says so; its first report, or its delete,
-makes a real one.
+A row without an intent predates intents. It was submitted, but has no generation and so no `operation_id`. It is shown
+with an unsaved intent until its first report or its deletion creates a real one.
 """
 
 from collections.abc import Collection
@@ -55,10 +54,10 @@ def page(
 
 
 def add_favorite(namespace_id: str, gid: int, requester: str) -> tuple[Favorite, bool]:
-    """The favourite, and whether it was made now. Raises NotFound for a gid that is not there, or not any more."""
+    """Returns the favourite and whether it was created. Raises NotFound for an unknown or deleted gid."""
 
     def run(tx: Tx) -> tuple[Favorite, bool]:
-        # Under the intent's lock, so that none comes in behind the delete that clears them.
+        # Hold the intent's lock, so that no favourite is added after a deletion has cleared them.
         transitions.lock_intent(namespace_id, gid)
         if not LifecycleTask.objects.of(namespace_id, gid).exists():
             raise NotFound(ABSENT)

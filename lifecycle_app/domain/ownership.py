@@ -1,9 +1,10 @@
-"""Records which Orbit process owns a call to the upstream, and keeps its heartbeat in the database.
+"""Records which Orbit process owns a call to the upstream, and stores its heartbeat in the database.
 
-An intent in RESERVED or SUBMITTING belongs to the process that made it. If that process is gone, nobody can know the
-outcome any more, and recovery says so; as long as it lives, nobody else may touch the intent. Whoever composes a node
-(`orbit_serve`) registers its identity and keeps its heartbeat. A process without one, such as a plain WSGI server, gets
-an identity of its own here, because several of them may share one ORBIT_NODE_ID.
+An intent in RESERVED or SUBMITTING belongs to the process that created it. While that process is alive, no other may
+change the intent. If it dies, the outcome is lost, and recovery records that.
+
+`orbit_serve` registers its node's identity and maintains the heartbeat. Other processes, such as those of a plain WSGI
+server, get their own identity here, because several of them may share one ORBIT_NODE_ID.
 """
 
 import os
@@ -28,7 +29,7 @@ class Owner:
     incarnation: str = field(default_factory=lambda: ids.new_id(process_now_us()))
 
 
-_in_flight: set[str] = set()  # an intent of this process that is not among them was left behind by a fault
+_in_flight: set[str] = set()  # any other intent of this process was orphaned by an error
 
 
 def new_process_owner() -> Owner:
@@ -39,9 +40,9 @@ def new_process_owner() -> Owner:
 
 
 def beat(owner: Owner, *, roles: str, state: NodeState = NodeState.SERVING, take_name: bool = False) -> bool:
-    """One heartbeat. False when a newer process has taken the node's name: this one is fenced and owns nothing.
+    """Records a heartbeat. Returns False if a newer process has taken the node's name, which fences this one.
 
-    `take_name`: the first beat of a start, which supersedes an older incarnation of the same name.
+    Pass `take_name` with the first heartbeat after startup, to supersede an older process of the same name.
     """
 
     def run(tx: Tx) -> bool:

@@ -36,10 +36,10 @@ class Right(Enum):
 
 @dataclass(frozen=True)
 class Verdict:
-    """Which operation the operator saw, what they decided, and why.
+    """The operation that the operator saw, their decision, and the reason.
 
-    REASSIGN changes neither generation nor state, so the storage node that was seen is what tells its repeat from the
-    next one: `""` where none had the row, None where the operator did not say.
+    REASSIGN changes neither the generation nor the state, so the storage node that the operator saw distinguishes a
+    repeated request from a new one. It is `""` if the row had no node, and None if it was not specified.
     """
 
     namespace_id: str
@@ -52,8 +52,11 @@ class Verdict:
 
 
 def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Upstream | None) -> LookedUp | None:
-    """`reconcile` for the admin site. It checks the right itself, so that a page which forgot to can do no harm, and
-    the tenant first, so that no refusal tells anything about an intent of others."""
+    """`reconcile` for the admin site.
+
+    It checks the permission itself, in case a page does not. It checks the tenant first, so that an error reveals
+    nothing about another tenant's intent.
+    """
     operator.require(Right.RECONCILE)
     require_own_namespace(operator, verdict.namespace_id, ABSENT)
     return reconcile(verdict, upstream=upstream, actor=operator.actor)
@@ -88,7 +91,7 @@ def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> L
         crash_points.point("lifecycle.reconcile.before_commit")
 
     def look_again(tx: Tx) -> None:
-        """The answer to COMMIT was lost. Nobody else can have written an entry with this decision's id."""
+        """Handles a lost COMMIT response. Only this call can have written an entry with this decision's id."""
         transitions.lock_intent(verdict.namespace_id, verdict.gid)
         entries = AuditEntry.objects.filter(
             namespace_id=verdict.namespace_id, object_type=OBJECT_TYPE, object_id=str(verdict.gid), action=_ACTION
@@ -122,7 +125,7 @@ def _reassign(tx: Tx, intent: OperationIntent, verdict: Verdict, why: Why) -> No
 
 
 def _look_up(verdict: Verdict, upstream: Upstream | None, actor: Actor) -> LookedUp:
-    """Asks outside of any transaction, then keeps the answer, if the intent is still what was seen."""
+    """Queries the upstream outside any transaction, then stores the answer if the intent has not changed."""
     run_transaction(lambda tx: _locked_as_seen(verdict))
     if upstream is None:
         raise Unavailable("no upstream is configured")
@@ -148,7 +151,7 @@ def _locked_as_seen(verdict: Verdict) -> OperationIntent:
     intent = transitions.lock_intent(verdict.namespace_id, verdict.gid)
     if intent is None:
         if LifecycleTask.objects.of(verdict.namespace_id, verdict.gid).exists():
-            raise _changed(None, IntentState.SUBMITTED.value)  # a row older than intents has no generation to be seen
+            raise _changed(None, IntentState.SUBMITTED.value)  # a row that predates intents has no generation
         raise NotFound(ABSENT)
     if intent.operation_id != verdict.seen_operation_id or intent.state != verdict.seen_state:
         raise _changed(intent.operation_id, intent.state)

@@ -40,12 +40,11 @@ def sweep(owner: Owner) -> Counter[str]:
 
 
 def _is_orphan(intent: OperationIntent, owner: Owner) -> bool:
-    """Whether nobody will ever record the outcome of this intent.
+    """Whether no process will ever record the outcome of this intent.
 
-    - Its process is superseded: the node of that name is another incarnation now, ours or somebody else's, or is gone.
-      (A superseded process that still runs judges nobody but itself by this rule, so it cannot harm its successor.)
-    - It belongs to this very process, which stopped working on it after an error.
-    - Its process has had no heartbeat for 30 s by the database's clock.
+    That is the case if its process has had no heartbeat for 30 s by the database's clock, or is this process and
+    abandoned it after an error, or was superseded: the node of that name has restarted or no longer exists. A
+    superseded process that is still running applies the last rule only to itself, so it cannot harm its successor.
     """
     node = Node.objects.filter(node_id=intent.owner_node_id).first()
     if node is None or node.incarnation != intent.owner_incarnation:
@@ -77,7 +76,7 @@ def _recover(seen: OperationIntent, owner: Owner) -> str | None:
 
 
 def record_run(owner: Owner, error: str | None) -> None:
-    """Stores how the recovery of this start went, for the operators' pages."""
+    """Stores the result of the startup recovery, for the admin site."""
 
     def run(tx: Tx) -> None:
         columns = {"incarnation": owner.incarnation, "error": error and error[:1000], "created_at": tx.now_us}

@@ -1,6 +1,6 @@
 """Applies a storage node's report in one transaction, which is committed before the report is acknowledged.
 
-What an entry does is decided by the table in `reports.py`; here the rows are locked, read, and moved as it says.
+`reports.py` decides the effect of each entry. This module locks, reads and updates the rows.
 """
 
 from functools import partial
@@ -25,8 +25,8 @@ from tasks_app.instants import to_datetime
 
 Row = TypeVar("Row", OperationIntent, LifecycleTask)
 
-# A report about an UNKNOWN intent moves nothing, but helps the operator who has to decide. Without an operation id too:
-# the node was sent none, so it may well have the gid from the upstream itself.
+# A report about an UNKNOWN intent changes no state, but is evidence for the operator. That includes a report without an
+# operation id: the node was never sent one, and may have received the gid from the upstream.
 _IS_EVIDENCE = (IgnoredBecause.NOT_CERTAIN, IgnoredBecause.NO_OPERATION_ID)
 
 
@@ -34,7 +34,7 @@ def apply_report(node: Connected, report: TaskReport) -> AckResult | None:
     """Returns the result to acknowledge, or None if nothing was committed: then the node sends the report again."""
     run = partial(_apply_once, node=node, report=report)
     try:
-        # A lost answer to COMMIT needs no look-up of its own: applied again, a report finds its receipt.
+        # A lost COMMIT response needs no special handling, because a repeated report finds its receipt.
         result = run_insert_transaction(run, unique="report_receipt_unique", on_unknown=lambda: run_transaction(run))
     except DATABASE_ERRORS:
         logger.exception("a report could not be applied; it is not acknowledged", extra={"storage_node": node.name})
@@ -60,7 +60,7 @@ def _apply_entries(tx: Tx, node: Connected, report: TaskReport) -> AckResult:
     gids = sorted({entry.gid for entry in report.tasks})
     intents = _lock_by_gid(OperationIntent, node.namespace_id, gids)
     tasks = _lock_by_gid(LifecycleTask, node.namespace_id, gids)
-    # A locking read of an absent intent locks nothing: whoever held such a row until now may have added one.
+    # A locking read of a missing intent locks nothing, so the previous holder of the row's lock may have added one.
     intents |= _lock_by_gid(OperationIntent, node.namespace_id, sorted(tasks.keys() - intents.keys()))
     # A row without an intent cannot adopt the operation id of another generation.
     taken: set[str] = set()

@@ -1,9 +1,8 @@
-"""Decides what one entry of a storage node's report does to the row that it names: the table of
-docs/reference/node-protocol.md.
+"""Decides the effect of one entry of a storage node's report, by the table in docs/reference/node-protocol.md.
 
-The first row of the table that fits decides. Two rules hold before the order of the table:
-a generation that is not certain yet (RESERVED, SUBMITTING, UNKNOWN) shows no progress, because a download without
-metering must not exist (invariant 4); and a revision that is not newer changes nothing, whoever sends it (invariant 6).
+The first matching row of the table applies, but two rules take precedence. An uncertain generation (RESERVED,
+SUBMITTING, UNKNOWN) shows no progress, because every download must be metered (invariant 4). A revision that is not
+newer changes nothing, whichever node sends it (invariant 6).
 """
 
 from enum import Enum, auto
@@ -34,12 +33,12 @@ class IgnoredBecause(Enum):
 class DeleteAnswer(Enum):
     """A node's answer to a delete command."""
 
-    CONFIRMED = auto()  # favourites and row go, the tombstone stays
+    CONFIRMED = auto()  # the favourites and the row are deleted; the tombstone remains
     FAILED = auto()  # row and intent stay, a retry uses the same id
 
 
 class Move(NamedTuple):
-    """What the row shows from now on. One that never had an intent gets one."""
+    """The row's new display values. A row without an intent gets one."""
 
     status: DisplayStatus
     progress: int
@@ -73,7 +72,7 @@ def decide(
     if task.storage_node_id is not None and task.storage_node_id != storage_node_id:
         return IgnoredBecause.OTHER_STORAGE_NODE
     if is_deleting:
-        # A confirmation with an error contradicts itself; believing the failure loses nothing.
+        # A confirmation with an error is contradictory. Treating it as a failure is the safe choice.
         return DeleteAnswer.CONFIRMED if entry.error is None else DeleteAnswer.FAILED
     if intent is None:
         # An id that Orbit could not have made, or that belongs to another gid, is not this row's generation.
@@ -93,7 +92,8 @@ def decide(
 
 def _move(task: LifecycleTask, entry: ReportedTask, revision: int | None, *, last_revision: int) -> Decision:
     if entry.deleted:
-        return IgnoredBecause.NOT_DELETING  # nobody asked for it: no row goes without a committed delete
+        # no deletion was requested, and a row is removed only after a committed request
+        return IgnoredBecause.NOT_DELETING
     if entry.status is None and entry.progress is None:
         return IgnoredBecause.NOTHING_SAID
     status = SHOWN[entry.status] if entry.status is not None else DisplayStatus(task.status)

@@ -105,14 +105,14 @@ def disconnected(connected: Connected) -> None:
 
 
 def forget_ghosts(owner: Owner, connections: Collection[Connected]) -> None:
-    """Marks connections as ended that the database records for this process and that it does not have.
+    """Marks as closed the connections that the database lists for this process but that it does not hold.
 
-    The database was away when they ended, or the answer to the commit of their start was lost. As long as they are
-    recorded, new rows would be assigned to absent nodes.
+    This happens if the database was unreachable when they closed, or the COMMIT response was lost when they opened.
+    While they are listed, new rows would be assigned to disconnected nodes.
     """
     own = StorageNode.objects.filter(orbit_node_id=owner.node_id, orbit_incarnation=owner.incarnation)
     with reading() as tx:
-        # A younger one may be on its way into `connections`.
+        # A newer one may be about to be added to `connections`.
         old = own.filter(connection_id__isnull=False, connected_at__lt=tx.now_us - GHOST_SECONDS * US_PER_SECOND)
     had = {one.connection_id for one in connections}
     if ghosts := {pk: ghost for pk, ghost in old.values_list("pk", "connection_id") if ghost not in had}:
@@ -149,9 +149,9 @@ def with_connected(tx: Tx, rows: QuerySet[Any]) -> QuerySet[Any]:
 
 
 def away_with_work(rows: QuerySet[Any]) -> QuerySet[Any]:
-    """Those that have been away for a minute and hold rows that are not complete.
+    """Returns the nodes that have been disconnected for a minute and hold incomplete rows.
 
-    Nobody else works on such rows: the node comes back, or an operator gives them to another one.
+    Those rows make no progress until the node reconnects or an operator reassigns them.
     """
     unfinished = LifecycleTask.objects.filter(storage_node=OuterRef("pk")).exclude(status=DisplayStatus.COMPLETE)
     with reading() as tx:

@@ -31,7 +31,7 @@ DATABASE_ERRORS = (Error, CommitOutcomeUnknown)
 
 
 class IllegalMove(Exception):
-    """A move outside the table of states: a fault of the calling code, never of a request."""
+    """A transition that the state table does not allow. This is a bug in the caller, never a bad request."""
 
 
 class StaleGuard(Exception):
@@ -40,7 +40,7 @@ class StaleGuard(Exception):
 
 @dataclass(frozen=True)
 class Why:
-    """What the audit entry of a change says."""
+    """The content of a change's audit entry."""
 
     actor: audit.Actor
     action: str
@@ -49,7 +49,7 @@ class Why:
 
 
 def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
-    """The intent of a gid, locked for this transaction; first of all locks."""
+    """Locks and returns the intent of a gid. Take this lock before any other."""
     return OperationIntent.objects.of(namespace_id, gid).select_for_update().first()
 
 
@@ -89,7 +89,7 @@ def reserve(
 
 
 def adopt(tx: Tx, task: LifecycleTask, *, operation_id: str | None = None) -> OperationIntent:
-    """Gives an intent to a locked row that is older than intents. It was submitted, and metered, in its own time."""
+    """Creates an intent for a locked row that predates intents. The row was already submitted and metered."""
     return _insert(
         tx,
         task,
@@ -120,14 +120,15 @@ def mark_unknown(tx: Tx, intent: OperationIntent, kind: evidence.Kind, facts: ev
 
 
 def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
-    """Forgets a generation that the upstream certainly does not know, with its placeholder row.
+    """Removes a generation that certainly did not reach the upstream, and its placeholder row.
 
-    What was there before it comes back: nothing, or the tombstone of the generation before.
+    If there was a previous generation, its tombstone is restored.
     """
     if intent.state not in NOT_CERTAIN:
         raise IllegalMove(f"an intent in state {intent.state} cannot be released")
     _remove_task(intent)
-    write_audit(tx, intent, why, before=intent.state, after=None)  # first: it names the generation that is forgotten
+    # first, because the entry refers to the generation being removed
+    write_audit(tx, intent, why, before=intent.state, after=None)
     if intent.tombstone is None:
         _require_matched(_as_read(intent).delete()[0])
     else:
@@ -136,7 +137,7 @@ def release(tx: Tx, intent: OperationIntent, why: Why) -> None:
 
 
 def bury(tx: Tx, intent: OperationIntent, why: Why) -> None:
-    """The files are gone: favourites and row go, the tombstone stays."""
+    """Completes a deletion: removes the favourites and the row, and keeps the tombstone."""
     Favorite.objects.of(intent.namespace_id, intent.gid).delete()
     _remove_task(intent)
     move(tx, intent, IntentState.DELETED, why, task_id=None)
@@ -180,10 +181,10 @@ def write_audit(tx: Tx, intent: OperationIntent, why: Why, **data: Any) -> None:
 
 
 class ReportedRows:
-    """Collects the changes of one report, and writes them together at its end.
+    """Collects the changes of one report and writes them in bulk.
 
-    A storage node that was away reports everything it has at once. That is one transaction, and others may be waiting
-    for its locks: so it costs a few statements, and not a few for each row.
+    A storage node that reconnects reports all its rows at once. That is one transaction, which may block others, so it
+    uses a few statements in total instead of a few per row.
     """
 
     def __init__(self) -> None:

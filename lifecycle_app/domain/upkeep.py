@@ -1,8 +1,7 @@
-"""Registers the lifecycle's tables with `orbit_check`, retention and the operators' start page.
+"""Registers the lifecycle's tables with `orbit_check`, retention and the admin home page.
 
-Receipts of reports, and notifications that were received, go when they are old; tombstones, metering and intents stay.
-A report that is repeated after its receipt is gone carries a revision that is not newer than the last one, and changes
-nothing.
+Old report receipts and delivered notifications are deleted. Tombstones, metering and intents are kept. A report that is
+repeated after its receipt was deleted changes nothing, because its revision is not newer.
 """
 
 from collections import Counter
@@ -27,7 +26,7 @@ def register() -> None:
     observation.register_need("unknown_operations", unknown_intents)
     observation.register_need("away_storage_nodes", away_storage_nodes)
     retention.register(retention.aged("reports", "orbit_report_receipt", "receipt_id", _retained_days))
-    received = "next_attempt_at IS NULL"  # what the receiver has not got yet stays
+    received = "next_attempt_at IS NULL"  # undelivered notifications are kept
     retention.register(
         retention.aged("notifications", "orbit_notification", "notification_id", _retained_days, where=received)
     )
@@ -55,7 +54,7 @@ def unknown_intents(tenants: Tenants = None) -> Need:
 
 
 def away_storage_nodes(tenants: Tenants = None) -> Need:
-    """Storage nodes that are away with unfinished rows, and since when the first of them is."""
+    """Returns the disconnected storage nodes that have unfinished rows, and when the first one disconnected."""
     rows = only_of(StorageNode.objects.all(), "namespace__application_id", tenants)
     away = list(storage_nodes.away_with_work(rows)[: COUNTED_MAX + 1])
     since = [from_datetime(node.disconnected_at or node.last_seen_at) for node in away]

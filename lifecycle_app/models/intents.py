@@ -1,6 +1,7 @@
 """Models of operation intents and of the objects that callers see.
 
-The intent is the truth and stays for ever, as a tombstone at last; the row is what people see and goes with the files.
+The intent is the authoritative record and is kept permanently, finally as a tombstone. The visible row is deleted with
+the files.
 """
 
 from typing import Self, TypeVar
@@ -70,7 +71,7 @@ class LifecycleTask(models.Model):
             is_member("lifecycle_task_status_known", "status", [status.value for status in DisplayStatus]),
             in_range("lifecycle_task_progress_is_percent", "progress", 0, 100),
             is_member("lifecycle_task_delivery_known", "delivery", Delivery.values),
-            # What is not certain is never sent to a storage node (invariant 9), whatever code may try.
+            # An uncertain operation is never sent to a storage node (invariant 9), even if the code has a bug.
             models.CheckConstraint(
                 name="lifecycle_task_uncertain_is_not_delivered",
                 condition=~Q(status__in=[DisplayStatus.SUBMITTING.value, DisplayStatus.SUBMIT_UNKNOWN.value])

@@ -78,7 +78,7 @@ class Favorite(models.Model):
 
 
 class ReportReceipt(models.Model):
-    """A report was applied, or found to change nothing: its repeats are answered from here."""
+    """Records that a report was processed. Duplicates of the report are acknowledged from this row."""
 
     receipt_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
     storage_node = Reference(StorageNode, db_comment="who reported")
@@ -119,7 +119,7 @@ class Notification(models.Model):
 
 
 class RecoveryRun(models.Model):
-    """How the recovery of an Orbit node's latest start went: without it, nothing is dispatched from there."""
+    """The result of a node's latest startup recovery. The node dispatches nothing until recovery succeeds."""
 
     orbit_node_id = ExactTextField(primary_key=True, max_length=64, db_comment="ORBIT_NODE_ID")
     incarnation = IdField(db_comment="of that node")

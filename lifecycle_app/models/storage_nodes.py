@@ -10,7 +10,7 @@ from tasks_app.models.constraints import is_member
 
 
 class StorageNode(models.Model):
-    """One node by name, made at its first authenticated identity. `connection_id` is the one connection that counts."""
+    """A storage node, created when it first authenticates. `connection_id` is its current connection."""
 
     storage_node_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="tenant")

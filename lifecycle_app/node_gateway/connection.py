@@ -1,7 +1,7 @@
-"""Serves one storage node's connection: feeds the protocol session, acts on its events, sends its output.
+"""Serves one storage node's connection: feeds the protocol session, handles its events and sends its output.
 
-Both transports use it. Everything of one connection happens one after the other in one task: the next frame is not
-looked at before the last report was committed and acknowledged. Only commands come in from elsewhere.
+Both transports use it. One asyncio task handles a connection sequentially, so the next frame is read only after the
+previous report was committed and acknowledged. Only commands arrive from outside that task.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ class Transport(Protocol):
     peer: str
 
     async def send(self, data: bytes) -> None:
-        """Raises OSError when the other side does not take it in time, or is gone."""
+        """Raises OSError if the peer has disconnected or does not read the data in time."""
 
     async def close(self, reason: CloseReason | None, detail: str) -> None:
         """May be called more than once."""
 
 
 class NodeConnection:
-    """`principal` is what the transport was authenticated with; None: the identity alone says who it is."""
+    """`principal` authenticated the transport. If it is None, the identity frame authenticates the node."""
 
     def __init__(
         self, gateway: NodeGateway, transport: Transport, *, principal: Principal | None, whole_messages: bool
@@ -78,7 +78,7 @@ class NodeConnection:
     # -- From the transport
 
     async def feed(self, data: bytes | None) -> None:
-        """Bytes arrived; None: the other side is gone. Waits while earlier ones are unread, unless it is over."""
+        """Queues received bytes; None means a disconnect. Waits while the queue of an open connection is full."""
         if not self._is_over:
             await self._inbox.put(data)
 
@@ -130,7 +130,7 @@ class NodeConnection:
             await self._finish()
 
     async def _next_events(self) -> list[Event] | None:
-        """What the next bytes, or the passing of a deadline, mean; None when the other side is gone."""
+        """Returns the events caused by the next bytes or by a timeout, or None if the peer has disconnected."""
         deadline = self._session.deadline
         try:
             async with asyncio.timeout(None if deadline is None else deadline - time.monotonic()):
@@ -144,7 +144,7 @@ class NodeConnection:
         return events
 
     async def _act(self, event: Event) -> list[Event]:
-        """Does what an event asks for; more events may come of it."""
+        """Handles an event, which may produce more events."""
         match event:
             case Identity():
                 return await self._identify(event)
@@ -239,7 +239,7 @@ class NodeConnection:
             try:
                 await self._run(lambda: storage_nodes.disconnected(connected))
             except AWAY as error:
-                # The node's next connection, or the death of this process, says the same.
+                # The node's next connection, or the death of this process, also records the disconnect.
                 telemetry.loop_failed("disconnect", error)
 
     async def _run(self, work: Callable[[], T]) -> T:

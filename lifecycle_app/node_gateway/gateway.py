@@ -1,7 +1,7 @@
-"""Keeps the storage nodes that are connected to this process, and delivers commands to them.
+"""Tracks the storage nodes that are connected to this process, and delivers commands to them.
 
-One per process, for TCP and WebSocket. One thread looks for waiting commands twice a second, whichever process
-committed them, and at once after a commit in this process.
+There is one gateway per process, for both TCP and WebSocket. A thread polls twice a second for commands that any
+process committed, and immediately after a commit in this process.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from lifecycle_app.startup import StartOrder
 from tasks_app.runtime.overload import UNLOADED, Load, Use
 from tasks_app.runtime.threads import BoundedPool
 
-CHECK_SECONDS = 1.0  # between two looks for replaced connections and ended credentials
+CHECK_SECONDS = 1.0  # between checks for replaced connections and invalid credentials
 POOL_THREADS = 4
 TOO_MANY = "too many connections"
 
@@ -70,14 +70,17 @@ class NodeGateway:
     # -- Connections
 
     def admit(self, connection: NodeConnection) -> bool:
-        """Whether one more connection may be open; `ended` must follow. At the limit the oldest unidentified one is
-        closed, so that strangers alone cannot keep storage nodes out. If all are identified, `joined` chooses one
-        later; but a namespace that is known to have the most is refused at once."""
+        """Whether another connection may be opened. If so, the caller must call `ended` later.
+
+        At the limit, the oldest unauthenticated connection is closed, so that such connections cannot lock storage
+        nodes out. If all are authenticated, `joined` picks one to close later, but a connection from the namespace that
+        already has the most is rejected immediately.
+        """
         with self._lock:
             beyond = len(self._open) - self.connections_max
             if beyond >= 0:
                 stranger = next((c for c in self._open if c.connected is None and not c.is_ending), None)
-                # A closed one still has a file descriptor for a moment, and a burst must not eat up the reserve.
+                # A closed connection keeps its file descriptor briefly, and a burst must not use up the reserve.
                 if beyond >= limits.ENDING_CONNECTIONS_MAX or (
                     stranger is None and self._has_most(connection.namespace_id)
                 ):
@@ -124,8 +127,10 @@ class NodeGateway:
                 del self._identified[connected.storage_node_id]
 
     def holds(self, connection: NodeConnection, count: int) -> None:
-        """Notes how many bytes of incomplete frames a connection holds. If all together hold too many, the one that
-        holds the most is closed: an honest frame is complete soon."""
+        """Records how many bytes of incomplete frames a connection has buffered.
+
+        If the total is too high, the connection with the most is closed. A legitimate frame completes quickly.
+        """
         with self._lock:
             self._held_bytes += count - self._holdings.pop(connection, 0)
             if count:
@@ -157,7 +162,7 @@ class NodeGateway:
                     self._close_invalid()
                 self.deliver_once()
             except Exception as error:
-                # The database may be away for hours: this loop is still there when it comes back.
+                # The database may be unreachable for hours, and this loop must still be running when it returns.
                 telemetry.loop_failed("deliver", error)
                 self._stopping.wait(limits.DELIVERY_SCAN_SECONDS)
 

@@ -55,9 +55,9 @@ class TcpNodeServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, host: str, port: int, *, is_shared: bool = False) -> tuple[str, int]:
-        """The address it listens on; `is_shared`: with other processes, among whom the system spreads the connections.
+        """Starts listening and returns the address. With `is_shared`, other processes listen on it too.
 
-        Raises OSError where the address cannot be had, StartOrderViolation before recovery.
+        Raises OSError if the address cannot be bound, and StartOrderViolation before recovery.
         """
         if not self._gateway.order.may_connect:
             raise StartOrderViolation("storage nodes cannot connect until recovery is complete")

@@ -1,7 +1,7 @@
 """Encodes and decodes frames of the node protocol: `[type 1 byte][length 4 bytes, big endian][JSON, UTF-8]`.
 
-A decoder takes bytes as they come, split or glued anywhere, and gives whole frames. It judges a frame by its five
-header bytes alone: an unknown type or an oversize length is refused before a byte of the body is kept or room is made.
+A decoder accepts bytes in arbitrary chunks and returns complete frames. It validates a frame by its five header bytes,
+so an unknown type or an excessive length is rejected before any memory is used for the body.
 """
 
 import struct
@@ -34,7 +34,7 @@ class FrameType(IntEnum):
 
 
 class FrameRefused(Exception):
-    """The stream is over. The text names rules, types and lengths only, never a byte of what was sent."""
+    """A fatal error in the stream. The message mentions only rules, types and lengths, never received data."""
 
 
 class FrameTooLarge(FrameRefused):
@@ -77,7 +77,7 @@ class FrameDecoder:
 
     @property
     def buffered(self) -> int:
-        """Bytes taken in that no frame was made of yet."""
+        """The number of received bytes that are not yet part of a returned frame."""
         return len(self._buffer) - self._at
 
     def feed(self, data: bytes) -> None:

@@ -1,8 +1,8 @@
 """Messages of the node protocol v2: what each frame type carries.
 
-Types 0 to 9 are frozen: old nodes refuse an unknown field, so these messages never gain one. In what nodes send,
-unknown members are ignored, because nodes of other makes put more of their own state in an entry. But a known name in
-another spelling (`operationIDs`) is refused: ignoring it would acknowledge a report that was not understood.
+Types 0 to 9 are frozen, because old nodes reject unknown fields. Unknown fields from nodes are ignored, because other
+node implementations add their own state to an entry. A known name with a different spelling (`operationIDs`) is
+rejected, because ignoring it would acknowledge a report that was not understood.
 """
 
 import json
@@ -25,7 +25,7 @@ RELIABLE_TASK_FEATURE = "reliable-task-v2"
 _INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,18})", re.ASCII)
 _DECIMAL_GID = re.compile(r"[1-9]\d{0,18}", re.ASCII)
 TOKEN_LENGTH_MAX = 512
-OPERATION_ID_LENGTH_MAX = 128  # what is not 32 hex digits names no generation of ours, but it is not broken either
+OPERATION_ID_LENGTH_MAX = 128  # an id that is not 32 hex digits matches no generation, but is not a protocol error
 FEATURES_MAX = 64
 
 

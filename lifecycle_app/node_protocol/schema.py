@@ -1,10 +1,10 @@
 """The published description of the node protocol v2 (AsyncAPI 3.1 with JSON Schema 2020-12).
 
-`node_asyncapi()` is what `/v1/node-asyncapi.json` serves. It is made from the limits and enums that the codec uses; the
-tests hold the codec's own messages, and what it takes and refuses, against it.
+`/v1/node-asyncapi.json` serves `node_asyncapi()`. It is built from the codec's limits and enums, and the tests check it
+against the messages that the codec builds, accepts and rejects.
 
-What the site sends is closed: it will never have another member. What a node sends is open, because nodes of other
-makes put more of their own state in an entry; their members are ignored.
+The server's messages allow no additional fields. A node's messages do, because other node implementations add their own
+state to an entry. Those fields are ignored.
 """
 
 from typing import Final

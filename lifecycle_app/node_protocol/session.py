@@ -111,7 +111,7 @@ class NodeSession:
         return self.close(CloseReason.TIMEOUT, f"no identity within {limits.IDENTITY_SECONDS} s")
 
     def command(self, command: Command) -> None:
-        """Queues a command. Only after the negotiation: until then nobody knows which message the node understands."""
+        """Queues a command. Call it only after negotiation, which determines the message format."""
         if self.protocol is not None:
             self._output += messages.build_command(command, self.protocol)
         elif self.state is not SessionState.CLOSED:
@@ -127,7 +127,7 @@ class NodeSession:
         if self.state is SessionState.CLOSED:
             return []
         self.state, self.deadline = SessionState.CLOSED, None
-        self._decoder = FrameDecoder()  # frees what a stranger made us hold
+        self._decoder = FrameDecoder()  # frees the data buffered for an unauthenticated peer
         return [Closed(reason, detail)]
 
     def take_output(self) -> bytes:
@@ -136,7 +136,7 @@ class NodeSession:
 
     @property
     def buffered(self) -> int:
-        """Bytes that were taken in and that no event was made of yet."""
+        """The number of received bytes that have not yet produced an event."""
         return self._decoder.buffered
 
     @property

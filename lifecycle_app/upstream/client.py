@@ -125,14 +125,15 @@ def configured_upstream() -> Upstream | None:
 def judge_submit(answer: Answer) -> SubmitResult:
     """Applies the table in the module's docstring."""
     if answer.status in range(400, 500):
-        return SubmitResult.REFUSED  # the status line is the refusal, whatever happened to the body behind it
+        # the status code is enough to establish a rejection, even if the body is unreadable
+        return SubmitResult.REFUSED
     if answer.status in (200, 201) and _object_of(answer) is not None:
         return SubmitResult.ACCEPTED
     return SubmitResult.UNKNOWN
 
 
 def evidence_of(request: str, answer: Answer) -> Evidence:
-    """What a person needs to see of one call: method and path, not the host, which the settings name."""
+    """Builds the evidence of one call for an operator. It has the method and path; the host is in the settings."""
     evidence: Evidence = {"request": request, "elapsed_ms": answer.elapsed_ms}
     if answer.status is not None:
         evidence["status"] = answer.status
@@ -170,7 +171,7 @@ def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
         raise _failed(step, reason, evidence_of(request, answer))
     named = document.members().get("gid")
     if named is not None and named.kind != "null" and named.raw not in (str(gid), f'"{gid}"'):
-        # A mixed-up answer, of a cache perhaps, must not lead to a side effect.
+        # A response for another gid, perhaps from a cache, must not lead to a side effect.
         raise _failed(step, "the upstream's response is for a different gid", evidence_of(request, answer))
     return document
 

@@ -1,7 +1,7 @@
-"""Limits concurrent calls to the upstream, so that a slow one cannot occupy every API thread.
+"""Limits concurrent calls to the upstream, so that a slow upstream cannot occupy every API thread.
 
-When all places are taken a caller waits for one, but only as long as the upstream is quick: a thread that waits for a
-slow upstream is as lost to other requests as one that talks to it.
+When all slots are taken, a caller waits for one only if the upstream is responding quickly. A thread that waits for a
+slot is as unavailable to other requests as one that waits for the upstream.
 """
 
 import threading
@@ -17,7 +17,7 @@ from tasks_app.errors import Unavailable
 
 
 class UpstreamTurns:
-    """`slow_seconds`: an open call that is older tells that the upstream is slow."""
+    """The upstream counts as slow while any call has been open for longer than `slow_seconds`."""
 
     def __init__(self, places: int, *, slow_seconds: float = 1.0, wait_seconds_max: float = 2.0) -> None:
         self._places = places
@@ -28,7 +28,7 @@ class UpstreamTurns:
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        """One place for as long as the block lasts. Raises Unavailable when none will be free soon."""
+        """Holds one slot for the duration of the block. Raises Unavailable if none will be free soon."""
         call = object()
         with self._freed:
             self._wait_for_a_place()
@@ -51,5 +51,5 @@ class UpstreamTurns:
 
 @cache
 def upstream_turns() -> UpstreamTurns:
-    """Of this process: never more than half of the API's threads."""
+    """Returns this process's limiter, which allows at most half of the API's threads."""
     return UpstreamTurns(min(UPSTREAM_CALLS_MAX, max(1, settings.ORBIT.api_pool // 2)))

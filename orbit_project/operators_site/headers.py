@@ -1,7 +1,8 @@
-"""Adds security headers to every response: the content security policy of its path, and browser permissions.
+"""Adds security headers to every response: the content security policy for its path, and browser permissions.
 
-Three policies. JSON may load nothing. Pages load only what this node serves. The operators' site adds what its theme
-cannot do without: `'unsafe-eval'` for its scripts' expressions and inline style attributes, never inline scripts.
+There are three policies. JSON responses may load nothing. Pages may load only files from this node. The admin site also
+allows what its theme requires: `'unsafe-eval'` for script expressions, and inline style attributes. Inline scripts are
+never allowed.
 """
 
 from collections.abc import Callable
@@ -28,7 +29,7 @@ PERMISSIONS: Final = "camera=(), geolocation=(), microphone=(), payment=(), usb=
 
 
 class PageHeadersMiddleware:
-    """Adds Content-Security-Policy and Permissions-Policy; built once, since every answer of the API passes here."""
+    """Adds Content-Security-Policy and Permissions-Policy. They are built once, because every response needs them."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponse]) -> None:
         self._get_response = get_response

@@ -68,7 +68,7 @@ UNFOLD: dict[str, Any] = {
     "SITE_SYMBOL": "orbit",
     "SITE_URL": None,
     "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("orbit/icon.svg")}],
-    "SHOW_HISTORY": False,  # nothing is edited here; who did what stands in the audit trail
+    "SHOW_HISTORY": False,  # nothing is edited here, and actions are recorded in Orbit's audit log
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},

@@ -24,7 +24,7 @@ class LoginForm(AuthenticationForm):
     )
 
     def confirm_login_allowed(self, user: Any) -> None:
-        """Called once the password was right."""
+        """Checks the second factor. Called after the password has been verified."""
         super().confirm_login_allowed(user)
         if not second_factors.has_one(user):
             return
@@ -32,7 +32,7 @@ class LoginForm(AuthenticationForm):
         if not code:
             raise forms.ValidationError(_("This account has a second factor: enter its one-time code."), code="code")
         if not second_factors.is_right(user, code):
-            # Guessing it is counted like guessing the password.
+            # A wrong code counts towards the same lockout as a wrong password.
             credentials = {"username": user.get_username()}
             user_login_failed.send(sender=__name__, credentials=credentials, request=self.request)
             raise forms.ValidationError(_("The one-time code is wrong, or was used before."), code="code")

@@ -1,7 +1,7 @@
 """Middleware that only pages need: sessions, languages, users and messages.
 
-A call of the API carries its credential in a header and needs none of them; skipping them there saves a good part of
-what Django costs per request. Django's own checks accept the subclasses.
+An API request carries its credential in a header and needs none of them. Skipping them saves much of Django's overhead
+per request. Django's system checks accept the subclasses.
 """
 
 from collections.abc import Awaitable
@@ -31,7 +31,7 @@ class PageSessionMiddleware(_PagesOnly, SessionMiddleware):
 
 
 class PageLocaleMiddleware(_PagesOnly, LocaleMiddleware):
-    """The reader's language on pages; the API speaks one."""
+    """Selects the user's language on pages. The API is not translated."""
 
 
 class PageAuthenticationMiddleware(_PagesOnly, AuthenticationMiddleware):

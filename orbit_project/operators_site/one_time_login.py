@@ -1,6 +1,7 @@
-"""Login links for the developer at this machine: signed, valid once within ten minutes, on loopback in debug only.
+"""Signed, single-use login links for local development. They last ten minutes and need loopback and debug mode.
 
-The link carries the account's last login. Using it changes that, in one guarded update, so a second use finds nothing.
+The link contains the time of the account's last login. Using the link changes that time in one conditional update, so a
+second use fails.
 """
 
 from typing import Final
@@ -26,12 +27,12 @@ USER_NAME: Final = "operator"
 
 
 def is_allowed() -> bool:
-    """Debug, and a node that only this machine can reach."""
+    """Whether the node is in debug mode and reachable only from this machine."""
     return bool(settings.DEBUG) and bool(settings.ORBIT.http_addr.is_loopback)
 
 
 def make_link(base_url: str) -> str:
-    """A link that logs in as the first superuser, who is made (without a password) where there is none."""
+    """Returns a link that logs in as the first superuser. If there is none, creates one without a password."""
     if not is_allowed():
         raise CommandError("one-time logins are available only on loopback with ORBIT_DEBUG=1")
     user = User.objects.filter(is_superuser=True, is_active=True).order_by("pk").first()
@@ -44,7 +45,7 @@ def make_link(base_url: str) -> str:
 @require_GET
 @never_cache
 def one_time_login(request: HttpRequest) -> HttpResponse:
-    """Log in by a link of `make_link` and go on to the operators' site; 404 for any invalid link."""
+    """Logs in with a link from `make_link` and redirects to the admin site. Returns 404 for any invalid link."""
     if not is_allowed() or not is_local(request):
         raise Http404
     try:
@@ -54,7 +55,7 @@ def one_time_login(request: HttpRequest) -> HttpResponse:
     user = User.objects.filter(pk=signed["user"], is_superuser=True, is_active=True).first()
     if user is None or _last_login(user) != signed["last_login"]:
         raise Http404
-    # Two clicks at once: the row decides which of them found the link unused.
+    # If two requests use the link at once, only one of them updates the row.
     if User.objects.filter(pk=user.pk, last_login=user.last_login).update(last_login=timezone.now()) != 1:
         raise Http404
     login(request, user, backend="django.contrib.auth.backends.ModelBackend")

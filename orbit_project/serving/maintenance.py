@@ -1,7 +1,7 @@
-"""Lists the periodic work of a node: sweeps, plans, retention, observation.
+"""Lists the periodic work of a node: sweeps, plans, retention and metrics collection.
 
-Each has a thread of its own, so that a long retention never delays a sweep. What is done to a row is decided by the
-row's own stored policy.
+Each has its own thread, so that a long retention run never delays a sweep. The policy stored with each row decides what
+happens to it.
 """
 
 from tasks_app.domain.plans import firing
@@ -31,9 +31,9 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 
 def counting(load: Load = UNLOADED) -> Loop:
-    """Stores what this process counts; for every process that accepts or runs tasks."""
+    """The loop that stores this process's counters. Every process that accepts or runs tasks needs it."""
     return Loop("throughput", throughput.STORE_SECONDS, throughput.store, load=load)
 
 
 def _observe() -> None:
-    observation.observe_if_due()  # its True does not mean that there is more to do
+    observation.observe_if_due()  # its return value does not mean that more work remains

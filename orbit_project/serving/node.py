@@ -1,11 +1,11 @@
-"""Runs one Orbit node: the server and its parts by role, from start to orderly shutdown.
+"""Runs one Orbit node: the server and the parts of its roles, from startup to graceful shutdown.
 
-Order of a drain, on SIGTERM or SIGINT:
-1. `/readyz` and every new request answer 503; requests that wait (long polls) are answered now.
-2. The parts are notified: workers get `drain`, no claim begins any more.
-3. Requests in flight and running attempts may end, for at most the drain time-out.
-4. The parts stop: sockets close with 1012, what the time-out cut short is counted in one log line.
-5. Requests that are still being sent get 503 and are cut; the process exits with 0.
+On SIGTERM or SIGINT the node drains:
+1. `/readyz` and all new requests get 503. Waiting long polls are answered immediately.
+2. The parts are notified: workers receive `drain`, and no new claims start.
+3. Requests in flight and running attempts have until the drain timeout to finish.
+4. The parts stop. Sockets close with 1012, and one log line counts the work that did not finish.
+5. Requests that are still being received get 503 and are closed. The process exits with status 0.
 A second signal skips to step 4.
 """
 
@@ -34,7 +34,7 @@ from tasks_app.runtime.threads import BoundedPool
 from workers_app.hint_relay import HintRelay
 from workers_app.telemetry import measure_pools, register_pool
 
-FLUSH_SECONDS = 0.5  # for the last close frames and refusals to leave
+FLUSH_SECONDS = 0.5  # time to send the last close frames and rejections
 POOL_CLOSE_SECONDS = 1.0
 DRAIN_LOOK_SECONDS = 0.05
 SWITCH_SECONDS = 0.0005
@@ -42,31 +42,31 @@ COLLECTOR_THRESHOLDS = (10_000, 10, 100)
 
 
 class Part(Protocol):
-    """Something that a role brings to the node. Everything is called in the event loop."""
+    """A component that a role adds to the node. All methods are called in the event loop."""
 
     name: str
 
     async def start(self) -> None:
-        """Begin to work. What is raised here ends the node with an error."""
+        """Starts the component. An exception here makes the node exit with an error."""
 
     def begin_drain(self) -> None:
-        """Begin nothing new."""
+        """Stops accepting new work."""
 
     @property
     def is_drained(self) -> bool:
-        """Nothing is left that is worth waiting for."""
+        """Whether all work that a drain waits for has finished."""
 
     @property
     def attempts_running(self) -> int:
-        """Attempts that run under a lease and hold the drain up."""
+        """The number of running attempts that the drain is waiting for."""
 
     async def stop(self) -> None:
-        """Leave, within a moment."""
+        """Stops the component promptly."""
 
 
 @dataclass(eq=False)
 class Node:
-    """A node of Orbit. `websocket_paths` has the paths of WebSockets, each with the size of its longest message."""
+    """An Orbit node. `websocket_paths` maps each WebSocket path to its maximum message size."""
 
     configuration: Configuration
     roles: Sequence[str]
@@ -105,9 +105,9 @@ class Node:
         self._must_hurry = False
 
     def run(self, source: socket.socket | Receiver, *, drain_seconds: float, on_ready: Callable[[], None]) -> None:
-        """Serve until SIGTERM or SIGINT, then drain. What a part raises while it starts is raised here.
+        """Serves until SIGTERM or SIGINT, then drains. An exception from starting a part propagates.
 
-        Connections come from `source`: a socket that is bound and does not listen yet, or a supervisor.
+        Connections come from `source`: a socket that is bound but not yet listening, or a supervisor.
         """
         self._server.serve(self._main(source, drain_seconds, on_ready))
 
@@ -128,7 +128,7 @@ class Node:
             telemetry.node_ready(self.configuration, self.roles)
             on_ready()
             await self._stop_wanted.wait()
-            throttling.cancel()  # what waits there would hold up the drain
+            throttling.cancel()  # throttled work would delay the drain
             await self._drain(drain_seconds)
         finally:
             throttling.cancel()
@@ -164,8 +164,10 @@ class Node:
             pool.close(wait_seconds=POOL_CLOSE_SECONDS)
 
     async def _until(self, holds: Callable[[], bool], seconds: float) -> None:
-        """Wait until something holds, `seconds` are over or a second signal came. It polls: what is waited for ends in
-        many places, once in the life of a node."""
+        """Waits until the condition is true, `seconds` have passed, or a second signal arrives.
+
+        Polling is enough here: the awaited work finishes in many places, and a node shuts down only once.
+        """
         end = time.monotonic() + seconds
         while not holds() and time.monotonic() < end and not self._must_hurry:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_LOOK_SECONDS)
@@ -180,10 +182,10 @@ def _pool(name: str, threads: int, *, billed_as: Use | None, load: Load) -> Boun
 
 
 def _keep_the_loop_responsive() -> None:
-    """The event loop serves all tenants, and Python runs one thread at a time. Call this when everything is loaded."""
-    # The loop gives up the interpreter with every read and write, and would wait 5 ms each time to get it back.
+    """Tunes the interpreter so that threads and garbage collection delay the event loop less. Call it after loading."""
+    # The loop releases the GIL on every read and write, and by default waits 5 ms each time to reacquire it.
     sys.setswitchinterval(SWITCH_SECONDS)
-    # Nothing else runs during a garbage collection: it skips what is loaded by now, and seldom walks all connections.
+    # Garbage collection blocks everything. Exclude the objects loaded so far, and make full collections rare.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*COLLECTOR_THRESHOLDS)

@@ -48,7 +48,7 @@ class LoopsPart:
             loop.start()
 
     def begin_drain(self) -> None:
-        """Nothing: other nodes may be gone already."""
+        """Does nothing. The loops keep running, because the other nodes may already have stopped."""
 
     async def stop(self) -> None:
         await asyncio.to_thread(stop_all, self._loops, wait_seconds=MAINTENANCE_STOP_SECONDS)

@@ -1,23 +1,23 @@
-"""Fixed limits of the server: connections, time-outs, buffers (body sizes are in `tasks_app.limits`).
+"""Fixed limits of the server: connections, timeouts and buffers. Body sizes are in `tasks_app.limits`.
 
-What a stranger can hold open is bounded by these numbers alone, because it happens before anybody is authenticated.
+These are the only limits on the resources that a client can hold before it is authenticated.
 """
 
 from tasks_app.limits import KIB
 
 # -- Connections, HTTP and WebSocket together
 CONNECTIONS_MAX = 4096
-LISTEN_BACKLOG = 1024  # that nobody has accepted yet
+LISTEN_BACKLOG = 1024  # connections that have not been accepted yet
 
 # -- How long a client may take (seconds of the monotonic clock)
 HEAD_SECONDS = 10  # from the connection, or the first byte of a further request, to the end of the headers
-REQUEST_SECONDS = 30  # to the last byte of the body: a total, so trickling does not prolong it
+REQUEST_SECONDS = 30  # until the last byte of the body; a total, so sending slowly does not extend it
 KEEP_ALIVE_SECONDS = 75  # idle between two requests
-UNREAD_RESPONSE_SECONDS = 30  # a response that the client does not take
+UNREAD_RESPONSE_SECONDS = 30  # a response that the client does not read
 LINGER_SECONDS = 2  # after a refusal: read and drop, so that the answer is not destroyed by a reset
 LINGER_BYTES = 2 * 1024 * KIB
 HANDSHAKE_SECONDS = 5  # a WebSocket handshake, credential included
-TICK_SECONDS = 0.5  # how often these are looked at
+TICK_SECONDS = 0.5  # how often these timeouts are checked
 
 # -- Memory
 UPLOADS_BYTES_MAX = 128 * 1024 * KIB  # all request bodies that are being received, together
@@ -26,14 +26,15 @@ RESPONSE_MEMORY_BYTES = 1024 * KIB  # a longer response is spooled to a temporar
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits
-SOCKETS_PER_TURN = 16  # read in one turn of the event loop; what else happened in the meantime comes next
+SOCKETS_PER_TURN = 16  # read per event loop iteration, before other events are handled
 OVERLOAD_SOCKETS_PER_TURN = 3
 ACCEPTS_PER_TURN = 8
 API_WAITING_PER_THREAD = 32
-PAGE_THREADS = 4  # for all that is not the API: the operators' site, readiness, metrics
+PAGE_THREADS = 4  # for everything except the API: the admin site, readiness and metrics
 CALLERS_KNOWN_MAX = 10_000  # tokens whose application a node remembers
 CALLER_KNOWN_SECONDS = 10  # until one that is in use is looked up again
-REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25  # of one caller: the more of its refusals wait, the longer they do
+# per caller; the delay grows with the number of its delayed rejections
+REFUSALS_PER_SECOND, REFUSAL_SECONDS_MAX = 10, 25
 LONG_POLLS_MAX = 1000
 THROTTLED_MAX = 256  # requests of one caller that wait for its share of the processor, and as many handshakes
 THROTTLED_BYTES_MAX = UPLOADS_BYTES_MAX // 8  # of their bodies

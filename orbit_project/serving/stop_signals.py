@@ -1,4 +1,4 @@
-"""Handles SIGTERM and SIGINT, by which a process is asked to end in order."""
+"""Handles SIGTERM and SIGINT, which request a graceful shutdown."""
 
 import asyncio
 import signal
@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 
 def on_stop_signal(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
-    """Call back in the loop, whichever thread the kernel gives the signal to.
+    """Runs the callback in the event loop, whichever thread receives the signal.
 
-    A signal that the parent process had ignored stays ignored. A shell script does so with SIGINT for `command &`: a
-    Ctrl-C that ends the script's foreground is not meant for its servers.
+    A signal that the parent process ignored stays ignored. A shell script ignores SIGINT for `command &`, because a
+    Ctrl-C for the foreground command should not stop its background servers.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         if signal.getsignal(number) is not signal.SIG_IGN:

@@ -33,7 +33,7 @@ KNOWN_METHODS = frozenset({"GET", "HEAD", "POST", "PATCH", "PUT", "DELETE", "OPT
 
 
 def access(head: Head, *, status: int, response_bytes: int, seconds: float, client_gone: bool) -> None:
-    """One finished exchange."""
+    """Records one completed request."""
     method = head.method if head.method in KNOWN_METHODS else "other"
     HTTP_SECONDS.labels(method=method, status_class=f"{status // 100}xx").observe(seconds)
     _access.info(
@@ -99,7 +99,7 @@ def node_ready(configuration: Configuration, roles: Sequence[str]) -> None:
 
 
 def process_ended(*, number: int, status: int, restart_seconds: float) -> None:
-    """By itself, or killed by somebody (a negative status is the signal)."""
+    """Logs a process that exited or was killed. A negative status is the signal number."""
     _log.error("a node process exited", process=number, status=status, restart_seconds=restart_seconds)
 
 
@@ -116,12 +116,12 @@ def drain_begins(*, seconds: float) -> None:
 
 
 def drain_ended(*, attempts_running: int, requests_open: int) -> None:
-    """`attempts_running` go on under their leases; `requests_open` were cut."""
+    """Logs the end of a drain. `attempts_running` keep their leases; `requests_open` were aborted."""
     _log.info("drain ended", attempts_running=attempts_running, requests_open=requests_open)
 
 
 def long_polls_looked(error: BaseException | None) -> None:
-    """Once when polls begin to fail, once when they work again. A database that is away needs no traceback."""
+    """Logs when change detection starts failing and when it recovers. A database outage gets no traceback."""
     if error is None:
         _log.info("change detection for long polls has recovered")
     elif is_away(error):

@@ -30,7 +30,7 @@ NODES: Final = ("node-a:8080", "node-b:8080", "node-c:8080")
 OPERATORS: Final = ("ada", "grace", "lin")
 HOT_KEY: Final = "account-4711"  # held by a running task; others wait behind it
 WEEK_US: Final = 7 * 24 * 3600 * US_PER_SECOND
-SERVED_US: Final = 8 * 60 * US_PER_SECOND  # nobody who is served waits for longer
+SERVED_US: Final = 8 * 60 * US_PER_SECOND  # the longest wait of a task that is served
 UNFINISHED_US: Final = 3 * 3600 * US_PER_SECOND  # what is not finished was accepted since
 ENDED_US: Final = 120 * US_PER_SECOND  # what is finished was accepted earlier than that
 LEASE_US, BACKOFF_US = 30 * US_PER_SECOND, 5 * US_PER_SECOND
@@ -54,7 +54,7 @@ TABLES: Final[Mapping[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Where the tasks of one line go: the rows that the domain made for it."""
+    """The database rows of the queue that a `Line` describes."""
 
     tenant: Tenant
     line: Line
@@ -115,8 +115,11 @@ class TaskMaker:
         self._made = Made()
 
     def make(self, tasks: int) -> Iterator[Made]:
-        """So many tasks, a chunk at a time. About one in fifty is not finished; at most a few hundred are unknown or
-        dead per hundred thousand, as an operator would have it."""
+        """Generates the tasks in chunks.
+
+        About one in fifty is unfinished. At most a few hundred per hundred thousand are unknown or dead, as on a
+        well-run system.
+        """
         tenants = [tenant for tenant in TENANTS for _ in range(tenant.weight)]
         moments = sorted(self._moments(tasks), reverse=True)
         for number, (before_end, is_unfinished) in enumerate(moments, start=1):
@@ -226,7 +229,7 @@ class TaskMaker:
         worker = f"{place.tenant.application}-{place.line.name}-{task.number % 3 + 1}"
         late_at = None
         if then is S.UNKNOWN and ended is not None:
-            # Every third worker of an unknown task came back after its lease had ended: evidence for who decides.
+            # Every third worker of an unknown task reports after its lease expired, which is evidence for the operator.
             self._unknown += 1
             late_at = min(self._ends_at, ended + 21 * US_PER_SECOND) if self._unknown % 3 == 1 else None
         late_report = {"outcome": "SUCCEEDED", "result": _result(task), "error": None}

@@ -1,8 +1,8 @@
 """Writes an example week into an empty database.
 
-Tenants, queues, credentials and plans are made by the domain functions; tasks are written in bulk, with everything
-that their acceptance and their ends would have left, so that `orbit_check` finds nothing. Every chunk is one unit with
-its counters: a week that was cut short is a smaller week, and holds together.
+Domain functions create the tenants, queues, credentials and plans. Tasks are inserted in bulk with all related rows, so
+that `orbit_check` passes. Each chunk is one transaction that includes its counters, so an interrupted run leaves a
+smaller but consistent week.
 """
 
 import hashlib
@@ -76,7 +76,7 @@ def _write(tx: Tx, made: Made, ends_at: int) -> None:
     for namespace_id, position in sorted(made.positions.items()):
         models.EventHead.objects.filter(pk=namespace_id).update(position=position)
     throughput.add(tx, made.tallies, now_us=ends_at)
-    # Of the week before nothing is left but these numbers: they were much the same, some hours earlier.
+    # The previous week has only these statistics: similar values, shifted by a few hours.
     earlier = (throughput.WEEK_SECONDS + 3 * 3600) * US_PER_SECOND
     throughput.add(tx, {(at - earlier, *key): numbers for (at, *key), numbers in made.tallies.items()}, now_us=ends_at)  # type: ignore[misc]
 
@@ -89,7 +89,7 @@ def _make_tenant(tenant: Tenant, ends_at: int) -> Iterator[Place]:
         application_id, _ = applications.ensure_application(tx, tenant.application, actor=ACTOR)
         settings = applications.NamespaceSettings(environment=tenant.environment, policy=tenant.policy)
         namespace_id = applications.ensure_namespace(tx, application_id, "main", settings, actor=ACTOR)
-        # Nobody ever sees this token: the credential is there to be looked at.
+        # The token is discarded. The credential exists only to appear on the admin site.
         issued = issue_credential(
             tx, namespace_id=namespace_id, actions=[Action.TASKS_SUBMIT.value, Action.TASKS_READ.value],
             queue_ids=None, expires_in_seconds=None, actor=ACTOR,
@@ -125,7 +125,7 @@ def _make_keys(line: Line, namespace_id: str) -> dict[str, int]:
 def _make_sessions(
     tenant: Tenant, line: Line, namespace_id: str, credential_id: str, queue_id: str, ends_at: int
 ) -> tuple[str, ...]:
-    """Three workers a line: two at work, one gone; on one line one that is silent, on another one that drains."""
+    """Creates three workers per queue: two active, one disconnected. Adds one silent and one draining worker."""
     found: list[str] = []
     for number in range(3):
         at = ends_at - (3 - number) * 8 * 3600 * US_PER_SECOND - number

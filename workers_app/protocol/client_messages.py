@@ -42,7 +42,7 @@ SEQ_MAX: Final = 2**63 - 1
 LOG_LINES_DROPPED_MAX: Final = 1_000_000
 _FENCING_TOKEN: Final = re.compile(r"[1-9][0-9]{0,18}", re.ASCII)
 _FENCING_TOKEN_MAX: Final = 2**63 - 1
-_ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`: the answer repeats it, and must stay small
+_ECHO_LENGTH_MAX: Final = 64  # of a malformed `attempt_id`, which the reply echoes and must keep short
 _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _HELD: Final = ("attempt_id", "fencing_token")
 _HELD_MEMBERS: Final = frozenset(_HELD)
@@ -61,7 +61,7 @@ _OUTCOMES: Final = {outcome.value: outcome for outcome in _OUTCOME_MEMBERS}
 
 
 class Capability(NamedTuple):
-    """A handler in one version: what a worker can run, and what a task asks for. Compared byte for byte."""
+    """A handler and its version, which a worker supports or a task requires. Compared byte for byte."""
 
     handler: str
     handler_version: str
@@ -77,9 +77,9 @@ class Hello:
     normal_reserved_slots: int
     session_id: str | None
     sdk: str | None
-    start_on_offer: bool = False  # runs at once what it is offered
-    steps: bool = False  # knows recorded steps
-    logs: bool = False  # wants to send what its handlers write
+    start_on_offer: bool = False  # runs every offered task immediately
+    steps: bool = False  # supports recorded steps
+    logs: bool = False  # can send its handlers' log output
 
     def check_policy(self, policy: Policy) -> None:
         """Raises ProtocolError if `normal_reserved_slots` does not fit the namespace's policy."""
@@ -92,7 +92,7 @@ class Hello:
 @dataclass(slots=True)
 class LogItem(Item):
     text: str  # whole lines
-    dropped: int  # how many lines before them the worker had no room for
+    dropped: int  # the number of earlier lines that the worker dropped
 
 
 @dataclass
@@ -153,14 +153,14 @@ _READERS: Final[dict[str, tuple[tuple[str, ...], Callable[[int, Fields], Sequenc
 
 
 def parse_client_message(text: str) -> ClientMessage:
-    """The message in a text frame. Raises ProtocolError."""
+    """Parses the message in a text frame. Raises ProtocolError."""
     seq: int | None = None
     try:
         node = parse_document(text)
         if node.kind != "object":
             raise InvalidArgument("must be an object")
         fields = Fields(node, node.members())
-        with suppress(InvalidArgument):  # read first, so that any refusal can name the message that it answers
+        with suppress(InvalidArgument):  # read first, so that an error can refer to the message
             seq = _seq(fields)
         kind = fields.string("type")
         if kind == "hello":
@@ -220,8 +220,11 @@ def _capability(node: Node) -> Capability:
 def _items(
     fields: Fields, read: Callable[[Node], T], read_usual: Callable[[Any], T | None] = lambda value: None
 ) -> tuple[T, ...]:
-    """Nearly all items have one usual, faultless form, which `read_usual` takes from the plain value at a fifth of the
-    cost. `read` takes the others and finds every fault."""
+    """Parses the items of a message.
+
+    `read_usual` is a fast path for the common valid form, at a fifth of the cost. `read` handles all other items and
+    reports their errors.
+    """
     member = fields.required_node("items")
     if member.kind == "array" and 1 <= member.size <= limits.MESSAGE_ITEMS_MAX:
         usual = tuple(filter(None, map(read_usual, member.plain)))
@@ -304,7 +307,7 @@ def _renew_item(node: Node) -> RenewItem:
 
 
 def _log_item(node: Node) -> LogItem:
-    """Text that is too long is accepted: the log keeps its end."""
+    """Parses a log item. Text that is too long is accepted, and the log keeps its end."""
     fields = read_object(node, required=(*_HELD, "text"), optional=("dropped",))
     held, dropped = _held(fields), _integer(fields, "dropped", 0, LOG_LINES_DROPPED_MAX)
     text = _text(fields.required_node("text")).replace("\0", "\ufffd")
@@ -397,7 +400,7 @@ def _raw(fields: Fields, name: str) -> str | None:
 
 
 def _text(node: Node) -> str:
-    """Unlike `read_string` it lets U+0000 pass: a traceback may hold one, and that must not end a connection."""
+    """Reads a string. Unlike `read_string`, it allows U+0000, so a traceback with one does not close the connection."""
     return node.text if node.kind == "string" else read_string(node)
 
 

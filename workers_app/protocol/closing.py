@@ -12,13 +12,14 @@ class CloseCode(IntEnum):
     NODE_RESTARTS = 1012
     PROTOCOL = 4400  # a message that does not parse or validate
     CREDENTIAL = 4401  # revoked or expired
-    FORBIDDEN = 4403  # a queue is unknown, foreign or out of scope, or `workers:consume` is missing
+    FORBIDDEN = 4403  # a queue is unknown, in another namespace or out of scope, or `workers:consume` is missing
     SILENT = 4408  # no hello, or silent for too long
-    TAKEN_OVER = 4409  # the session goes on on another connection
+    TAKEN_OVER = 4409  # the session was resumed on another connection
     NODE_FULL = 4429
 
 
-# The `code` of the `error` message that goes before a close. 4403 has two: a foreign queue does not exist.
+# The `code` of the `error` message sent before a close. 4403 has two, because a queue in another namespace is reported
+# as not found.
 ERROR_CODES: Final[dict[CloseCode, str]] = {
     CloseCode.TOO_LARGE: "PAYLOAD_TOO_LARGE",
     CloseCode.NODE_RESTARTS: "NODE_RESTARTS",
@@ -30,7 +31,7 @@ ERROR_CODES: Final[dict[CloseCode, str]] = {
     CloseCode.NODE_FULL: "NODE_FULL",
 }
 
-# Errors of the domain that end a connection; any other leaves it open.
+# Domain errors that close a connection. All other errors leave it open.
 CLOSE_CODES: Final[dict[str, CloseCode]] = {
     "INVALID_ARGUMENT": CloseCode.PROTOCOL,
     "UNAUTHENTICATED": CloseCode.CREDENTIAL,

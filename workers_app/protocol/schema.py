@@ -341,7 +341,7 @@ def _array(item: Schema, at_most: int, **more: Any) -> Schema:
 
 
 def _any_json(description: str) -> Schema:
-    # A schema of nothing but a description says the same; json-schema-to-typescript makes an object type of that one.
+    # A schema with only a description is equivalent, but json-schema-to-typescript turns that into an object type.
     return {"description": f"Any JSON value. {description}", "anyOf": [{}]}
 
 

@@ -1,4 +1,4 @@
-"""Django's `migrate`, safe to run from many nodes at once, and with time for large tables."""
+"""Django's `migrate`, made safe to run from many nodes at once and with timeouts that allow for large tables."""
 
 from functools import partial
 from typing import Any
@@ -17,7 +17,9 @@ from tasks_app.databases.time_limits import long_statements
 
 class Command(DjangoMigrate):
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """The checks, which come first, ask the database too; and tables take its character set when they are made."""
+        """Runs the command. The system checks run first and use the database too, and new tables inherit its character
+        set.
+        """
         try:
             require_sound(connections[options["database"]], before_migration=True)
         except (ImproperlyConfigured, OperationalError) as error:
@@ -26,7 +28,7 @@ class Command(DjangoMigrate):
 
     def handle(self, *args: Any, **options: Any) -> None:
         connection = connections[options["database"]]
-        connection.close()  # the checks have opened it, with the time-outs of a node
+        connection.close()  # the system checks opened it with a node's timeouts
         say_waiting = partial(self.stderr.write, "another process is migrating this database; waiting for it to finish")
         try:
             with long_statements(connection), migration_lock(connection, waiting=say_waiting):

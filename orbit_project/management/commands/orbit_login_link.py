@@ -1,4 +1,4 @@
-"""`manage.py orbit_login_link --url URL`: one line with a one-time login to the operators' site of a node in debug."""
+"""`manage.py orbit_login_link --url URL`: prints a one-time login link for the admin site, in debug mode."""
 
 from typing import Any
 

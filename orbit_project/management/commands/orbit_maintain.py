@@ -1,4 +1,4 @@
-"""`manage.py orbit_maintain`: the maintenance role alone, without a port."""
+"""`manage.py orbit_maintain`: runs only the maintenance role, without listening on a port."""
 
 import asyncio
 from typing import Any
@@ -29,7 +29,7 @@ class Command(BaseCommand):
                 loop.start()
             order = StartOrder()
             order.bound()
-            # Under a name of its own: a node on this machine must not be taken for an older process.
+            # Use a separate node id, so that a node on this machine is not mistaken for an earlier run of this process.
             lifecycle = LifecycleMaintenance(new_process_owner(), order, roles=[MAINTENANCE])
             lifecycle.recover_first()
             lifecycle.start()

@@ -1,4 +1,4 @@
-"""`manage.py orbit_node_gateway --bind :9090`: storage nodes over TCP, in a process of their own."""
+"""`manage.py orbit_node_gateway --bind :9090`: serves storage nodes over TCP in a separate process."""
 
 import argparse
 import asyncio
@@ -41,7 +41,8 @@ class Command(BaseCommand):
     async def _serve(self, bind: Address) -> None:
         stop = asyncio.Event()
         on_stop_signal(asyncio.get_running_loop(), stop.set)
-        # By default a name of its own: an API node on this machine must not be taken for an older process of it.
+        # Default to a separate node id, so that an API node on this machine is not mistaken for an earlier run of this
+        # process.
         node_id = settings.ORBIT.given.get("node_id") or default_node_id(bind)
         part = LifecyclePart(
             owner=Owner(node_id),

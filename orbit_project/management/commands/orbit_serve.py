@@ -20,7 +20,7 @@ from orbit_project.serving.roles import ROLES, compose, parse_roles
 from tasks_app.databases.assertions import require_sound
 from tasks_app.runtime import readiness
 
-LEAVE_SECONDS = 10.0  # what a process may take beyond its drain time-out
+LEAVE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
 
 
 class Command(BaseCommand):
@@ -50,7 +50,8 @@ class Command(BaseCommand):
             metavar="N",
             help="number of processes that share the port; 0 starts one per core (default: 1)",
         )
-        parser.add_argument("--handover", type=int, help=SUPPRESS)  # a descriptor: this is one of several processes
+        # a file descriptor, passed by the supervisor to its processes
+        parser.add_argument("--handover", type=int, help=SUPPRESS)
 
     def handle(self, *args: Any, drain_timeout: float, processes: int, handover: int | None, **options: Any) -> None:
         if not 0 <= drain_timeout <= 3600:
@@ -100,7 +101,7 @@ class Command(BaseCommand):
             raise CommandError("a node process failed to start; see its error above")
 
     def _move_to(self, address: Address) -> None:
-        """What the settings derive from the address follows the one that is really bound."""
+        """Updates the settings that depend on the address to match the address that was bound."""
         if address == settings.ORBIT.http_addr:
             return
         try:
@@ -110,7 +111,7 @@ class Command(BaseCommand):
         settings.ALLOWED_HOSTS = list(settings.ORBIT.allowed_hosts)
 
     def _check_database(self) -> None:
-        """A server with unsafe settings is refused. One that does not answer yet may come: `/readyz` says so."""
+        """Rejects a database with unsafe settings. If it is unreachable, the node starts and `/readyz` reports that."""
         try:
             require_sound(connection)
             for problem in filter(None, readiness.findings().values()):
@@ -128,7 +129,7 @@ class Command(BaseCommand):
 
 
 def _bind(address: Address) -> socket.socket:
-    """A socket that is bound and does not listen yet; port 0 takes a free one."""
+    """Returns a socket that is bound but not yet listening. Port 0 picks a free port."""
     try:
         found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, kind, protocol, _, resolved = found[0]

@@ -1,9 +1,9 @@
-"""Decides whose share of the threads a request takes: that of its application, else that of its address.
+"""Identifies the caller whose share of the threads a request uses: its application, or else its address.
 
-An application is known by the bearer token, before Django runs. A token that is new to the node is looked up once, on
-its address's share and however many requests came with it; so an invented token takes nothing from anybody who has a
-real one, and the first request of a tenant does not wait behind the flood of another. A token in use is looked up
-again now and then, without a request waiting for it, so that a revoked one soon counts as a stranger's.
+The bearer token identifies the application before Django runs. An unknown token is looked up once, on the share of its
+address, however many requests carry it. Invalid tokens therefore use no tenant's share, and a tenant's first request
+does not wait behind another tenant's flood. A token in use is refreshed periodically in the background, so a revoked
+token is soon treated as anonymous.
 """
 
 import asyncio
@@ -20,15 +20,15 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 
 class Callers:
-    """A cache of the application of each token. Belongs to the event loop.
+    """A cache of the application of each token. Use it only from the event loop.
 
-    `application_of(token)` runs in a thread of `pool` and gives an application's id, or None for a token that is none.
+    `application_of(token)` runs in a thread of `pool` and returns an application id, or None for an invalid token.
     """
 
     def __init__(self, pool: BoundedPool, application_of: Callable[[str], str | None]) -> None:
         self._pool = pool
         self._application_of = application_of
-        # The application and when to look it up again, by the token's digest, used longest ago first.
+        # Maps a token's digest to its application and refresh time, least recently used first.
         self._known: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._asked: dict[bytes, list[Callable[[str], None]]] = {}
 
@@ -47,7 +47,8 @@ class Callers:
             self._known.move_to_end(digest)
             application, stale_at = self._known[digest]
             if stale_at <= time.monotonic() and digest not in self._asked:
-                # As the node's own work: a thief could keep the share of its address full.
+                # Counted as the node's own work. Otherwise the holder of a stolen token could block the refresh by
+                # keeping the share of its address full.
                 with contextlib.suppress(PoolSaturated):  # the next request tries again
                     self._look_up(token, digest, address, key=None)
             then(application)

@@ -1,19 +1,19 @@
-"""Slows down the callers that overload a node, so that the others are still answered promptly.
+"""Throttles the callers that overload a node, so that other callers still get prompt responses.
 
-Fair turns are not enough in one Python process: whatever a busy tenant has running takes the interpreter from everybody
-else. So its work waits here, before it costs anything. Each caller may use the same share of a processor:
+Fair scheduling is not enough in one Python process, because a busy tenant's running work competes with all other work
+for the GIL. Its work therefore waits here, before it starts. Every caller has the same share of a processor:
 
-- there is no limit while the event loop is on time, or while no quiet tenant is there to gain from one;
-- when the loop is late repeatedly the share drops to half a processor, and grows back slowly;
-- when it is very late, or a flood waits, the share drops further, to an equal part of that half for each tenant;
-- a caller within the share never waits; one beyond it is spaced out by what its work has cost lately;
-- one that sends more than can wait is flooding: it pays for its refusals, and the node's `Load` names it.
+- There is no limit while the event loop is on time, or while no quiet tenant would benefit from one.
+- If the loop is repeatedly late, the share drops to half a processor and then recovers slowly.
+- If the loop is very late, or a flood is waiting, that half is divided equally among the tenants.
+- A caller within its share never waits. Beyond it, work is delayed according to its recent cost.
+- A caller that overflows its queue is flooding. Its rejections count against its share, and `Load` lists it.
 
-Only new work waits. What workers report never does, because leases and time-outs keep running; its cost delays the
-tenant's next claims, which have a share of their own. Sockets are always read: behind a proxy, the next request on a
+Only new work waits. Workers' reports never do, because leases and timeouts keep running. Their cost delays the tenant's
+next claims, which have a separate share. Sockets are always read, because behind a proxy the next request on a
 connection may be another tenant's.
 
-Reasons: docs/internals/decisions/fair-shares.md. Everything here belongs to the event loop.
+See docs/internals/decisions/fair-shares.md for the reasons. All code here runs on the event loop.
 """
 
 import asyncio
@@ -30,18 +30,18 @@ from tasks_app.runtime.threads import BoundedPool, PoolSaturated
 
 LOOK_SECONDS: Final = 0.05
 LATE_SECONDS: Final = 0.01
-VERY_LATE_SECONDS: Final = 0.04  # each so much of a delay halves the share
-LATE_AGAIN_LOOKS: Final = 5  # one stall now and then is no overload
+VERY_LATE_SECONDS: Final = 0.04  # each multiple of this delay halves the share
+LATE_AGAIN_LOOKS: Final = 5  # an occasional stall is not an overload
 AVERAGE_SECONDS: Final = 2.5
-REMEMBERED_LOOKS: Final = 200  # not seconds: a node that was frozen wakes up to the callers that it had
+REMEMBERED_LOOKS: Final = 200  # counted in checks, not seconds, so that a node remembers its callers after a freeze
 
 # Shares are processor time in pool threads. The event loop spends about as much again on the same work.
 HALF: Final = 0.5
 SHARE_MIN: Final = 0.05
 SHARE_OF_REFUSALS: Final = 0.04  # about what it costs the loop to read and refuse a flood; less than SHARE_MIN
 SHARE_REGAINED: Final = 0.002  # with each check that is on time
-FLOOD_WAITING: Final = 64  # requests, here and for a thread; a busy client with a pool of connections has fewer
-BURST_SECONDS: Final = 2.0  # the share of so much time can be saved up, but not by a caller far beyond it
+FLOOD_WAITING: Final = 64  # requests waiting here or for a thread; a busy client with a connection pool has fewer
+BURST_SECONDS: Final = 2.0  # a caller can save up this much time of its share, unless it is far over the share
 COST_SECONDS_MIN: Final = 0.001
 PAUSE_SECONDS_MAX: Final = 5.0
 
@@ -49,7 +49,7 @@ Work = Callable[[], object]
 
 
 class Kind(Enum):
-    """The kinds of one caller's work take turns: its flood of requests must not lock out its own workers."""
+    """A caller's kinds of work take turns, so that its flood of requests cannot starve its own workers."""
 
     REQUEST = "request"
     LONG_POLL = "long_poll"
@@ -59,15 +59,15 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class _Account:
-    """What one caller has used lately (the figures decay with each check), and what of it waits."""
+    """A caller's recent usage, which decays with each check, and its waiting work."""
 
     caller: str
     is_tenant: bool
     seconds: float = 0.0
     admitted: float = 0.0
-    done: float = 0.0  # units of work in threads
+    done: float = 0.0  # jobs in threads
     idle_looks: int = 0
-    flooding_looks: int = 0  # for so many more it counts as flooding
+    flooding_looks: int = 0  # it counts as flooding for this many more checks
     next_at: float = -math.inf
     waiting: dict[Kind, dict[Work, int]] = field(default_factory=dict)  # with their bytes; the next kind first
     timer: asyncio.TimerHandle | None = None
@@ -77,7 +77,7 @@ class _Account:
         return self.timer is None and self.seconds < share * AVERAGE_SECONDS
 
     def spend(self, share: float, now: float, load: Load) -> None:
-        """Pays in advance: by the time the real cost is known, a flood would have been let in."""
+        """Charges the estimated cost in advance. Waiting for the real cost would let a flood in first."""
         if self.caller in load.flooding:
             share -= SHARE_OF_REFUSALS
         cost = max(COST_SECONDS_MIN, self.seconds / max(1.0, min(self.admitted, self.done)))
@@ -97,7 +97,7 @@ class _Account:
 
 
 class Throttle:
-    """Admits work by caller: an application, or the address of a stranger. `run()` adjusts the share."""
+    """Admits work by caller: an application, or an anonymous client's address. `run()` adjusts the share."""
 
     def __init__(self, load: Load) -> None:
         self.load = load
@@ -108,9 +108,9 @@ class Throttle:
     def admit(
         self, caller: str, kind: Kind, work: Work, *, is_tenant: bool, body_bytes: int = 0
     ) -> Callable[[], object] | None:
-        """Calls `work` at once and returns None, or calls it in its turn and returns a function that takes it back.
+        """Calls `work` immediately and returns None, or queues it and returns a function that cancels it.
 
-        Raises PoolSaturated if too many new requests or handshakes of the caller wait already.
+        Raises PoolSaturated if the caller already has too many requests or handshakes waiting.
         """
         name = caller, Use.RUNNING_TASKS if kind is Kind.CLAIM else Use.REQUESTS
         account = self._accounts.get(name) or self._accounts.setdefault(name, _Account(caller, is_tenant))
@@ -150,7 +150,7 @@ class Throttle:
             work()
 
     async def run(self, api_pool: BoundedPool) -> None:
-        """Looks at the event loop again and again. Once this is cancelled nobody is held back any more."""
+        """Measures the event loop's delay periodically. Throttling stops when this is cancelled."""
         try:
             while True:
                 began = time.monotonic()
@@ -161,7 +161,7 @@ class Throttle:
             self._publish()
 
     def look(self, seconds: float, *, queued: int = 0) -> None:
-        """Books the `seconds` since the last check, and sets the share. `queued` requests wait for a thread."""
+        """Accounts for the `seconds` since the last check and sets the share. `queued` requests wait for a thread."""
         self._book(decay=math.exp(-min(seconds, AVERAGE_SECONDS) / AVERAGE_SECONDS))
         is_late = seconds > LOOK_SECONDS + LATE_SECONDS
         is_overloaded = is_late and self._looks_on_time < LATE_AGAIN_LOOKS

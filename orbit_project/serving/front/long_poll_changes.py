@@ -10,7 +10,7 @@ IDS_PER_LOOK = 500
 
 
 def changed(waits: Sequence[Wait]) -> set[Key]:
-    """The keys of those whose revision or feed went on since it was seen. Runs in a thread; reads only."""
+    """Returns the keys of the waits whose revision or feed position has advanced. Runs in a thread; read-only."""
     seen: dict[Key, int] = {}
     for wait in waits:
         seen[wait.key] = min(wait.seen, seen.get(wait.key, wait.seen))

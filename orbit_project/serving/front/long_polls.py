@@ -45,7 +45,7 @@ class Wait:
 
 
 def parse_wait(text: str) -> Wait:
-    """The content of the header."""
+    """Parses the value of the `X-Orbit-Wait` header."""
     document = json.loads(text)
     kind = document["kind"]
     subject, seen = {"task": ("task_id", "revision"), "events": ("namespace_id", "position")}[kind]
@@ -53,9 +53,9 @@ def parse_wait(text: str) -> Wait:
 
 
 class LongPolls:
-    """The requests that wait on this node, of each caller its share. Belongs to the event loop.
+    """The long polls waiting on this node, limited per caller. Use it only from the event loop.
 
-    While somebody waits, `changed(waits)` runs in `pool` every 250 ms, to see changes made on other nodes too.
+    While any are waiting, `changed(waits)` runs in `pool` every 250 ms to detect changes made on other nodes.
     """
 
     def __init__(self, pool: BoundedPool, changed: Callable[[Sequence[Wait]], set[Key]]) -> None:
@@ -68,9 +68,9 @@ class LongPolls:
         self._is_draining = False
 
     async def hold(self, wait: Wait, *, caller: str, arrived_at: float, seconds_min: float = 0) -> bool | None:
-        """Wait for a change, at least `seconds_min`. True if the next run is final: time is up, or the node drains.
+        """Waits for a change, for at least `seconds_min`. Returns True if the next run is final (timeout or drain).
 
-        None at once if the request must not wait: the node drains, `caller` has no room, or the time is up already.
+        Returns None immediately if the node is draining, `caller` is at its limit, or the wait has already timed out.
         """
         now = time.monotonic()
         until = arrived_at + min(wait.wait_ms, limits.WAIT_MS_MAX) / 1000
@@ -96,12 +96,12 @@ class LongPolls:
         return self._is_draining
 
     def hint(self, hint: Hint) -> None:
-        """Something changed on this node. A change between a view's read and `hold` is found by the next poll."""
+        """Handles a change on this node. The next poll finds a change between a view's read and `hold`."""
         if self._waiters and hint.kind in (HintKind.TASK_CHANGED, HintKind.WORK_ADDED):
             self._wake(("task", hint.task_id), ("events", hint.namespace_id))
 
     def drain(self) -> None:
-        """Answer everybody now and let nobody wait any more."""
+        """Wakes all waiting requests and stops accepting new waits."""
         self._is_draining = True
         self._wake(*self._waiters)
 
@@ -116,7 +116,7 @@ class LongPolls:
             error = None
             try:
                 self._wake(*await self._pool.run(partial(self._changed, waits)))
-            except Exception as failure:  # wakes nobody: every waiter still has its own time-out
+            except Exception as failure:  # wakes no request; each still has its own timeout
                 error = failure
             if self._is_failing != (error is not None):
                 self._is_failing = error is not None

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 
 class ResponseTooLong(Exception):
-    """A view produced more than a node sends."""
+    """A view's response exceeds the node's size limit."""
 
 
 def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Answer:
-    """The application's whole answer. `wait` is given when a long poll runs again (`long_polls.py`)."""
+    """Returns the application's complete response. `wait` is set when a long poll is rerun (`long_polls.py`)."""
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
@@ -66,7 +66,7 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
         else:
             parts.append(chunk)
         if exchange.gone:
-            break  # nobody will read the rest
+            break  # the client has disconnected
     if file is not None:
         file.seek(0)
     return b"".join(parts), file, size

@@ -32,13 +32,13 @@ LIVE_PATHS = (b"/healthz", b"/livez")
 READY_PATH = b"/readyz"
 METRICS_PATH = b"/metrics"
 API_PREFIX = b"/v1/"
-RERUN_SECONDS_MIN = 0.1  # one busy feed must not run the same long poll over and over
-RERUN_AGAIN_SECONDS = 0.05  # after the pool had no room for it
+RERUN_SECONDS_MIN = 0.1  # keeps a busy feed from rerunning the same long poll continuously
+RERUN_AGAIN_SECONDS = 0.05  # after the pool was full
 
 
 @dataclass(kw_only=True, eq=False)
 class HttpFront:
-    """Serves the paths of `roles`. A `key` names whose share a request takes: an application, or an address."""
+    """Serves the paths of `roles`. A `key` identifies the caller of a request: an application or an address."""
 
     api_pool: BoundedPool
     pages_pool: BoundedPool
@@ -70,7 +70,7 @@ class HttpFront:
         if (head.header("upgrade") or "").strip().lower() == "websocket":
             self.callers.identify(head, partial(self._upgrade, exchange))
         elif path in LIVE_PATHS and head.method in ("GET", "HEAD"):
-            # Never through the pool: a node whose database hangs is slow, not dead.
+            # Liveness bypasses the pool: a node whose database hangs is slow, not dead.
             exchange.respond(_json_answer(200, status="ok"))
         elif exchange.server.is_draining and path == READY_PATH:
             exchange.respond(_json_answer(503, status="unavailable", reasons=["draining"]))
@@ -83,7 +83,7 @@ class HttpFront:
         elif path.startswith(API_PREFIX):
             self.callers.identify(head, partial(self._call_api, exchange))
         else:
-            # Threads of their own: no flood of the API hides the site, or the node's readiness.
+            # These have dedicated threads, so that an API flood cannot block the admin site or the readiness check.
             key = path.decode() if path in (READY_PATH, METRICS_PATH) else head.caller.address
             self._start(exchange, key, self.pages_pool)
 
@@ -118,13 +118,13 @@ class HttpFront:
                 exchange.on_gone(take_back)
 
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
-        """Run Django in a thread. A client that leaves takes back a request that waits; one that runs, runs on."""
+        """Runs Django in a thread. A disconnect cancels a waiting request, but not a running one."""
         loop = asyncio.get_running_loop()
         future = pool.submit(partial(run_wsgi, self._django, exchange), key=key)
         exchange.on_gone(future.cancel)
 
         def done(_: object) -> None:
-            # The loop is closed only when the node leaves, and then nobody waits for this answer.
+            # The loop is closed only at shutdown, when no client is waiting for this response.
             if not future.cancelled() and not loop.is_closed():
                 loop.call_soon_threadsafe(self._answered, exchange, key, future)
 
@@ -165,8 +165,8 @@ class HttpFront:
         admitted = asyncio.Event()
         self._admit(exchange, key, Kind.LONG_POLL, admitted.set)
         await admitted.wait()
-        # A change can wake a thousand waiters at once. Those of one key run a few at a time, so that they neither fill
-        # its share of the pool's queue nor are refused by it.
+        # A change can wake a thousand long polls at once. Each caller's run a few at a time, so that they do not fill
+        # its share of the pool's queue and get rejected.
         async with self._reruns.setdefault(key, asyncio.Semaphore(max(1, self.api_pool.threads // 2))):
             while True:
                 try:
@@ -188,8 +188,10 @@ class HttpFront:
         self._respond_later(exchange, key, busy)
 
     def _respond_later(self, exchange: OrbitRequest, key: str, answer: Answer) -> None:
-        """A flooding caller that is refused at once only asks again, and refusing it would take the event loop from
-        everybody else. The more of its refusals wait, the longer they do."""
+        """Delays a rejection. The delay grows with the number of the caller's delayed rejections.
+
+        A flooding caller retries as soon as it is rejected, so immediate rejections would monopolise the event loop.
+        """
         if exchange.server.is_draining:
             exchange.respond(answer)
             return
@@ -206,7 +208,7 @@ class HttpFront:
         exchange.respond(answer)
 
     def drain(self) -> None:
-        """Send the delayed refusals now: they must not keep the node from leaving."""
+        """Sends the delayed rejections now, so that they do not delay the shutdown."""
         for delayed in self._delayed.values():
             for exchange, answer in delayed.items():
                 exchange.respond(answer)

@@ -1,4 +1,4 @@
-"""Determines the address of a caller: the peer's, or what a trusted proxy says."""
+"""Determines a caller's address: the peer's address, or the one that a trusted proxy reports."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -17,7 +17,7 @@ Headers = Iterable[tuple[str, str]]
 
 @dataclass(frozen=True)
 class Caller:
-    """The address that limits, logs and records are kept by, and the scheme that the client used."""
+    """The address used for limits, logs and records, and the scheme that the client used."""
 
     address: str
     scheme: str

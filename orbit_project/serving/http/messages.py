@@ -98,9 +98,9 @@ def read_head(request: Any, authority: bytes | None, trusted_proxies: Sequence[N
 
 
 def origin_form(target: bytes) -> tuple[bytes, bytes | None]:
-    """The target from its path on, and the authority that stood before it.
+    """Splits a request target into its origin form (path and query) and its authority.
 
-    Proxies send `GET http://host/path`, which every server has to take; the host then is the one in the target.
+    Proxies send `GET http://host/path`, which every server must accept. The target's host then takes precedence.
     """
     match = _ABSOLUTE_FORM.fullmatch(target)
     return (target, None) if match is None else (b"/" + match["rest"], match["authority"])

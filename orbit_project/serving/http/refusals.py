@@ -43,7 +43,7 @@ def bad_request(reason: str) -> Refusal:
 
 
 def body_too_large(bytes_max: int) -> Refusal:
-    details = [{"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}]
+    details = [{"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}]
     return Refusal(413, errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=details))
 
 

@@ -1,9 +1,9 @@
-"""The channel between a supervisor and one of its processes: accepted connections go down, signs of life come up.
+"""The channel between a supervisor and one of its processes, for accepted connections and heartbeats.
 
-Down goes one byte with the descriptor of each connection. Up goes, with every tick of the process and with each
-connection that it takes, how many it holds and how many it has taken: the first such report says that it is ready,
-silence that it hangs. What it has not taken when it ends is given to another process. The end of the stream says that
-the other side is gone.
+The supervisor sends one byte with the descriptor of each connection. On every tick, and whenever it takes a connection,
+the process reports how many connections it holds and how many it has taken. The first report means that the process is
+ready, and missing reports mean that it hangs. Connections that it has not taken when it exits go to another process.
+End of stream means that the other side has exited.
 """
 
 import socket
@@ -24,9 +24,9 @@ class Receiver:
     _unreported: int = 0
 
     def take(self, held: int) -> socket.socket | None:
-        """The next connection, None if there is none now. Raises EOFError if the supervisor is gone.
+        """Returns the next connection, or None if there is none. Raises EOFError if the supervisor has exited.
 
-        It is reported before anything is read from it: a request that was read in part could not go to another process.
+        The connection is reported before it is read, because a partly read request cannot move to another process.
         """
         try:
             read, descriptors, _, _ = socket.recv_fds(self.channel, len(_CONNECTION), 1)
@@ -41,7 +41,7 @@ class Receiver:
         return socket.socket(fileno=descriptors[0]) if descriptors else None
 
     def report(self, held: int) -> None:
-        """Skipped while the supervisor does not read; `take` finds out if it is gone."""
+        """Sends a report, unless the supervisor is not reading. `take` detects a supervisor that has exited."""
         try:
             self.channel.send(_REPORT.pack(held, self._unreported))
         except OSError:
@@ -64,7 +64,7 @@ class Sender:
         return self.held + len(self.untaken)
 
     def hand_over(self, connection: socket.socket) -> bool:
-        """False if the process takes nothing: it is gone, or has not read for long."""
+        """Sends a connection. Returns False if the process has exited or has stopped reading."""
         try:
             socket.send_fds(self.channel, [_CONNECTION], [connection.fileno()])
         except OSError:
@@ -73,7 +73,7 @@ class Sender:
         return True
 
     def read_reports(self) -> bool:
-        """Take in the reports of the process; False if it is gone."""
+        """Reads the process's reports. Returns False if it has exited."""
         try:
             read = self.channel.recv(_READ_BYTES)
         except BlockingIOError:
@@ -89,7 +89,7 @@ class Sender:
         return bool(read)
 
     def close(self) -> list[socket.socket]:
-        """The process has ended; the connections that it has not taken."""
+        """Closes the channel after the process has exited, and returns the connections that it did not take."""
         self.read_reports()  # all of them: more do not fit into the channel
         self.channel.close()
         return list(self.untaken)

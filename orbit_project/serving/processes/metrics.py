@@ -1,7 +1,7 @@
-"""The `process_…` metrics of a node with several processes: CPU seconds, memory and open files, added up.
+"""The `process_…` metrics of a multi-process node: total CPU seconds, memory and open files.
 
-prometheus_client has them only where a process keeps its metrics to itself. Here each process stores its own beside its
-other metrics, under the usual names.
+prometheus_client provides them only in single-process mode. Here each process stores its own values with its other
+metrics, under the usual names.
 """
 
 from typing import Final
@@ -15,7 +15,7 @@ STORE_SECONDS = 2.0
 
 
 def storing(load: Load = UNLOADED) -> Loop:
-    """Stores what the system says about this process where `/metrics` reads the metrics of all."""
+    """The loop that stores this process's resource usage where `/metrics` can read it."""
     read = ProcessCollector(registry=None).collect
     metrics = {figure.name: _shared(figure) for figure in read()}
     cpu_seconds = 0.0
@@ -24,18 +24,18 @@ def storing(load: Load = UNLOADED) -> Loop:
         nonlocal cpu_seconds
         for figure in read():
             metric, value = metrics[figure.name], figure.samples[0].value
-            if isinstance(metric, Counter):  # it counts on from where the process before this one has stopped
+            if isinstance(metric, Counter):  # continue from the count of the process that this one replaces
                 metric.inc(value - cpu_seconds)
                 cpu_seconds = value
             else:
                 metric.set(value)
 
-    store()  # a scrape that comes before the loop's first round finds them too
+    store()  # so that a scrape before the loop's first run includes them
     return Loop("process figures", STORE_SECONDS, store, load=load)
 
 
 def _shared(figure: Metric) -> Counter | Gauge:
-    """Not in the registry, which has a metric of this name that only this process would show."""
+    """Creates a metric outside the registry, which already has one of this name for this process only."""
     if figure.type == "counter":
         return Counter(figure.name, figure.documentation, registry=None)
     mode: Final = "livemin" if figure.name == "process_start_time_seconds" else "livesum"

@@ -1,8 +1,8 @@
-"""One of the processes of `orbit_serve --processes N`: `python -m orbit_project.serving.processes.process NUMBER
-ARGUMENT…`.
+"""One process of `orbit_serve --processes N`.
 
-Started by `supervisor.py`, which also names the directory where all of them keep their metrics. The files there go by
-the number and not by the process id, so that a process counts on from where the one whose place it takes has stopped.
+`supervisor.py` starts it as `python -m orbit_project.serving.processes.process NUMBER ARGUMENT…` and sets the shared
+metrics directory. The files there are named by NUMBER rather than by process id, so that a replacement process
+continues the counters of its predecessor.
 """
 
 import sys
@@ -12,7 +12,7 @@ from prometheus_client import values
 
 def main() -> None:
     number, *arguments = sys.argv[1:]
-    # Before anything is imported that makes a metric.
+    # This must run before importing any module that creates a metric.
     values.ValueClass = values.MultiProcessValue(lambda: number)
     from django.core.management import execute_from_command_line
 

@@ -1,9 +1,8 @@
 """Runs the processes of `orbit_serve --processes N` behind one port.
 
-It accepts every connection and hands it to the process that has the fewest. Each process is a whole node to the
-database and to the others. One that dies is started again, one that hangs is killed first; meanwhile the others take
-what comes.
-SIGTERM is passed on, and every process drains by itself; if the supervisor dies, they do the same.
+The supervisor accepts each connection and passes it to the process with the fewest connections. Each process acts as a
+complete node. A process that exits is restarted, and one that hangs is killed and restarted; meanwhile the others take
+new connections. SIGTERM is forwarded and each process drains itself. The processes also drain if the supervisor dies.
 """
 
 import asyncio
@@ -26,15 +25,16 @@ from orbit_project.serving.stop_signals import on_stop_signal
 
 ACCEPTS_AT_ONCE = 64
 LOOK_SECONDS = 5.0
-LOOKS_IN_SILENCE_MAX = 12  # looks and not time: after a machine was suspended nobody is blamed for the pause
+# counted in checks, not seconds, so that suspending the machine does not get processes killed
+LOOKS_IN_SILENCE_MAX = 12
 CALM_SECONDS = 60.0
 RESTART_SECONDS_MAX = 30.0
 
 
 class Supervisor:
-    """`listener` is bound and does not listen yet: that begins when the first process is ready.
+    """`listener` is a bound socket, which starts listening when the first process is ready.
 
-    Each process runs `orbit_serve` with `arguments`. It is killed if it is still there `stop_seconds` after SIGTERM.
+    Each process runs `orbit_serve` with `arguments`. It is killed if it is still running `stop_seconds` after SIGTERM.
     """
 
     def __init__(self, listener: socket.socket, *, arguments: Sequence[str], stop_seconds: float) -> None:
@@ -42,7 +42,7 @@ class Supervisor:
         self._arguments = arguments
         self._stop_seconds = stop_seconds
         self._children: dict[Sender, Process] = {}
-        self._waiting: list[socket.socket] = []  # connections for whoever is ready next
+        self._waiting: list[socket.socket] = []  # connections waiting for the next process that is ready
         self._has_failed = self._is_accepting = False
         self._stopping = asyncio.Event()
 
@@ -59,7 +59,7 @@ class Supervisor:
     # -- Processes
 
     async def _keep(self, number: int, metrics: str) -> None:
-        """Have process `number` run until the node stops."""
+        """Keeps process `number` running until the node stops."""
         clock = asyncio.get_running_loop().time
         delay = 0.0
         was_ready = False
@@ -69,7 +69,7 @@ class Supervisor:
             was_ready = was_ready or is_ready
             if self._stopping.is_set():
                 return
-            if not was_ready:  # what is wrong will be wrong again; it is in the log
+            if not was_ready:  # a restart would fail in the same way; the error is in the log
                 self._has_failed = True
                 self._stop()
                 return
@@ -114,7 +114,7 @@ class Supervisor:
                 env=environ,
                 stdin=asyncio.subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                process_group=0,  # a Ctrl-C on the terminal is for the supervisor, which passes it on once
+                process_group=0,  # only the supervisor receives Ctrl-C from the terminal, and forwards it once
             )
         return Sender(ours), process
 
@@ -125,7 +125,7 @@ class Supervisor:
             self._accept_again()
 
     async def _watch(self) -> None:
-        """Kill what hangs: it would keep its connections, and no probe of the port would find it."""
+        """Kills hung processes. They would keep their connections, and a health check on the port would miss them."""
         while True:
             await asyncio.sleep(LOOK_SECONDS)
             for sender, process in self._children.items():
@@ -135,7 +135,7 @@ class Supervisor:
                     _signal(process, signal.SIGKILL)
 
     def _stop(self) -> None:
-        """Every signal is passed on: the second one tells a process to hurry."""
+        """Forwards every signal. A second signal makes a process skip the rest of its drain."""
         if not self._stopping.is_set():
             self._stopping.set()
             asyncio.get_running_loop().call_later(self._stop_seconds, self._signal_all, signal.SIGKILL)
@@ -156,7 +156,7 @@ class Supervisor:
             self._hand_out(connection)
 
     def _accept(self) -> None:
-        """While no process takes them, connections wait in the system's queue until one gives a sign."""
+        """Accepts connections. While no process can take them, they stay in the listen backlog until one reports."""
         for _ in range(ACCEPTS_AT_ONCE):
             try:
                 if self._waiting or not any(sender.is_ready for sender in self._children):
@@ -179,7 +179,7 @@ class Supervisor:
 
 
 def restart_delay(previous: float, *, ran_seconds: float) -> float:
-    """Seconds until a process that ended is started again: none after a calm life, else twice as many each time."""
+    """Returns the seconds to wait before a restart: 0 after a stable run, otherwise doubling each time."""
     return 0.0 if ran_seconds >= CALM_SECONDS else min(max(1.0, 2 * previous), RESTART_SECONDS_MAX)
 
 

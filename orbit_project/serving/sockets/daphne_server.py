@@ -1,7 +1,7 @@
-"""The embedded HTTP and WebSocket server: Daphne's `Server` with limits on its connections.
+"""The embedded HTTP and WebSocket server: Daphne's `Server` with connection limits.
 
-Unlike in Daphne, HTTP goes to `http_front.py` and not through ASGI, time is monotonic, connections are bounded,
-stopping does not wait for a client that is still uploading, and clients cannot set Daphne's own headers.
+Unlike in Daphne, HTTP goes to `front/router.py` instead of through ASGI, timeouts use the monotonic clock, connections
+are limited, shutdown does not wait for uploads, and clients cannot set Daphne's own headers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from orbit_project.serving.sockets.http_channel import OrbitChannel, OrbitReques
 from orbit_project.serving.sockets.websockets import Inbox, OrbitWebSocket, OrbitWebSocketFactory
 from tasks_app import limits
 
-APPLICATION_CLOSE_SECONDS = 10  # what an application may still do after its connection is gone
+APPLICATION_CLOSE_SECONDS = 10  # how long an application may keep running after its connection has closed
 CLOSE_RESTART = 1012
 DAPHNE_HEADER = b"daphne-root-path"
 
@@ -41,7 +41,7 @@ AsgiApplication = Callable[[dict[str, Any], Callable[[], Awaitable[Any]], Callab
 
 
 class OrbitPort(tcp.Port):
-    """Accepts a few connections in each turn of the loop. Twisted would take hundreds, while everybody else waits."""
+    """Accepts a few connections per loop iteration. Twisted would accept hundreds and delay all other work."""
 
     transport = PromptConnection
 
@@ -174,7 +174,7 @@ class OrbitServer(Server):
                 connection.check(now)
 
     def has_room(self) -> bool:
-        """Whether one more connection may come; the one that is idle for longest gives way."""
+        """Whether there is room for another connection. Closes the longest idle one if necessary."""
         if self.connection_count < self._connections_max:
             return True
         idle = [channel for channel in self.channels if not channel.is_processing]
@@ -207,16 +207,16 @@ class OrbitServer(Server):
         transport.resumeProducing()
 
     def protocol_connected(self, protocol: OrbitWebSocket) -> None:
-        """Daphne's hook at the beginning of a handshake; nothing to note."""
+        """Daphne's hook at the start of a handshake. Does nothing."""
 
     def protocol_disconnected(self, protocol: OrbitWebSocket) -> None:
-        """Give the application a moment to leave."""
+        """Gives the application a short time to exit."""
         task = self._applications.get(protocol)
         if task is not None and not task.done():
             LOOP.call_later(APPLICATION_CLOSE_SECONDS, task.cancel)
 
     def create_application(self, protocol: OrbitWebSocket, scope: dict[str, Any]) -> Inbox:
-        """Start the application of one WebSocket; its inbox."""
+        """Starts the application for one WebSocket and returns its inbox."""
         inbox = Inbox(protocol)
         scope = {
             **scope,
@@ -238,6 +238,6 @@ class OrbitServer(Server):
 
 
 def _log_twisted_failure(event: dict[str, Any]) -> None:
-    """Of Twisted's own log only the failures are passed on."""
+    """Forwards only the failures from Twisted's log."""
     if failure := event.get("log_failure"):
         telemetry.twisted_failed(failure.getTraceback())

@@ -30,7 +30,7 @@ class PromptConnection(tcp.Server):
         self.belongs_to(client[0])
 
     def belongs_to(self, caller: str) -> None:
-        """Take `caller`'s turns from now on: at first those of the address, which strangers share."""
+        """Schedules this socket in `caller`'s turns. Until then it shares the turns of its address."""
         if self.connected:
             SOCKETS.callers[self.fileno()] = caller
 
@@ -49,7 +49,7 @@ class PromptConnection(tcp.Server):
             super().stopWriting()
 
     def flush(self) -> None:
-        """Send now what was written. The reactor does the rest: what the client has no room for, and every end."""
+        """Sends the buffered data now. The reactor handles data that does not fit, and closing."""
         if self._flush_is_due:
             self._flush_is_due = False
             if self.connected and (self.doWrite() is not None or self.dataBuffer or self._tempDataBuffer):

@@ -1,7 +1,7 @@
-"""Gives callers turns at the event loop: of many sockets that are ready at once, each caller's come in turns.
+"""Shares the event loop fairly: when many sockets are ready at once, their callers take turns.
 
-One thread reads from all connections. When thousands of one caller's are ready (another node went down, and all of them
-came here), everybody else's next request would wait until each of those was read: for seconds.
+One thread reads from all connections. Thousands of one caller's sockets can be ready at once, for example after another
+node fails. Without turns, every other caller would wait seconds for all of them to be read.
 """
 
 import selectors
@@ -29,7 +29,7 @@ class FairSelector(selectors.DefaultSelector):
         # Short turns let answers pass sooner, but among hundreds the choice would take longer than the reading.
         count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if self.load.is_heavy else SOCKETS_PER_TURN
         if len(ready) > count:
-            # A socket that is always ready hides none of its caller's others.
+            # A socket that is always ready must not starve its caller's other sockets.
             ready.sort(key=lambda one: self._served_in.get(one[0].fd, 0))
             ready = self._in_turns(ready, count)
             self._turn += 1

@@ -1,7 +1,7 @@
-"""Computes how many connections a process can hold with its file descriptors.
+"""Computes how many connections a process can hold within its file descriptor limit.
 
-A process that has none left cannot open its database either. So connections never take the reserve, and where the
-system allows fewer than all listeners want, each listener gets a proportional share.
+A process with no free descriptors cannot connect to its database, so some are reserved. If the limit is lower than the
+listeners need in total, each listener gets a proportional share.
 """
 
 import resource
@@ -11,9 +11,9 @@ SHARE_MIN = 16
 
 
 def connections_allowed(wanted: int, *, beside: int = 0) -> int:
-    """As many connections as `wanted`, or this listener's share; `beside` is what the other listeners want.
+    """Returns `wanted`, or this listener's share if that is less. `beside` is what the other listeners need.
 
-    The soft limit of the process is raised first, up to the hard one.
+    First raises the process's soft limit, up to the hard limit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = wanted + beside + DESCRIPTORS_RESERVED

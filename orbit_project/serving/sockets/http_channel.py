@@ -1,8 +1,8 @@
-"""HTTP/1.1 connections: Twisted's channel and request with limits that hold before a caller is authenticated.
+"""HTTP/1.1 connections: Twisted's channel and request, with limits that apply before authentication.
 
-Daphne buffers whole bodies before the application runs and waits for slow clients for ever. So this module bounds the
-size of a body while it streams in, the total time of a head and of a body, the time that an answer may stay unread, and
-the memory of all bodies together.
+Daphne buffers the whole body before the application runs, and waits for slow clients indefinitely. This module limits
+the size of a body as it streams in, the total time for headers and body, the time that a response may stay unread, and
+the memory used by all bodies together.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class OrbitRequest(http.Request):
     def __init__(self, channel: OrbitChannel, *args: Any) -> None:
         super().__init__(channel, *args)
         self.server: OrbitServer = channel.factory.server
-        self.gone = False  # the client left: whatever is answered is dropped
+        self.gone = False  # the client disconnected, so the response is discarded
         self._started_at = time.monotonic()
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
@@ -50,7 +50,7 @@ class OrbitRequest(http.Request):
     # -- Receiving
 
     def parseCookies(self) -> None:
-        """Cookies are Django's business."""
+        """Does nothing, because Django parses the cookies."""
 
     def gotLength(self, length: int | None) -> None:
         target, _ = origin_form(self.channel._path)
@@ -91,7 +91,7 @@ class OrbitRequest(http.Request):
         self.release_upload()
 
     def release_upload(self) -> None:
-        """Give the memory of the body back to the node's budget."""
+        """Returns the body's memory to the node's upload budget."""
         self.server.uploads_bytes -= self._body_bytes
         self._body_bytes = 0
 
@@ -119,7 +119,7 @@ class OrbitRequest(http.Request):
             return
         if answer.close or self.server.is_draining:
             self.channel.persistent = 0
-        # The head is written here: Twisted would look at each of its sixty parts several times.
+        # Write the head directly, because Twisted would inspect each of its sixty parts several times.
         self.code, self.startedWriting = answer.status, 1
         self.channel.write(self._head_of(answer))
         self._file = answer.file
@@ -186,10 +186,10 @@ class OrbitRequest(http.Request):
 
 
 class OrbitChannel(http.HTTPChannel):
-    """One HTTP connection. All its time limits are one deadline, looked at by the server's tick."""
+    """One HTTP connection. Its timeouts share one deadline, which the server checks on each tick."""
 
     requestFactory = OrbitRequest
-    transport: Any  # None once it was given away
+    transport: Any  # None after a WebSocket upgrade
 
     def __init__(self) -> None:
         super().__init__()
@@ -217,7 +217,7 @@ class OrbitChannel(http.HTTPChannel):
         super().connectionLost(reason)
 
     def leave_for_websocket(self) -> Any:
-        """Give the transport away: nothing of this channel applies to it any more."""
+        """Detaches and returns the transport. This channel's limits no longer apply to it."""
         self.factory.server.channels.discard(self)
         transport, self.transport = self.transport, None
         # The channel is still registered as the transport's producer; while it is, another one is ignored.
@@ -270,10 +270,10 @@ class OrbitChannel(http.HTTPChannel):
     # -- Refusing
 
     def refuse(self, refusal: Refusal) -> None:
-        """Answer before the request is complete, read no more of it, close.
+        """Responds before the request is complete, stops processing it, and closes the connection.
 
-        The connection is closed for writing only; what still arrives is dropped for a moment. Closing it at once would
-        make the kernel answer the rest of the body with a reset, which destroys the answer before the client reads it.
+        Only the write side is closed at first, and incoming data is discarded for a short time. After a full close the
+        kernel would answer the rest of the body with a reset, and the client could lose the response.
         """
         if self.is_refused or self.transport is None:
             return

@@ -149,7 +149,7 @@ class OrbitWebSocket(WebSocketProtocol):
             self.transport.pauseProducing()
 
     def read_on(self) -> None:
-        """The application took frames: read more of them."""
+        """Resumes reading after the application has consumed frames."""
         if self.is_reading_paused and not self.is_over:
             self.is_reading_paused = False
             self.last_sign_at = time.monotonic()
@@ -171,7 +171,7 @@ class OrbitWebSocket(WebSocketProtocol):
         self._writable.set()
 
     def sendData(self, data: bytes, sync: bool = False, chopsize: int | None = None) -> None:
-        """Straight to the transport: autobahn's own composes a log line for every frame and throws it away."""
+        """Writes directly to the transport. Autobahn's version formats an unused log line for every frame."""
         if self._unsent_since is not None:
             self._unsent_bytes += len(data)
             if self._unsent_bytes > limits.UNSENT_BYTES_MAX:
@@ -231,5 +231,5 @@ class OrbitWebSocketFactory(WebSocketFactory):
             openHandshakeTimeout=server_limits.HANDSHAKE_SECONDS,
             closeHandshakeTimeout=CLOSE_HANDSHAKE_SECONDS,
             perMessageCompressionAccept=lambda offers: None,
-            allowNullOrigin=True,  # origins are judged by the application, which knows the settings
+            allowNullOrigin=True,  # the application checks origins, because it has the settings
         )

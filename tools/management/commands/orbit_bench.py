@@ -1,4 +1,4 @@
-"""`manage.py orbit_bench`: Orbit beside the raw SQL of the same rows. Never touches the configured database."""
+"""`manage.py orbit_bench`: compares Orbit with raw SQL on the same rows. Never uses the configured database."""
 
 from argparse import ArgumentParser
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`manage.py orbit_example_week --tasks N`: an empty database gets a believable week of ten tenants, to look at."""
+"""`manage.py orbit_example_week --tasks N`: fills an empty database with a week of sample data for ten tenants."""
 
 import time
 from typing import Any, Final
@@ -9,7 +9,7 @@ from tasks_app.instants import parse_rfc3339
 from tasks_app.management import arguments
 from tools.example_week.writing import write_week
 
-TASKS_MIN: Final = 1000  # fewer leave some queues without anything
+TASKS_MIN: Final = 1000  # with fewer, some queues would be empty
 TASKS_MAX: Final = 10_000_000
 REPORT_EVERY: Final = 50_000
 

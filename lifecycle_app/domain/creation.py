@@ -1,13 +1,12 @@
 """Creates an object at the upstream at most once: records the intent, calls once, and stores the outcome.
 
-    transaction 1  RESERVED + placeholder row       the UNIQUE (namespace, gid) makes one winner; losers cause nothing
+    transaction 1  RESERVED + placeholder row       UNIQUE (namespace, gid) lets only one concurrent create succeed
                    upstream.prepare                 read-only; a failure releases the reservation
-    transaction 2  SUBMITTING                       only after its commit
-                   upstream.submit                  the one call in the life of the generation
+    transaction 2  SUBMITTING                       committed before the call
+                   upstream.submit                  called once per generation
     transaction 3  SUBMITTED + row + metering, or UNKNOWN, or released (an explicit refusal)
 
-Whatever goes wrong from the commit of transaction 2 on ends in UNKNOWN, here or by recovery; nothing is ever sent
-again.
+Any failure after transaction 2 commits leads to UNKNOWN, here or in recovery. The submission is never repeated.
 """
 
 import time

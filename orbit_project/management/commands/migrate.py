@@ -17,9 +17,7 @@ from tasks_app.databases.time_limits import long_statements
 
 class Command(DjangoMigrate):
     def execute(self, *args: Any, **options: Any) -> str | None:
-        """Runs the command. The system checks run first and use the database too, and new tables inherit its character
-        set.
-        """
+        """Checks the database first, because Django's system checks use it and new tables inherit its character set."""
         try:
             require_sound(connections[options["database"]], before_migration=True)
         except (ImproperlyConfigured, OperationalError) as error:

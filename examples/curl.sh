@@ -1,6 +1,6 @@
 #!/bin/sh
-# A task from submit to receipt with nothing but a shell and curl: accepted once, asked for again with the same key, read,
-# and cancelled before anybody runs it.
+# Submits a task using only a shell and curl, repeats the request with the same idempotency key, reads the task, and
+# cancels it before it runs.
 #
 #   ORBIT_URL=http://127.0.0.1:8080 ORBIT_CREDENTIALS_FILE=var/demo.credentials.json examples/curl.sh
 set -eu
@@ -21,7 +21,7 @@ token=$(tr ',{' '\n\n' <"$ORBIT_CREDENTIALS_FILE" | member token)
 [ -n "$ORBIT_URL" ] || fail "set ORBIT_URL"
 [ -n "$token" ] || fail "$ORBIT_CREDENTIALS_FILE holds no token"
 
-# The token goes to curl by a file descriptor, so that it shows in no list of processes.
+# Pass the token through a file descriptor, so that it does not appear in the process list.
 call() {
     method=$1 path=$2 expected=$3
     shift 3
@@ -46,7 +46,7 @@ call POST /v1/tasks 201 --header "$json" --header "Idempotency-Key: curl-$run" -
 task_id=$(printf '%s' "$body" | tr ',{' '\n\n' | member task_id)
 echo "accepted task $task_id (201)"
 
-# The same key and content again, as after a lost answer: the original receipt, no second task.
+# Repeat the request, as after a lost response. Orbit returns the original receipt and creates no second task.
 call POST /v1/tasks 200 --header "$json" --header "Idempotency-Key: curl-$run" --data "$task"
 [ "$(printf '%s' "$body" | tr ',{' '\n\n' | member task_id)" = "$task_id" ] || fail "a repeat made another task"
 case $body in

@@ -54,7 +54,7 @@ RECOVERY_SWEEP_SECONDS = 2
 DELIVERY_SCAN_SECONDS = 0.5
 DELIVERY_BATCH = 200
 GHOST_SECONDS = 10  # after this, a connection that its process does not hold is marked as closed
-AWAY_SECONDS = 60  # after which a storage node that holds unfinished rows needs an operator
+AWAY_SECONDS = 60  # after this, a disconnected storage node with unfinished rows needs an operator
 UNSENT_BYTES_MAX = 4 * KIB * KIB
 UNSENT_SECONDS_MAX = 5
 

@@ -1,6 +1,6 @@
-"""Starts and stops the lifecycle's share of an Orbit node: its periodic work and, by role, the storage node endpoints.
+"""Starts and stops the lifecycle part of an Orbit node: periodic work and, by role, storage node endpoints.
 
-It starts in the order that `startup.py` enforces. Everything here is called in the event loop.
+It starts in the order that `startup.py` enforces. All code here runs on the event loop.
 """
 
 import asyncio

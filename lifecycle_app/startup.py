@@ -28,7 +28,7 @@ class StartOrder:
         self.is_recovered = False
 
     def bound(self) -> None:
-        """The report handler and the decision resolver are there."""
+        """Records that the report handler and the decision resolver are bound."""
         self._advance(Step.NEW, Step.BOUND)
 
     def recovery_ended(self, error: str | None) -> None:

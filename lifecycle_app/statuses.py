@@ -32,7 +32,7 @@ TEXTS: Final[dict[str, dict[str, str]]] = {
 
 
 class NodeStatus(IntEnum):
-    """The codes storage nodes report; older than this protocol and never to be renumbered."""
+    """The codes that storage nodes report. They predate this protocol and must never be renumbered."""
 
     DOWNLOADING = 1
     WAITING_COMPRESSION = 2

@@ -31,7 +31,7 @@ def set_up(steps: Steps, environ: dict[str, str], command: Command = CHECKOUT) -
         orbit("migrate", "--verbosity", "0", cause="the database could not be migrated")
         step.result = _database_result(environ)
     with steps.step("bootstrap") as step:
-        # A new credential each time, good for a day: the file of an earlier run may belong to another database.
+        # Create a one-day credential each time, because an earlier run's file may belong to another database.
         CREDENTIALS.unlink(missing_ok=True)
         orbit(
             *bootstrap_command("demo", CREDENTIALS),

@@ -115,7 +115,7 @@ def _round_trip(findings: Findings) -> None:
 
 
 def _check_tests(findings: Findings) -> None:
-    """Not needed to run Orbit, so these lines never count as something to fix."""
+    """Checks the test dependencies. Orbit runs without them, so they never count as problems."""
     version = server_version()
     missing = system_packages.missing()
     print(f" {'OK ' if not missing else '-  '}  for make test  ", end="")

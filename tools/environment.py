@@ -89,7 +89,7 @@ def _fingerprint(group: str) -> str:
 
 
 def _stamp() -> dict[str, str]:
-    """The fingerprint of each installed group. A `.venv` that was not made here has none: it is filled, not removed."""
+    """Returns each installed group's fingerprint. A `.venv` created by hand has none; it is filled, not removed."""
     try:
         stamp = json.loads(STAMP.read_text())
     except (OSError, ValueError):

@@ -11,7 +11,7 @@ from typing import Self
 from tools.environment import PYTHON, clean_environ
 from tools.steps import DOCTOR, LOGS, ROOT, StepFailed, emptied, run_program
 
-READY_SECONDS_MAX = 120.0  # a busy machine starts a node in ten times its usual time
+READY_SECONDS_MAX = 120.0  # on a busy machine, a node can take ten times as long to start
 STOP_SECONDS_MAX = 45.0
 SECRET_KEY_FILE = ROOT / "var" / "secret-key"
 Command = tuple[str | Path, ...]

@@ -127,7 +127,7 @@ def run_main(work: Callable[[], int | None]) -> int:
 
 
 def explain(failure: StepFailed) -> None:
-    """Say what went wrong, where to look and what to type next, on stderr."""
+    """Prints the error, the log location and the suggested command to stderr."""
     sys.stdout.flush()
     print(f"\n{failure.step or 'it'} failed: {failure.cause}", file=sys.stderr)
     if failure.log is not None and failure.log.exists():

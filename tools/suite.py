@@ -45,7 +45,8 @@ WHOLE = (
     Part("parallel", "not serial and not browser and (database or processes or mariadb_only)", "mysql", 5),
     Part("fault runs", "serial", "mysql", 2, ("tests/faults",)),
 )
-# By themselves, since Playwright's loop stays in the thread; on one engine, since a page looks the same on both.
+# Run separately because Playwright's event loop stays in the thread, and on one engine because pages look the same on
+# both.
 IN_A_BROWSER = Part("in a browser", "browser", "mysql", 2, ("tests/browser",), ("worksteal",))
 # The pure logic, and accepting, claiming and running tasks.
 CORE = (
@@ -91,7 +92,7 @@ def run(parts: list[Part], arguments: list[str]) -> int:
 
 
 def _set_up(engine: str, stack: ExitStack) -> dict[str, str]:
-    """Provides an engine until the stack is unwound, and says which it is; returns the environment of its parts."""
+    """Provides an engine until the stack is unwound and prints which. Returns the environment for its parts."""
     own = {name: value for name, value in os.environ.items() if name.startswith("ORBIT_TEST_")}
     own |= one_run() | {"ORBIT_TEST_ENGINE": engine}
     stack.callback(shutil.rmtree, own["ORBIT_TEST_DIRECTORY"], ignore_errors=True)

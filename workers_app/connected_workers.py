@@ -52,7 +52,7 @@ def silent_workers(tenants: Tenants = None) -> Need:
 
 
 def stranded(tenants: Tenants = None) -> Need:
-    """The pairs of queue and handler with due tasks that no connected worker can run."""
+    """Returns the (queue, handler) pairs that have due tasks but no connected worker that can run them."""
     busy = only_of(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:

@@ -42,7 +42,7 @@ TAKEN_OVER = "the session was resumed on another connection"
 
 
 class WorkersHub:
-    """A part of the node (see `orbit_project.serving.node`); role `workers`."""
+    """The node component (see `orbit_project.serving.node`) for the role `workers`."""
 
     name = "workers"
 

@@ -162,7 +162,7 @@ def watch(connected: Sequence[Connected], *, held_queues: Collection[str], mark_
 
 
 def _consumer(tx: Tx, credential_id: str) -> Principal | None:
-    """The credential's principal, if it may still connect and consume."""
+    """Returns the credential's principal if it may still connect and consume."""
     try:
         principal = principal_again(tx, credential_id)
     except Unauthenticated:
@@ -171,7 +171,7 @@ def _consumer(tx: Tx, credential_id: str) -> Principal | None:
 
 
 def announce(session_id: str, connection_id: str, *, capacity: int, draining: bool) -> None:
-    """Stores what the worker changed since its hello."""
+    """Stores the values that the worker has changed since its hello."""
     session = WorkerSession.objects.filter(pk=session_id, connection_id=connection_id)
     run_transaction(lambda tx: session.update(capacity=capacity, draining=draining))
 

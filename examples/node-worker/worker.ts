@@ -7,7 +7,7 @@ import type { ErrorReport, Offer, ServerMessage, WorkerMessage } from "./orbit.j
 type Report = { outcome: "SUCCEEDED"; result: unknown } | { outcome: "FAILED" | "CANCELED"; error: ErrorReport };
 type Attempt = { offer: Offer; stop: AbortController; lease?: NodeJS.Timeout; report?: Report };
 const HANDLERS: Record<string, (payload: any, signal: AbortSignal) => Promise<unknown>> = {
-  // Sleeping stands for the work: it ends early when `signal` says so.
+  // Sleeping simulates the work. It ends early if `signal` is aborted.
   "invoice.render": ({ order, seconds }, signal) => sleep(seconds * 1000, { pdf: `${order}.pdf` }, { signal }),
 };
 const { token, queues } = JSON.parse(readFileSync(process.env.ORBIT_CREDENTIALS_FILE!, "utf8"));

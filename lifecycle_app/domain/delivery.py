@@ -24,7 +24,7 @@ _WAITING = LifecycleTask.objects.filter(delivery=Delivery.WAITING)
 
 
 def assign_waiting(namespace_ids: Collection[str]) -> None:
-    """Gives each row that has no node yet to the connected node with the fewest unfinished rows."""
+    """Assigns each unassigned row to the connected node with the fewest unfinished rows."""
     rows = _WAITING.filter(storage_node__isnull=True, namespace_id__in=namespace_ids)
     waiting = sorted(rows.order_by("task_id").values_list("namespace_id", "gid")[:DELIVERY_BATCH])
     for namespace_id in dict(waiting):
@@ -72,9 +72,9 @@ def with_work(connections: Collection[Connected]) -> list[Connected]:
 
 
 def take_commands(connected: Connected, protocol: StorageProtocol) -> list[Command]:
-    """The commands to send on this connection now; they are marked as sent, and that is committed.
+    """Returns the commands to send on this connection, after marking them as sent and committing.
 
-    Legacy messages have no operation id, so the intent becomes `legacy` first: the node's reports will not have one
+    Legacy messages have no operation id, so the intent is marked `legacy` first: the node's reports will have none
     either.
     """
     rows = _WAITING.filter(storage_node_id=connected.storage_node_id)

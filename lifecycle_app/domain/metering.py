@@ -13,12 +13,12 @@ from tasks_app.models import Namespace
 
 
 class WeekRowMissing(Exception):
-    """The requester's row of this week is not there yet: call `ensure_week`, then try again."""
+    """The requester has no row for this week yet. Call `ensure_week`, then retry."""
 
 
 def record_usage(tx: Tx, intent: OperationIntent, task: LifecycleTask) -> None:
     """Meters a generation. Doing it again changes nothing."""
-    # The intent is locked, so nobody else meters this generation meanwhile; the UNIQUE constraint backs that up.
+    # The intent is locked, so no other transaction meters this generation. The UNIQUE constraint is a safeguard.
     if UsageEntry.objects.filter(operation_id=intent.operation_id).exists():
         return
     week = iso_week(tx.now_us)

@@ -27,7 +27,7 @@ def add(tx: Tx, changes: Sequence[tuple[OperationIntent, str]]) -> None:
     """Puts a notification for each new status into the outbox, unless the generation has one for it already."""
     wanted = {(intent.operation_id, str(status)): intent for intent, status in changes}
     for batch in limits.batches(sorted({operation_id for operation_id, _ in wanted})):
-        # The intents are locked, so nobody else adds notifications about them meanwhile.
+        # The intents are locked, so no other transaction adds notifications for them.
         for known in Notification.objects.filter(operation_id__in=batch).values_list("operation_id", "status"):
             wanted.pop(known, None)
     if not wanted:

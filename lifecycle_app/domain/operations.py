@@ -34,7 +34,7 @@ def page(
     """Up to `limit` operations, newest generation first, then rows that never had one; and the next cursor, if any."""
     intents = OperationIntent.objects.select_related("task__storage_node").filter(namespace_id=namespace_id)
     has_intent = Exists(OperationIntent.objects.filter(namespace_id=OuterRef("namespace_id"), gid=OuterRef("gid")))
-    # Nothing is delivered about a row without an intent, so there are few to look through.
+    # Nothing is delivered for a row without an intent, so there are few rows to scan.
     old_rows = LifecycleTask.objects.filter(~has_intent, namespace_id=namespace_id, delivery=Delivery.NONE)
     if states:
         intents = intents.filter(state__in=states)

@@ -63,10 +63,11 @@ def reconcile_as_operator(operator: Operator, verdict: Verdict, *, upstream: Ups
 
 
 def reconcile(verdict: Verdict, *, upstream: Upstream | None, actor: Actor) -> LookedUp | None:
-    """Carries a decision out; returns the upstream's answer for LOOKUP.
+    """Applies a decision. For LOOKUP, returns the upstream's answer.
 
-    Raises InvalidArgument (no reason), NotFound, RevisionConflict (it changed since it was seen), FailedPrecondition
-    (the decision does not fit, or no node is there to take a row over), UpstreamFailed and Unavailable (LOOKUP only).
+    Raises InvalidArgument without a reason, NotFound, RevisionConflict if the operation has changed since it was read,
+    and FailedPrecondition if the state does not allow the decision or no node can take over the row. LOOKUP can also
+    raise UpstreamFailed and Unavailable.
     """
     if not verdict.reason.strip():
         raise InvalidArgument.field("reason", "must not be empty")

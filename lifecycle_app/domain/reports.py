@@ -16,7 +16,7 @@ from tasks_app.ids import is_id
 
 
 class IgnoredBecause(Enum):
-    """Why an entry changed nothing. It is acknowledged all the same, so that the node stops repeating it."""
+    """Why an entry changed nothing. It is still acknowledged, so that the node stops resending it."""
 
     UNKNOWN_GID = auto()
     TOMBSTONE = auto()

@@ -26,7 +26,7 @@ from tasks_app.domain import audit
 from tasks_app.instants import from_datetime, to_datetime
 
 OBJECT_TYPE = "operation"
-NO_OWNER = "-"  # of an adopted row: nobody makes a call for it
+NO_OWNER = "-"  # of an adopted row, for which no process calls the upstream
 DATABASE_ERRORS = (Error, CommitOutcomeUnknown)
 
 
@@ -56,7 +56,7 @@ def lock_intent(namespace_id: str, gid: int) -> OperationIntent | None:
 def lock_generation(
     namespace_id: str, gid: int, operation_id: str, states: Collection[IntentState]
 ) -> OperationIntent | None:
-    """The locked intent if it still is that generation in one of these states: no other generation is touched."""
+    """Locks and returns the intent if it is still that generation and in one of these states."""
     intent = lock_intent(namespace_id, gid)
     return intent if intent and intent.operation_id == operation_id and intent.state in states else None
 
@@ -69,7 +69,7 @@ def lock_task(intent: OperationIntent) -> LifecycleTask:
 def reserve(
     tx: Tx, task: LifecycleTask, tombstone: OperationIntent | None, why: Why, *, operation_id: str, owner: Owner
 ) -> None:
-    """Begins a generation for a new placeholder row. It remembers the tombstone before it until it is certain."""
+    """Starts a generation for a new placeholder row. The previous tombstone is saved until the outcome is certain."""
     columns = {"operation_id": operation_id, "owner_node_id": owner.node_id, "owner_incarnation": owner.incarnation}
     if tombstone is None:
         _insert(tx, task, why, state=IntentState.RESERVED, **columns)

@@ -41,7 +41,7 @@ class Delivery(models.TextChoices):
 
 
 class LifecycleTask(models.Model):
-    """The visible row of a gid. It is there exactly while its intent is not DELETED."""
+    """The visible row of a gid. It exists exactly while its intent is not DELETED."""
 
     task_id = IdField(_("row id"), primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="tenant")
@@ -94,7 +94,7 @@ class LifecycleTask(models.Model):
 
 
 class OperationIntent(models.Model):
-    """The one lifecycle of a gid: at most one generation is alive, and each has its own operation id."""
+    """The lifecycle of a gid. At most one generation is active, and each has its own operation id."""
 
     intent_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     namespace = Reference(Namespace, db_comment="tenant")

@@ -228,7 +228,7 @@ class NodeConnection:
         self._is_over = True
         self._gateway.holds(self, 0)
         while not self._inbox.empty():
-            self._inbox.get_nowait()  # unblocks `feed`: nobody reads the inbox any more
+            self._inbox.get_nowait()  # unblocks `feed`, because the inbox is no longer read
         closed = self._closed
         reason, detail = (None, "the storage node disconnected") if closed is None else (closed.reason, closed.detail)
         self._session.close(reason or CloseReason.PROTOCOL, detail)

@@ -178,7 +178,7 @@ class NodeGateway:
                 ready[connected].deliver(commands)
 
     def _close_invalid(self) -> None:
-        """Ends connections that a newer one elsewhere replaced, and those whose credential ended."""
+        """Closes connections that were replaced on another node, or whose credential is no longer valid."""
         connections = self.identified()
         storage_nodes.forget_ghosts(self.owner, connections)
         if not connections:

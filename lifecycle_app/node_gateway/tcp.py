@@ -11,8 +11,8 @@ from lifecycle_app.node_protocol.session import CloseReason
 from lifecycle_app.startup import StartOrderViolation
 
 READ_BYTES = 64 * 1024
-# asyncio takes so many connections in each round of its loop, and a few rounds pass before `admit` judges the first: a
-# burst must not take the file descriptors that the database needs.
+# asyncio accepts this many connections per loop iteration, and several iterations pass before `admit` checks the first.
+# A burst must not use up the file descriptors that the database needs.
 ACCEPTED_AT_ONCE = 32
 # No system has all of these: macOS calls the idle time TCP_KEEPALIVE, and TCP_USER_TIMEOUT is specific to Linux.
 KEEPALIVE_OPTIONS = {
@@ -68,7 +68,7 @@ class TcpNodeServer:
         return str(name[0]), int(name[1])
 
     async def close(self) -> None:
-        """Takes no new connection; the gateway ends the others."""
+        """Stops accepting connections. The gateway closes the open ones."""
         if self._server is not None:
             self._server.close()
         if self._tasks:

@@ -15,7 +15,7 @@ _HEADER = struct.Struct(">BI")
 
 
 class FrameType(IntEnum):
-    """0 to 9 are older than version 2 and frozen: not one field added."""
+    """Types 0 to 9 predate version 2 and are frozen: no field may be added."""
 
     IDENTITY = 0
     DOWNLOAD_POST = 1

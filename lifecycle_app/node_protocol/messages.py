@@ -96,7 +96,7 @@ def parse(frame: Frame) -> Identity | StorageProtocol | TaskReport:
             raise _Invalid("is not a JSON object")
         return _PARSERS[frame.type](document)
     except InvalidArgument:
-        rule = "is not strict JSON"  # the reader's text may quote a key, and nothing that was sent goes into a log
+        rule = "is not strict JSON"  # the parser's message may quote a key, and received data must not be logged
     except _Invalid as invalid:
         rule = str(invalid)
     raise FrameRefused(f"frame type {int(frame.type)}: {rule}")

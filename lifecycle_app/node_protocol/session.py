@@ -5,7 +5,7 @@
                             `--close()--> CLOSED       (any fault closes, once, with one Closed event)
 
 Both transports share it. The caller feeds what arrives, acts on the events, sends `take_output()`, and calls `tick`
-when `deadline` has passed. While it asks the database who a node is, frames that came along are held unread. After a
+when `deadline` has passed. While the database authenticates a node, frames that came along are held unread. After a
 Closed event nothing that still arrives has an effect.
 """
 

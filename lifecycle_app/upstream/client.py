@@ -48,7 +48,7 @@ class SubmitOutcome:
 
 @dataclass(frozen=True)
 class LookedUp:
-    """`operation_id` is the generation that the upstream named, if it named one; it may be an earlier one."""
+    """`operation_id` is the generation that the upstream reported, if any. It may be an earlier one."""
 
     found: bool
     evidence: Evidence
@@ -92,7 +92,7 @@ class HttpUpstream:
 
     def submit(self, prepared: Prepared, *, gid: int, operation_id: str) -> SubmitOutcome:
         request = "POST /submissions"
-        # The prepared object goes back digit for digit, so it is never parsed into numbers and written again.
+        # The prepared object is sent back exactly as received, so its numbers are never parsed and serialised.
         content = f'{{"gid":{gid},"operation_id":"{operation_id}","prepared":{prepared.text}}}'.encode()
         answer = self._call(request, content)
         return SubmitOutcome(judge_submit(answer), evidence_of(request, answer))
@@ -162,7 +162,7 @@ def _object_of(answer: Answer) -> Node | None:
 
 
 def _document_about(gid: int, step: str, request: str, answer: Answer) -> Node:
-    """What the upstream knows of the gid. Raises UpstreamFailed where it does not say that."""
+    """Returns the upstream's document for the gid. Raises UpstreamFailed if the response is not that document."""
     document = _object_of(answer) if answer.status == 200 else None
     if document is None:
         reason = (

@@ -35,7 +35,7 @@ class PageLocaleMiddleware(_PagesOnly, LocaleMiddleware):
 
 
 class PageAuthenticationMiddleware(_PagesOnly, AuthenticationMiddleware):
-    """`request.user` on pages; the API's callers are credentials."""
+    """Sets `request.user` on pages. API callers are identified by credentials."""
 
 
 class PageMessageMiddleware(_PagesOnly, MessageMiddleware):

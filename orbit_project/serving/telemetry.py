@@ -49,7 +49,7 @@ def access(head: Head, *, status: int, response_bytes: int, seconds: float, clie
 
 
 def refused(refusal: Refusal) -> None:
-    """A request or a handshake was answered before it was complete."""
+    """Records a request or handshake that was rejected before it was complete."""
     REFUSED.labels(code=refusal.code).inc()
     _log.info(
         "request rejected before it reached the application",

@@ -1,5 +1,4 @@
-"""Stand-ins for the upstream and for storage nodes, as real processes.
+"""Fake upstream and storage nodes that run as real processes, for tests, the example and experiments.
 
-For tests, the example and trying things out. They share no code with Orbit's side of the wire, so that a mistake in the
-codec cannot hide in both.
+They share no protocol code with Orbit, so that the same codec bug cannot be on both sides.
 """

@@ -25,7 +25,7 @@ LEAVE_SECONDS = 10.0  # extra time for a process to exit after its drain timeout
 
 class Command(BaseCommand):
     help = "Run one node: the HTTP API, the worker and storage node sockets, maintenance and the admin site."
-    requires_system_checks: list[str] = []  # a node must start in a second; `make check` runs them
+    requires_system_checks: list[str] = []  # skipped so that a node starts within a second; `make check` runs them
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(

@@ -33,9 +33,9 @@ class Callers:
         self._asked: dict[bytes, list[Callable[[str], None]]] = {}
 
     def identify(self, head: Head, then: Callable[[str], None]) -> None:
-        """Calls `then` with the key for the pool, now or once a thread has looked the token up.
+        """Calls `then` with the caller's pool key, immediately or after a thread has looked up the token.
 
-        Raises PoolSaturated if the address has no room for a look-up.
+        Raises PoolSaturated if the address has too many lookups waiting.
         """
         address = head.caller.address
         scheme, _, token = (head.header("authorization") or "").partition(" ")

@@ -5,13 +5,13 @@ A view that wants to wait answers at once with what it has and the header `X-Orb
     {"kind": "task",   "task_id": "…",      "revision": 3,      "wait_ms": 12000}
     {"kind": "events", "namespace_id": "…", "position": 118,    "wait_ms": 12000}
 
-`revision` or `position` is what the view saw. The node keeps the answer back until something changed, `wait_ms` have
+`revision` or `position` is what the view saw. The node holds the response until something changes, `wait_ms` have
 passed since the request arrived, or the node drains, and then runs the request again with the environ key `orbit.wait`:
 
     {…what the header said, "final": true | false}
 
 With "final" the view answers without the header. The header never reaches a client. Without a node (plain WSGI) no key
-is set and nothing waits; a view may look for `orbit.long_polls` in the environ to know.
+is set and nothing waits; a view can detect a node by `orbit.long_polls` in the environ.
 """
 
 import asyncio

@@ -103,7 +103,7 @@ class HttpFront:
         self._admit(exchange, key, Kind.HANDSHAKE, partial(exchange.server.upgrade, exchange))
 
     def _admit(self, exchange: OrbitRequest, key: str, kind: Kind, work: Callable[[], None]) -> None:
-        """Do `work` when the throttle allows it, unless the client has left by then."""
+        """Runs `work` when the throttle allows it, unless the client has disconnected by then."""
         if exchange.gone:
             return
         exchange.belongs_to(key)
@@ -144,7 +144,7 @@ class HttpFront:
     # -- Long polls
 
     async def _long_poll(self, exchange: OrbitRequest, key: str, answer: Answer, header: str | None) -> None:
-        """Hold `answer` back and run the request again after each change, for as long as its view asks for that."""
+        """Holds `answer` and reruns the request after each change, for as long as its view asks to wait."""
         seconds_min = 0.0
         try:
             while header is not None:

@@ -79,7 +79,7 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), delay)
 
     async def _run(self, number: int, metrics: str) -> tuple[int, bool]:
-        """Run one process to its end: its exit status (errno if it cannot be started), and whether it was ready."""
+        """Runs a process until it exits. Returns its status (errno if it cannot start) and whether it became ready."""
         try:
             sender, process = await self._start(number, metrics)
         except OSError as error:

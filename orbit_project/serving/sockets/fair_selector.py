@@ -26,7 +26,7 @@ class FairSelector(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> list[Ready]:
         ready = super().select(timeout)
-        # Short turns let answers pass sooner, but among hundreds the choice would take longer than the reading.
+        # Short turns let responses out sooner, but with hundreds of sockets, selecting would take longer than reading.
         count = OVERLOAD_SOCKETS_PER_TURN + len(ready) // 64 if self.load.is_heavy else SOCKETS_PER_TURN
         if len(ready) > count:
             # A socket that is always ready must not starve its caller's other sockets.

@@ -220,7 +220,8 @@ class OrbitChannel(http.HTTPChannel):
         """Detaches and returns the transport. This channel's limits no longer apply to it."""
         self.factory.server.channels.discard(self)
         transport, self.transport = self.transport, None
-        # The channel is still registered as the transport's producer; while it is, another one is ignored.
+        # The channel is still registered as the transport's producer, and a new producer is ignored until it is
+        # removed.
         transport.unregisterProducer()
         return transport
 

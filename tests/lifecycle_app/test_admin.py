@@ -272,7 +272,7 @@ class TestDeciding:
         site.reconcile(GID, Decision.SUBMITTED)
         page = text(client.post(decide_address(intent, Decision.NOT_SUBMITTED), form))
         assert "it was “Unknown · " in page and "and is “Submitted · " in page and "Nothing was done." in page
-        assert "is not allowed in this state" in page
+        assert "does not fit the state" in page
         assert site.state(GID) == "SUBMITTED"
 
     def test_a_later_generation_is_not_decided_by_a_view_of_an_earlier_one(self, site: Site, client: Client):

@@ -17,7 +17,7 @@ class OrbitError(Exception):
     """An error that is reported to the caller. `details` names the field and the rule wherever there is one."""
 
     code: ClassVar[str] = "INTERNAL"
-    default_message: ClassVar[str] = "something went wrong inside Orbit"
+    default_message: ClassVar[str] = "an internal error occurred in Orbit"
     default_retry_after_ms: ClassVar[int | None] = None
 
     def __init__(
@@ -67,7 +67,7 @@ def require_length(field: str, text: str | None, lowest: int, highest: int) -> N
 
 class PayloadTooLarge(OrbitError):
     code = "PAYLOAD_TOO_LARGE"
-    default_message = "the request is larger than the limit"
+    default_message = "the request exceeds the size limit"
 
 
 class UnsupportedMediaType(OrbitError):
@@ -104,17 +104,17 @@ def first_or_not_found(rows: _Rows[T], absent: str, *, field: str | None = None)
 
 class MethodNotAllowed(OrbitError):
     code = "METHOD_NOT_ALLOWED"
-    default_message = "the path does not know this method"
+    default_message = "the path does not support this method"
 
 
 class IdempotencyConflict(OrbitError):
     code = "IDEMPOTENCY_CONFLICT"
-    default_message = "the idempotency key was used with other content"
+    default_message = "the idempotency key was already used with different content"
 
 
 class RevisionConflict(OrbitError):
     code = "REVISION_CONFLICT"
-    default_message = "the object changed since the revision that was seen"
+    default_message = "the object has changed since the given revision"
 
 
 class FailedPrecondition(OrbitError):
@@ -129,7 +129,7 @@ def limit_reached(limit: str, message: str, *, maximum: int, current: int) -> Fa
 
 class AlreadyExists(OrbitError):
     code = "ALREADY_EXISTS"
-    default_message = "it exists already"
+    default_message = "the object already exists"
 
 
 class Exhausted(OrbitError):
@@ -148,22 +148,22 @@ class ApplicationFull(Exhausted):
 
 class QuotaExceeded(Exhausted):
     code = "QUOTA_EXCEEDED"
-    default_message = "the quota of this period is used up"
+    default_message = "the quota for the current period is exhausted"
 
 
 class RateLimited(Exhausted):
     code = "RATE_LIMITED"
-    default_message = "too many failing requests from this address"
+    default_message = "too many failed requests from this address"
 
 
 class UpstreamFailed(OrbitError):
     code = "UPSTREAM_FAILED"
-    default_message = "the upstream did not do what was asked"
+    default_message = "the call to the upstream failed or was rejected"
 
 
 class Unavailable(OrbitError):
     code = "UNAVAILABLE"
-    default_message = "the outcome could not be learned; repeat the same request with the same identity"
+    default_message = "the outcome is unknown; repeat the same request with the same key"
     default_retry_after_ms = RETRY_AFTER_MS
 
 

@@ -47,11 +47,11 @@ def parse_rfc3339(text: str) -> int:
     try:
         moment = datetime(int(year), int(month), int(day), int(hour), int(minute), int(second), tzinfo=UTC)
     except ValueError:
-        raise ValueError("is not a moment that exists") from None
+        raise ValueError("is not a valid date and time") from None
     result = (moment - _EPOCH) // timedelta(microseconds=1) + int((fraction or "").ljust(6, "0"))
     if sign:
         if int(offset_hour) > 23 or int(offset_minute) > 59:
-            raise ValueError("has a time zone offset that does not exist")
+            raise ValueError("has an invalid time zone offset")
         offset_us = (int(offset_hour) * 60 + int(offset_minute)) * 60 * US_PER_SECOND
         result += -offset_us if sign == "+" else offset_us
     return result
@@ -85,5 +85,5 @@ def to_datetime(at_us: int) -> datetime:
 def from_datetime(moment: datetime) -> int:
     """Raises ValueError for a naive datetime: which instant it means would be a guess."""
     if moment.tzinfo is None:
-        raise ValueError("a naive datetime names no instant")
+        raise ValueError("the datetime must have a time zone")
     return (moment - _EPOCH) // timedelta(microseconds=1)

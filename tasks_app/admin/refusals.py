@@ -14,7 +14,7 @@ from tasks_app.states import TaskState
 
 # Exactly as the domain words them; a placeholder matches any text.
 SENTENCES: Final = (
-    gettext_noop("your groups do not allow this"),
+    gettext_noop("you do not have permission for this action"),
     gettext_noop("no such task"),
     gettext_noop("no such queue"),
     gettext_noop("no such plan"),
@@ -26,20 +26,20 @@ SENTENCES: Final = (
     gettext_noop("a task that is %(state)s cannot be replayed"),
     gettext_noop("only an UNKNOWN task can be reconciled; this one is %(state)s"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
-    gettext_noop("the task was replayed before"),
-    gettext_noop("the task was replayed: it is no dead letter"),
-    gettext_noop("credential %(credential)s has taken its place already"),
+    gettext_noop("the task was already replayed"),
+    gettext_noop("the task was replayed, so it is no longer a dead letter"),
+    gettext_noop("the credential was already replaced by credential %(credential)s"),
     gettext_noop(
-        "this page has issued credential %(credential)s already; if nobody saw its token, revoke it and issue another"
+        "this form already issued credential %(credential)s; if you lost its token, revoke it and issue another"
     ),
-    gettext_noop("expires_in: the credential has expired: say when the new one is to end"),
-    gettext_noop("the schedule of this version means nothing on this node"),
+    gettext_noop("expires_in: the credential has expired: specify when the new one expires"),
+    gettext_noop("the schedule of this version is not valid on this node"),
     gettext_noop("%(field)s: must be 1 to %(most)s characters"),
     gettext_noop("selection: must be 1 to %(most)s tasks"),
-    gettext_noop("selection: none of the tasks is there any more"),
+    gettext_noop("selection: none of the tasks exists any more"),
     gettext_noop("%(field)s: must be %(lowest)s to %(highest)s"),
     gettext_noop("is not valid JSON (line %(line)s, column %(column)s): %(fault)s"),
-    gettext_noop("must be one JSON value, with nothing behind it"),
+    gettext_noop("must be a single JSON value with nothing after it"),
 )
 _PATTERNS: Final = {
     sentence: re.compile(re.sub(r"%\\\((\w+)\\\)s", r"(?P<\1>.+?)", re.escape(sentence))) for sentence in SENTENCES

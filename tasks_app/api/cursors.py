@@ -25,7 +25,7 @@ def unseal(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any
             fingerprint, position = _signer().unsign_object(cursor)
             if fingerprint == _fingerprint(binding):
                 return position
-    raise InvalidArgument.field(field, "is not a cursor of this list with these filters")
+    raise InvalidArgument.field(field, "is not a valid cursor for this list and these filters")
 
 
 def _signer() -> Signer:

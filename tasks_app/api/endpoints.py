@@ -73,7 +73,7 @@ class Endpoint(APIView):
         self.operation = declared
         length, bytes_max = int(http.META.get("CONTENT_LENGTH") or 0), declared.body_bytes_max
         if length > bytes_max:  # nothing is read yet; a node has cut the connection at this limit already
-            detail = {"field": "", "reason": "the body is larger than the limit", "bytes_max": bytes_max}
+            detail = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
             raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
         cached = cached_principal(http) if declared.reads_credential else None
         if cached is not None and cached.may(declared.action):  # if not, it may have been given the right since
@@ -90,7 +90,7 @@ class Endpoint(APIView):
         if length <= 0 and declared.body:
             raise errors.InvalidArgument.field("", "the body is required and must not be empty")
         if length > 0 and not declared.body_schema:
-            raise errors.InvalidArgument.field("", "this method takes no body")
+            raise errors.InvalidArgument.field("", "this method does not accept a body")
         self.document = parse_document(http.body) if length > 0 else _NO_BODY
 
     def fields(self) -> Fields:

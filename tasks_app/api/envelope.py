@@ -37,7 +37,7 @@ def dump(document: Any) -> bytes:
 
     def place(value: Any) -> str:
         if not isinstance(value, RawJson):
-            raise TypeError(f"{type(value).__name__} does not belong in an answer")
+            raise TypeError(f"{type(value).__name__} cannot be serialized in a response")
         texts.append(value.text)
         return f"{_RAW_MARK}{len(texts) - 1}"
 

@@ -48,7 +48,11 @@ def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
     """The response to a request that ended in any exception. Only INTERNAL is logged with a traceback."""
     error = _translated(exception)
     if isinstance(error, errors.Internal):
-        logger.error("a request failed", exc_info=exception, extra={"request_id": context_of(request).request_id})
+        logger.error(
+            "request failed with an internal error",
+            exc_info=exception,
+            extra={"request_id": context_of(request).request_id},
+        )
     if is_away(exception):
         telemetry.database_failed("request", exception)
     telemetry.api_refused(error.code)
@@ -76,15 +80,15 @@ def _translated(exception: Exception) -> errors.OrbitError:
     if isinstance(exception, CommitOutcomeUnknown):
         return errors.Unavailable()
     if is_away(exception):
-        return errors.Unavailable("the database did not answer; repeat the same request")
+        return errors.Unavailable("the database is unavailable; repeat the same request")
     if isinstance(exception, RequestDataTooBig):
         return errors.PayloadTooLarge()
     if isinstance(exception, UnreadablePostError):
-        return errors.InvalidArgument("the body ended before its length")
+        return errors.InvalidArgument("the body is shorter than its Content-Length")
     if isinstance(exception, Http404):
         return errors.NotFound()
     if isinstance(exception, SuspiciousOperation):
-        return errors.InvalidArgument("the request is not acceptable")
+        return errors.InvalidArgument("the request is malformed")
     return errors.Internal()
 
 

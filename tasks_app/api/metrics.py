@@ -34,7 +34,11 @@ class ObservationCollector(Collector):
         return []  # else the registry would collect once at import
 
     def collect(self) -> Iterable[Metric]:
-        build = _gauge("orbit_build_info", "1; the labels say what runs", ("version", "python", "database"))
+        build = _gauge(
+            "orbit_build_info",
+            "Always 1; the labels give the Orbit version, Python version and database",
+            ("version", "python", "database"),
+        )
         build.add_metric([VERSION, platform.python_version(), connections[DATABASE].vendor], 1)
         yield build
         try:
@@ -42,32 +46,44 @@ class ObservationCollector(Collector):
         except Error as error:
             telemetry.look_unreadable(error)
             found, is_readable = None, False
-        yield _one("orbit_observation_readable", "1: the last observation was read from the database", int(is_readable))
+        yield _one(
+            "orbit_observation_readable",
+            "1 if the latest observation could be read from the database",
+            int(is_readable),
+        )
         if found is not None:
             yield from _gauges(found)
 
 
 def _gauges(found: Observation) -> Iterable[Metric]:
+    yield _one("orbit_observation_timestamp_seconds", "Time of the latest observation", found.taken_at / US_PER_SECOND)
+    yield _one("orbit_observation_seconds", "Duration of the latest observation", found.seconds)
     yield _one(
-        "orbit_observation_timestamp_seconds", "When the last observation was made", found.taken_at / US_PER_SECOND
+        "orbit_observation_queues_left_out", "Queues with unfinished tasks that the observation skipped", found.left_out
     )
-    yield _one("orbit_observation_seconds", "How long the last observation took", found.seconds)
-    yield _one("orbit_observation_queues_left_out", "Queues with work not looked into", found.left_out)
-    yield _one("orbit_observation_tasks_left_out", "Tasks in line of long queues not counted", found.cut)
-    backlog = _gauge("orbit_backlog_tasks", "Due tasks that nobody holds, by queue and priority", (*_QUEUE, "priority"))
-    oldest = _gauge("orbit_backlog_oldest_wait_seconds", "The longest wait among them", (*_QUEUE, "priority"))
-    starving = _gauge("orbit_starving", "1: the longest wait is over the starvation alert", (*_QUEUE, "priority"))
+    yield _one(
+        "orbit_observation_tasks_left_out", "Queued tasks in long queues that the observation did not count", found.cut
+    )
+    backlog = _gauge(
+        "orbit_backlog_tasks", "Due tasks that have not been claimed, by queue and priority", (*_QUEUE, "priority")
+    )
+    oldest = _gauge("orbit_backlog_oldest_wait_seconds", "Wait of the oldest unclaimed due task", (*_QUEUE, "priority"))
+    starving = _gauge(
+        "orbit_starving", "1 if the longest wait exceeds the starvation alert threshold", (*_QUEUE, "priority")
+    )
     for tier in found.tiers:
         labels = [tier.application, tier.namespace, tier.queue, str(tier.priority)]
         backlog.add_metric(labels, tier.waiting)
         oldest.add_metric(labels, tier.oldest_seconds)
         starving.add_metric(labels, float(tier.is_starving))
     yield from (backlog, oldest, starving)
-    yield _one("orbit_starving_tiers", "Priorities of queues that starve", len(found.starving))
+    yield _one("orbit_starving_tiers", "Number of starving priorities across all queues", len(found.starving))
     unfinished = _gauge("orbit_queue_unfinished", "Unfinished tasks of a queue", _QUEUE)
-    running = _gauge("orbit_queue_running", "Tasks of a queue that are reserved or running", _QUEUE)
-    paused = _gauge("orbit_queue_paused", "1: the queue is paused", _QUEUE)
-    scheduled = _gauge("orbit_queue_scheduled", "Tasks that are not due: delayed, or in back-off", (*_QUEUE, "why"))
+    running = _gauge("orbit_queue_running", "Reserved or running tasks of a queue", _QUEUE)
+    paused = _gauge("orbit_queue_paused", "1 if the queue is paused", _QUEUE)
+    scheduled = _gauge(
+        "orbit_queue_scheduled", "Tasks that are not due yet: delayed, or waiting for a retry", (*_QUEUE, "why")
+    )
     for queue in found.queues:
         labels = [queue.application, queue.namespace, queue.queue]
         unfinished.add_metric(labels, queue.unfinished)
@@ -77,25 +93,29 @@ def _gauges(found: Observation) -> Iterable[Metric]:
         scheduled.add_metric([*labels, "back_off"], queue.backing_off)
     yield from (unfinished, running, paused, scheduled)
     of_unfinished = _gauge("orbit_application_unfinished", "Unfinished tasks of an application", ("application",))
-    of_running = _gauge("orbit_application_running", "Tasks of it that are reserved or running", ("application",))
+    of_running = _gauge("orbit_application_running", "Reserved or running tasks of an application", ("application",))
     for application in found.applications:
         of_unfinished.add_metric([application.name], application.unfinished)
         of_running.add_metric([application.name], application.running)
     yield from (of_unfinished, of_running)
-    needs = _gauge("orbit_needs_person", "What waits for a person, by kind; counting stops at 1001", ("kind",))
-    since = _gauge("orbit_needs_person_oldest_seconds", "Since when the oldest of them waits", ("kind",))
+    needs = _gauge("orbit_needs_person", "Items that need attention, by kind; capped at 1001", ("kind",))
+    since = _gauge("orbit_needs_person_oldest_seconds", "Age of the oldest item that needs attention", ("kind",))
     for need in found.needs:
         needs.add_metric([need.kind], need.count)
         since.add_metric([need.kind], need.oldest_seconds)
     yield from (needs, since)
-    drift = _gauge("orbit_counter_drift", "Queues against their tasks, applications against their queues", ("counter",))
+    drift = _gauge(
+        "orbit_counter_drift",
+        "Counter drift: queues compared with their tasks, applications with their queues",
+        ("counter",),
+    )
     for prefix, drifts in (("", found.drifts), ("application_", found.application_drifts)):
         drift.add_metric([f"{prefix}unfinished"], sum(one.unfinished for one in drifts))
         drift.add_metric([f"{prefix}running"], sum(one.running for one in drifts))
     yield drift
     if found.check_at is not None and found.check_faults is not None:
         yield _one("orbit_check_faults", "Faults that the last orbit_check found", found.check_faults)
-        yield _one("orbit_check_timestamp_seconds", "When it ran", found.check_at / US_PER_SECOND)
+        yield _one("orbit_check_timestamp_seconds", "Time of the last orbit_check run", found.check_at / US_PER_SECOND)
 
 
 def _gauge(name: str, text: str, labels: Sequence[str]) -> GaugeMetricFamily:

@@ -50,5 +50,7 @@ class RequestContextMiddleware:
             try:
                 request.get_host()
             except DisallowedHost:
-                return refusal_response(request, InvalidArgument("the Host header names no host of this service"))
+                return refusal_response(
+                    request, InvalidArgument("the Host header is not an allowed host of this service")
+                )
         return self._get_response(request)

@@ -166,7 +166,7 @@ def add_components(components: Mapping[str, Schema]) -> None:
     """Registers the schemas of another app's operations."""
     for name, schema in components.items():
         if COMPONENTS.setdefault(name, schema) != schema:
-            raise ValueError(f"the component {name} is defined already, differently")
+            raise ValueError(f"the component {name} already has a different definition")
 
 
 def complete(result: Schema, **hook_arguments: Any) -> Schema:

@@ -75,9 +75,11 @@ def parse_query(query_string: str, known: Mapping[str, bool]) -> Query:
         raise InvalidArgument("the query must be valid UTF-8") from None
     except ValueError:
         raise InvalidArgument(f"the query must have at most {_PARAMETERS_MAX} parameters") from None
-    faults = [{"field": ascii(name)[1:-1][:64], "reason": "is not known here"} for name in values if name not in known]
+    faults = [
+        {"field": ascii(name)[1:-1][:64], "reason": "is not a known parameter"} for name in values if name not in known
+    ]
     faults += [
-        {"field": name, "reason": "must be given once"}
+        {"field": name, "reason": "must not be repeated"}
         for name, given in values.items()
         if name in known and len(given) > 1 and not known[name]
     ]

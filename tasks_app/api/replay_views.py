@@ -98,7 +98,7 @@ def _selection(fields: Fields) -> SelectionOrder:
     nodes = fields.elements("states", at_least=1, at_most=len(_STATES))
     states = [TaskState.FAILED.value] if nodes is None else [read_string(node) for node in nodes]
     if not set(states) <= set(_STATES):
-        raise InvalidArgument.field("states", f"must be some of {', '.join(_STATES)}", allowed=_STATES)
+        raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
     return SelectionOrder(
         queue_id=fields.required_identity("queue_id"),
         states=frozenset(map(TaskState, states)),

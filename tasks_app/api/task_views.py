@@ -81,7 +81,7 @@ class TaskEndpoint(Endpoint):
         """Answers with the task as it is after a change."""
         task = reads.find(self.principal, task_id)
         if task is None:
-            raise NotFound("the task was changed, and pruned before it could be shown")
+            raise NotFound("the task was changed, but was pruned before it could be returned")
         return self.answer({"task": visibility.task(self.principal, task), **more})
 
 
@@ -313,7 +313,7 @@ class TaskReconcile(TaskEndpoint):
 def _filter(query: Query) -> TaskFilter:
     parent_task_id, with_results = query.identity("parent_task_id"), query.flag("results") or False
     if with_results and parent_task_id is None:
-        raise InvalidArgument.field("results", "goes together with parent_task_id")
+        raise InvalidArgument.field("results", "requires parent_task_id")
     return TaskFilter(
         queue_id=query.identity("queue_id"),
         states=[TaskState(text) for text in query.choices("state", TaskState.values)],
@@ -336,7 +336,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
     decision = Decision(text)
     for name, owner in (("result", Decision.SUCCEEDED), ("error", Decision.FAILED)):
         if name in fields and decision is not owner:
-            raise InvalidArgument.field(name, f"belongs to the decision {owner.value}")
+            raise InvalidArgument.field(name, f"is allowed only with the decision {owner.value}")
     reason = reason_of(fields) or ""
     result, step = fields.node_of("result"), None
     if decision is Decision.CONTINUE:
@@ -345,7 +345,7 @@ def _verdict(fields: Fields) -> reconciliation.Verdict:
             raise InvalidArgument.field("step", f"is required with the decision {decision.value}")
         step, result = happened.required_string("name"), happened.node_of("result")
     elif "step" in fields:
-        raise InvalidArgument.field("step", f"belongs to the decision {Decision.CONTINUE.value}")
+        raise InvalidArgument.field("step", f"is allowed only with the decision {Decision.CONTINUE.value}")
     return reconciliation.Verdict(
         decision=decision,
         reason=reason,

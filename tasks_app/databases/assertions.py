@@ -26,7 +26,7 @@ def require_sound(connection: BaseDatabaseWrapper, *, before_migration: bool = F
     """
     faults = _setting_faults(connection) if before_migration else server_faults(connection)
     if faults:
-        raise ImproperlyConfigured("the database is not as it must be:\n" + "\n".join(f"- {fault}" for fault in faults))
+        raise ImproperlyConfigured("the database is misconfigured:\n" + "\n".join(f"- {fault}" for fault in faults))
 
 
 def server_faults(connection: BaseDatabaseWrapper) -> list[str]:
@@ -56,19 +56,20 @@ def _mysql_faults(connection: BaseDatabaseWrapper) -> list[str]:
     if _version(version_text) < least:
         name = "MariaDB" if is_mariadb else "MySQL"
         faults.append(
-            f"{name} {_dotted(least)} or newer is needed, this is {version_text}: older ones have no SKIP LOCKED or"
-            " do not enforce CHECK constraints"
+            f"{name} {_dotted(least)} or newer is required, found {version_text}: older versions lack SKIP "
+            "LOCKED or do not enforce CHECK constraints"
         )
     if isolation.upper() != "READ-COMMITTED":
-        faults.append(f"the session's isolation must be READ-COMMITTED, it is {isolation}")
+        faults.append(f"the session's isolation must be READ-COMMITTED, but is {isolation}")
     if time_zone != "+00:00":
-        faults.append(f"the session's time_zone must be +00:00, it is {time_zone}")
+        faults.append(f"the session's time_zone must be +00:00, but is {time_zone}")
     if "STRICT_TRANS_TABLES" not in sql_mode and "STRICT_ALL_TABLES" not in sql_mode:
-        faults.append(f"sql_mode must be strict, it is {sql_mode or 'empty'}")
+        faults.append(f"sql_mode must be strict, but is {sql_mode or 'empty'}")
     if int(flush) != 1 and not settings.ORBIT.accept_relaxed_durability:
         faults.append(
-            f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. Set it to"
-            " 1, or say ORBIT_ACCEPT_RELAXED_DURABILITY=1 if losing the last second is wanted"
+            f"innodb_flush_log_at_trx_commit is {flush}: the server may lose commits that it has confirmed. "
+            "Set it to 1, or set ORBIT_ACCEPT_RELAXED_DURABILITY=1 to accept losing the last second of "
+            "commits"
         )
     return faults + _fixed_setting_faults(connection) + _character_set_faults(connection)
 
@@ -107,8 +108,8 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
     (database, character_set) = _row(connection, "SELECT DATABASE(), @@character_set_database")
     if character_set != "utf8mb4":
         faults.append(
-            f"its character set is {character_set}, so that it cannot keep what people write in their own language:"
-            f" ALTER DATABASE {quoted(database)} CHARACTER SET utf8mb4"
+            f"the database's character set is {character_set}, which cannot store all Unicode text. Run: "
+            f"ALTER DATABASE {quoted(database)} CHARACTER SET utf8mb4"
         )
     changes: dict[str, list[str]] = {}
     with connection.cursor() as cursor:
@@ -124,7 +125,7 @@ def _character_set_faults(connection: BaseDatabaseWrapper) -> list[str]:
             )
     if changes:
         statements = "; ".join(f"ALTER TABLE {quoted(table)} {', '.join(made)}" for table, made in changes.items())
-        faults.append(f"columns were made before that, in another character set: {statements}")
+        faults.append(f"some columns use a character set other than utf8mb4. Run: {statements}")
     return faults
 
 
@@ -132,13 +133,13 @@ def _sqlite_faults(connection: BaseDatabaseWrapper) -> list[str]:
     faults: list[str] = []
     (version,) = _row(connection, "SELECT sqlite_version()")
     if _version(version) < SQLITE_VERSION_MIN:
-        faults.append(f"SQLite {_dotted(SQLITE_VERSION_MIN)} or newer is needed, this is {version}")
+        faults.append(f"SQLite {_dotted(SQLITE_VERSION_MIN)} or newer is required, found {version}")
     (journal,) = _row(connection, "PRAGMA journal_mode")
     if journal != "wal":
-        faults.append(f"journal_mode must be wal, it is {journal}")
+        faults.append(f"journal_mode must be wal, but is {journal}")
     (synchronous,) = _row(connection, "PRAGMA synchronous")
     if int(synchronous) < SQLITE_SYNCHRONOUS_MIN:
-        faults.append(f"synchronous must be FULL (2), it is {synchronous}")
+        faults.append(f"synchronous must be FULL (2), but is {synchronous}")
     return faults
 
 

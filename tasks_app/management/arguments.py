@@ -55,7 +55,9 @@ def actions(text: str) -> tuple[str, ...]:
     if not names:
         raise argparse.ArgumentTypeError("must name at least one action")
     if unknown := [name for name in names if name not in Action.values]:
-        raise argparse.ArgumentTypeError(f"no such action: {', '.join(unknown)}; known are {', '.join(Action.values)}")
+        raise argparse.ArgumentTypeError(
+            f"no such action: {', '.join(unknown)}; valid actions are {', '.join(Action.values)}"
+        )
     return names
 
 
@@ -77,7 +79,7 @@ def limits_given(options: dict[str, Any], names: Sequence[str]) -> dict[str, Any
     """Like `given`, with None for `none`. Raises CommandError if no limit is given."""
     limits = {name: None if value == NONE else value for name, value in given(options, names).items()}
     if not limits:
-        raise CommandError("name at least one of " + ", ".join("--" + name.replace("_", "-") for name in names))
+        raise CommandError("specify at least one of " + ", ".join("--" + name.replace("_", "-") for name in names))
     return limits
 
 
@@ -100,9 +102,11 @@ def as_command_errors() -> Iterator[None]:
     except OrbitError as error:
         raise CommandError(error.message) from error
     except CommitOutcomeUnknown as error:
-        message = f"the database did not say whether it committed ({error}); run the command again to see"
+        message = f"the database did not confirm the commit ({error}); run the command again to check the result"
         raise CommandError(message) from error
     except (OperationalError, ProgrammingError) as error:
         if any(part in str(error) for part in _NO_SUCH_TABLE):
-            raise CommandError(f"the database has no current schema ({error}); run: manage.py migrate") from error
+            raise CommandError(
+                f"the database schema is missing or out of date ({error}); run: manage.py migrate"
+            ) from error
         raise CommandError(f"the database cannot be used: {error}") from error

@@ -27,7 +27,7 @@ def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[],
     except FileExistsError:
         raise CommandError(f"{path} exists; it is not overwritten") from None
     except OSError as error:
-        raise CommandError(f"{path} cannot be made: {error.strerror}") from None
+        raise CommandError(f"{path} cannot be created: {error.strerror}") from None
     try:
         os.fchmod(descriptor, FILE_MODE)  # whatever the umask
         text = make()

@@ -19,39 +19,43 @@ _logged_at: dict[tuple[str, ...], float] = {}  # by place and kind of error: few
 _lock = threading.Lock()
 
 ACCEPTED = Counter("orbit_tasks_accepted_total", "Tasks accepted", ["deduplicated"])
-REJECTED = Counter("orbit_tasks_rejected_total", "Submits refused, by error code", ["code"])
+REJECTED = Counter("orbit_tasks_rejected_total", "Rejected submissions, by error code", ["code"])
 CLAIMS = Counter("orbit_claims_total", "Claim operations, by result", ["result"])
 CLAIMED = Counter("orbit_tasks_claimed_total", "Tasks reserved by claims")
-LOOP_ERRORS = Counter("orbit_maintenance_errors_total", "Periodic work that failed, by loop", ["loop"])
+LOOP_ERRORS = Counter("orbit_maintenance_errors_total", "Failed runs of maintenance loops, by loop", ["loop"])
 STARTED = Counter("orbit_attempts_started_total", "Attempts started")
-ENDED = Counter("orbit_tasks_ended_total", "Tasks that reached an end or UNKNOWN", ["state"])
-LEASES_LOST = Counter("orbit_leases_lost_total", "Running leases that ran out")
+ENDED = Counter("orbit_tasks_ended_total", "Tasks that reached a final state or UNKNOWN", ["state"])
+LEASES_LOST = Counter("orbit_leases_lost_total", "Leases of running tasks that expired")
 STEPS = Counter("orbit_steps_total", "Steps that workers recorded, by event", ["event"])
 SIGNALS = Counter("orbit_signals_total", "Signals that were recorded")
 WAITS = Counter("orbit_waits_total", "Attempts that ended in a wait")
-YIELDS = Counter("orbit_yields_total", "Reservations that gave way to more urgent work")
+YIELDS = Counter("orbit_yields_total", "Reservations yielded to more urgent tasks")
 _TASK_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800, 7200)
-WAIT_SECONDS = Histogram("orbit_task_wait_seconds", "From available to started", buckets=_TASK_BUCKETS)
-RUN_SECONDS = Histogram("orbit_task_run_seconds", "From started to reported", buckets=_TASK_BUCKETS)
+WAIT_SECONDS = Histogram(
+    "orbit_task_wait_seconds", "Time from when a task is available until it starts", buckets=_TASK_BUCKETS
+)
+RUN_SECONDS = Histogram(
+    "orbit_task_run_seconds", "Time from the start of an attempt until its outcome is reported", buckets=_TASK_BUCKETS
+)
 CLAIM_SECONDS = Histogram(
     "orbit_claim_seconds",
-    "Time of one claim operation",
+    "Duration of one claim operation",
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5),
 )
 API_REFUSALS = Counter("orbit_api_refusals_total", "Requests under /v1 that were refused, by error code", ["code"])
 DATABASE_RETRIES = Counter(
     "orbit_database_retries_total", "Retried transactions, by the database's error code", ["code"]
 )
-COMMITS_UNKNOWN = Counter("orbit_commit_outcomes_unknown_total", "Commits whose answer was lost")
+COMMITS_UNKNOWN = Counter("orbit_commit_outcomes_unknown_total", "Commits with an unknown outcome")
 
 PRUNED = Counter("orbit_rows_pruned_total", "Rows deleted by retention, by kind", ["kind"])
-SET_ASIDE = Counter("orbit_due_failures_total", "What was due and failed by itself in maintenance, by kind", ["kind"])
-PLAN_FIRINGS = Counter("orbit_plan_firings_total", "Fire times of plans, by what became of them", ["status"])
-
-WEBHOOKS = Counter("orbit_webhook_deliveries_total", "Requests to webhooks of tasks, by result", ["result"])
-OUTBOX_ENTRIES = Counter(
-    "orbit_outbox_entries_total", "Entries of projects' outboxes that were tried, by result", ["result"]
+SET_ASIDE = Counter(
+    "orbit_due_failures_total", "Scheduled state changes that failed for a single row, by kind", ["kind"]
 )
+PLAN_FIRINGS = Counter("orbit_plan_firings_total", "Plan firings, by status", ["status"])
+
+WEBHOOKS = Counter("orbit_webhook_deliveries_total", "Task webhook delivery attempts, by result", ["result"])
+OUTBOX_ENTRIES = Counter("orbit_outbox_entries_total", "Attempts to send outbox entries, by result", ["result"])
 
 
 def is_news(*failure: str) -> bool:
@@ -76,18 +80,18 @@ def database_failed(what: str, error: BaseException) -> None:
     kind = type(error).__name__
     code = error.args[0] if error.args and isinstance(error.args[0], int) else 0
     if is_news(what, kind, str(code)):
-        logger.warning("the database did not do its work", extra={"what": what, "error": kind, "code": code})
+        logger.warning("database operation failed", extra={"what": what, "error": kind, "code": code})
 
 
 def loop_failing(loop: str, error: BaseException) -> None:
     """Once per outage, not once per try. Database errors are logged without a traceback."""
     away = isinstance(error, Error)
     extra = {"loop": loop, "error": type(error).__name__, "detail": str(error)}
-    logger.warning("periodic work fails and is tried again", extra=extra, exc_info=None if away else error)
+    logger.warning("maintenance loop failed and will be retried", extra=extra, exc_info=None if away else error)
 
 
 def loop_recovered(loop: str) -> None:
-    logger.info("periodic work has recovered", extra={"loop": loop})
+    logger.info("maintenance loop recovered", extra={"loop": loop})
 
 
 def database_retries() -> dict[str, int]:
@@ -98,7 +102,7 @@ def database_retries() -> dict[str, int]:
 
 def commit_outcome_unknown() -> None:
     COMMITS_UNKNOWN.inc()
-    logger.warning("the outcome of a COMMIT is unknown; the identity is looked up on a new connection")
+    logger.warning("the outcome of a COMMIT is unknown; checking it on a new connection")
 
 
 def api_refused(code: str) -> None:
@@ -115,11 +119,11 @@ def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
     """`result` is sent, refused (a person has to look) or later."""
     OUTBOX_ENTRIES.labels(result=result).inc()
     if result == "refused":
-        logger.error("an entry of an outbox was refused", extra={"entry": entry, "code": code})
+        logger.error("outbox entry rejected", extra={"entry": entry, "code": code})
 
 
 def credential_use_not_recorded(error: BaseException) -> None:
-    logger.info("the use of a credential was not noted", extra={"error": type(error).__name__})
+    logger.info("could not record the use of a credential", extra={"error": type(error).__name__})
 
 
 def plan_fired(statuses: Mapping[str, int]) -> None:
@@ -137,30 +141,32 @@ def set_aside(kind: str, error: BaseException, *, failures: int, pause_seconds: 
     """Maintenance failed on one row and continues with the others."""
     SET_ASIDE.labels(kind=kind).inc()
     facts = {"kind": kind, "failures": failures, "pause_seconds": pause_seconds, **names}
-    logger.error("something due could not be done; it is tried again", extra=facts, exc_info=error)
+    logger.error("scheduled state change failed and will be retried", extra=facts, exc_info=error)
 
 
 def lateness_began(applications: Sequence[str], count: int, oldest_seconds: float) -> None:
     """A task, a lease, a deadline or a plan is past its time and nothing happened. Logged once, by one node."""
     facts = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
-    logger.error("what is due does not happen", extra=facts)
+    logger.error("scheduled state changes are overdue", extra=facts)
 
 
 def lateness_ended() -> None:
-    logger.info("what is due happens again")
+    logger.info("scheduled state changes are no longer overdue")
 
 
 def starvation(*, began: bool, **facts: Any) -> None:
     """The oldest due task of a priority has waited longer than `ORBIT_STARVATION_ALERT_MS`, or no longer does (then
     `oldest_seconds` is what was last seen). Logged once, by one node."""
     if began:
-        logger.warning("a priority starves", extra=facts)
+        logger.warning("priority is starving", extra=facts)
     else:
-        logger.info("a priority starves no longer", extra=facts)
+        logger.info("priority is no longer starving", extra=facts)
 
 
 def more_tiers(*, began: bool, count: int) -> None:
-    logger.warning("more priorities than are named", extra={"starve": began, "count": count})
+    logger.warning(
+        "starvation changed for more priorities than are logged individually", extra={"starve": began, "count": count}
+    )
 
 
 def look_unreadable(error: BaseException) -> None:

@@ -146,7 +146,7 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
     def remaining(self, error: type[httpcore2.TimeoutException]) -> float:
         seconds = self._deadline - time.monotonic()
         if seconds <= 0:
-            raise error("the deadline of the call has passed")
+            raise error("the call timed out")
         return seconds
 
     def connect_tcp(
@@ -160,7 +160,7 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
         try:
             addresses = addresses_of(host, port, deadline=self._deadline)
         except TimeoutError as error:
-            raise httpcore2.ConnectTimeout("the name was not looked up in time") from error
+            raise httpcore2.ConnectTimeout("the DNS lookup timed out") from error
         except OSError as error:
             raise httpcore2.ConnectError(str(error)) from error
         addresses = [address for address in addresses if self._may_reach(address)]
@@ -175,7 +175,7 @@ class _DeadlineBackend(httpcore2.NetworkBackend):
                     raise
             else:
                 return _DeadlineStream(stream, self)
-        raise httpcore2.ConnectError("the name has no address that may be reached")
+        raise httpcore2.ConnectError("the host name does not resolve to an allowed address")
 
 
 class _DeadlineStream(httpcore2.NetworkStream):

@@ -25,7 +25,7 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
     except socket.gaierror:
         pass  # a name
     if not _lookups.acquire(timeout=max(0, deadline - time.monotonic())):
-        raise TimeoutError("too many look-ups wait for the resolver")
+        raise TimeoutError("too many DNS lookups are pending")
     found: Future[list[str]] = Future()
 
     def look_up() -> None:

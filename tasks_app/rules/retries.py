@@ -46,7 +46,7 @@ def backoff_ms(policy: RetryPolicy, attempt_n: int, random_unit: float) -> int:
     `random_unit` in [0, 1] selects the jitter: 0 is −20 %, 0.5 none, 1 is +20 %.
     """
     if attempt_n < 1 or not 0 <= random_unit <= 1:
-        raise ValueError("attempts count from 1 and the random unit lies in [0, 1]")
+        raise ValueError("the attempt number must be at least 1 and the random value must be in [0, 1]")
     # Integers until the cap is applied: the power may be too large for a float.
     capped = min(policy.initial_backoff_ms * policy.multiplier ** (attempt_n - 1), policy.max_backoff_ms)
     return round(capped * (1 + limits.RETRY_JITTER_RATIO * (2 * random_unit - 1)))

@@ -37,7 +37,7 @@ OPTIONAL: Final = (
 )
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
-_KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without blanks"
+_KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
 _DIGEST_FORM: Final = b"orbit submit 1\n"  # a change of the normal form would need another name
 
 
@@ -105,7 +105,7 @@ def read_batch(document: Node) -> list[tuple[str, SubmitRequest]]:
         if _KEY.fullmatch(key) is None:
             raise InvalidArgument.field(place, _KEY_RULE)
         if key in first_with:
-            raise InvalidArgument.field(place, f"is the key of items[{first_with[key]}] too", first=first_with[key])
+            raise InvalidArgument.field(place, f"duplicates the key of items[{first_with[key]}]", first=first_with[key])
         first_with[key] = index
         requests.append((key, read_task(fields.required_node("task"))))
     return requests
@@ -139,7 +139,7 @@ def semantic_fault(request: SubmitRequest, policy: Policy) -> OrbitError | None:
         faults.add("delay_ms", "must not be given together with available_at")
     if (request.parent_task_id is None) != (request.parent_fencing_token is None):
         missing = "parent_task_id" if request.parent_task_id is None else "parent_fencing_token"
-        faults.add(missing, "parent_task_id and parent_fencing_token go together")
+        faults.add(missing, "parent_task_id and parent_fencing_token must be sent together")
     _check_retry(request.retry, faults.inside("retry"))
     return faults.refusal()
 

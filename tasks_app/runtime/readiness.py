@@ -34,7 +34,7 @@ def _run(check: Check) -> str | None:
         # The page is public, and the driver's message may name hosts and users.
         if error_code(error) in WRITES_REFUSED_CODES:
             return f"the database refuses writes (error {error_code(error)})"
-        return f"the database does not answer ({type(error).__name__})"
+        return f"the database is unreachable ({type(error).__name__})"
 
 
 def _database() -> str | None:
@@ -75,7 +75,7 @@ def _server() -> str | None:
         try:
             require_sound(connections[DATABASE])
         except ImproperlyConfigured:
-            return "the database is not as it must be: restart the node, and its log says what to fix"
+            return "the database is misconfigured: restart the node and see its log for what to fix"
         _sound.set()
     return None
 

@@ -85,7 +85,7 @@ class BoundedPool:
         self, name: str, *, threads: int, waiting_max: int, billed_as: Use | None = None, load: Load = UNLOADED
     ) -> None:
         if threads < 1 or waiting_max < 0:
-            raise ValueError("a pool needs at least one thread and no negative queue")
+            raise ValueError("a pool needs at least one thread and a queue size of 0 or more")
         self.name = name
         self.threads = threads
         self.waiting_max = waiting_max

@@ -126,7 +126,7 @@ def read_integer(node: Node) -> int:
     _require(node, "number", "must be an integer")
     written = node.raw
     if not written.lstrip("-").isdigit():
-        raise InvalidArgument.field(node.path, "must be an integer, written without point and exponent")
+        raise InvalidArgument.field(node.path, "must be an integer, written without a decimal point or exponent")
     if len(written) > _INTEGER_DIGITS_MAX + 1:
         return -(10**_INTEGER_DIGITS_MAX) if written[0] == "-" else 10**_INTEGER_DIGITS_MAX
     return int(written)
@@ -176,4 +176,4 @@ def _require(node: Node, kind: str, reason: str) -> None:
 
 def _unknown(key: str, known: Collection[str]) -> str:
     meant = next((name for name in known if name.casefold() == key.casefold()), None)
-    return f"is not known here; did you mean {meant}?" if meant else "is not known here"
+    return f"is not a known field; did you mean {meant}?" if meant else "is not a known field"

@@ -14,7 +14,7 @@ def printable_fault(text: str, *, length_max: int) -> str | None:
         return f"must be at most {length_max} characters long"
     # `str.isprintable` is this very rule: it refuses the categories "other" and "separator", U+0020 excepted.
     if not text.isprintable():
-        return "must not contain control, format, private or unassigned characters, nor blanks other than U+0020"
+        return "must not contain control, format, private or unassigned characters, or whitespace other than U+0020"
     if text.startswith(" ") or text.endswith(" "):
-        return "must not begin or end with a blank"
+        return "must not begin or end with a space"
     return None

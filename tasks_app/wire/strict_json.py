@@ -150,7 +150,7 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Nod
     node = _read(text, start)
     end = _after_white_space(text, node._end)
     if end != len(text):
-        raise InvalidArgument.field("", "must be one JSON value, with nothing behind it", offset=end)
+        raise InvalidArgument.field("", "must be a single JSON value with nothing after it", offset=end)
     return node
 
 

@@ -23,7 +23,7 @@ def in_chinese(error: OrbitError) -> str:
 @pytest.mark.parametrize(
     ("language", "full", "twice", "denied"),
     [
-        ("en", "queue unfinished task limit reached", "was replayed before", "You may not do this"),
+        ("en", "queue unfinished task limit reached", "was already replayed", "You may not do this"),
         ("zh-hans", "队列的未完成任务已达上限", "此任务已经重放过", "您无权执行此操作"),
     ],
 )

@@ -151,13 +151,13 @@ class TestTokens:
         administrator.post(address(name, target), form)
         before = Credential.objects.count()
         again = administrator.post(address(name, target), form).content.decode()
-        assert f"has issued credential {form['key']} already" in again and not re.search(r"orbit_[\w-]{20,}", again)
+        assert f"already issued credential {form['key']}" in again and not re.search(r"orbit_[\w-]{20,}", again)
         assert Credential.objects.count() == before
 
     def test_two_rotations_at_once_are_one(self, world: World):
         target = world.credential()
         rights.rotate(BOSS, target, overlap_seconds=60)
-        with pytest.raises(FailedPrecondition, match="taken its place"):
+        with pytest.raises(FailedPrecondition, match="already replaced"):
             rights.rotate(BOSS, target, overlap_seconds=60)
 
 

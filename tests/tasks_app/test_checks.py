@@ -87,11 +87,11 @@ def faults(check: str) -> str:
 @pytest.mark.parametrize(
     ("check", "damage", "finding"),
     [
-        ("counters", "UPDATE orbit_queue SET unfinished = 2", "unfinished is 2, the tasks say 1"),
-        ("counters", "UPDATE orbit_queue SET running = 0", "running is 0, the tasks say 1"),
-        ("counters", "UPDATE orbit_application SET unfinished = 2", "unfinished is 2, the tasks say 1"),
-        ("counters", "UPDATE orbit_resource_key SET held = 0", "held is 0, the tasks say 1"),
-        ("attempts", "DELETE FROM orbit_attempt", "was started 1 times, its attempts are []"),
+        ("counters", "UPDATE orbit_queue SET unfinished = 2", "unfinished is 2, but counting the tasks gives 1"),
+        ("counters", "UPDATE orbit_queue SET running = 0", "running is 0, but counting the tasks gives 1"),
+        ("counters", "UPDATE orbit_application SET unfinished = 2", "unfinished is 2, but counting the tasks gives 1"),
+        ("counters", "UPDATE orbit_resource_key SET held = 0", "held is 0, but counting the tasks gives 1"),
+        ("attempts", "DELETE FROM orbit_attempt", "was started 1 times, but its attempt numbers are []"),
         ("attempts", "UPDATE orbit_attempt SET fencing_token = 99", "its attempts have [99]"),
         ("leases", "UPDATE orbit_task SET lease_until = deadline_at + 6000000", "6000 ms after its deadline"),
         ("leases", "UPDATE orbit_task SET lease_until = started_at + 7000000", "6000 ms after its attempt time-out"),
@@ -105,7 +105,7 @@ def faults(check: str) -> str:
             "lacks a task of its namespace and queue",
         ),
         ("receipts", "DELETE FROM orbit_audit_entry WHERE object_type = 'task'", "lacks the audit entry"),
-        ("feed", "UPDATE orbit_event_head SET position = 0", "its feed ends at 0, an event stands at 2"),
+        ("feed", "UPDATE orbit_event_head SET position = 0", "is at position 0, but an event has position 2"),
         ("feed", "DELETE FROM orbit_event_head", "has no head"),
     ],
 )
@@ -194,10 +194,10 @@ def the_wrong_waiter_is_open(tenant: Tenant) -> None:
     ("check", "break_it", "finding"),
     [
         ("counters", key_is_held_by_more_than_the_limit, "held by 2 tasks, the limit is 1"),
-        ("attempts", an_attempt_lives_on_after_its_task_ended, "the live attempts are"),
-        ("attempts", a_second_attempt_lives, "the live attempts are"),
-        ("ownership", a_task_stands_in_a_foreign_queue, "not of its namespace: queue, queue's application"),
-        ("ownership", a_task_has_a_foreign_handler, "not of its namespace: handler"),
+        ("attempts", an_attempt_lives_on_after_its_task_ended, "its running attempts are"),
+        ("attempts", a_second_attempt_lives, "its running attempts are"),
+        ("ownership", a_task_stands_in_a_foreign_queue, "does not match its namespace in: queue, queue's application"),
+        ("ownership", a_task_has_a_foreign_handler, "does not match its namespace in: handler"),
         ("ownership", a_replay_names_another_source, "was replayed as"),
         ("revisions", a_revision_has_no_event, "its events: 2, from 1 to 3"),
         ("revisions", a_revision_has_two_events, "its events: 2, from 1 to 1"),
@@ -274,7 +274,7 @@ def test_a_waiter_that_is_open_without_a_permit_is_a_note(tenant: Tenant) -> Non
     submit(tenant, resource_key="k"), submit(tenant, resource_key="k")
     execute("UPDATE orbit_task SET lane = 1 WHERE lane = 2")
     (finding,) = checks.run_check("lanes")
-    assert finding.is_note and "2 tasks can be seen by claims for 1 free permits" in finding.text
+    assert finding.is_note and "2 tasks are claimable, but only 1 permits are free" in finding.text
 
 
 def test_unknown_keeps_its_key_and_counts_as_unfinished(tenant: Tenant) -> None:

@@ -43,7 +43,7 @@ NO_IDS = ["", ID.upper(), ID[:-1], ID + "0", f" {ID}", f"{ID}\\n", "g" * 32, "ï¼
     ("reader", "texts", "reason"),
     [
         ("integer", ['"1"', "true", "[1]", "{}"], "must be an integer"),
-        ("integer", ["1.0", "1e0", "1E2", "-1.5"], "must be an integer, written without point and exponent"),
+        ("integer", ["1.0", "1e0", "1E2", "-1.5"], "must be an integer, written without a decimal point or exponent"),
         ("string", ["1", "true", "[]", "{}"], "must be a string"),
         ("string", ['"a\\u0000"'], "must not contain U+0000"),
         ("boolean", ["1", "0", '"true"', "{}"], "must be true or false"),
@@ -76,7 +76,7 @@ def test_an_absent_member_is_none(reader: str):
 def test_a_time_is_read_as_an_instant_and_a_wrong_one_says_why():
     assert fields_of('{"t":"2026-09-17T02:00:00+02:00"}').instant("t") == parse_rfc3339("2026-09-17T00:00:00Z")
     assert details_of(fields_of('{"t":"2026-02-30T00:00:00Z"}').instant, "t") == [
-        {"field": "t", "reason": "is not a moment that exists"}
+        {"field": "t", "reason": "is not a valid date and time"}
     ]
     assert "RFC 3339" in str(details_of(fields_of('{"t":"2026-09-17"}').instant, "t")[0]["reason"])
 
@@ -85,8 +85,8 @@ def test_every_unknown_and_missing_member_is_named_and_a_member_in_another_case_
     node = parse_document('{"items":[{"Queue_id":"x","extra":1}]}').members()["items"].elements()[0]
     details = details_of(read_object, node, required=("queue_id", "handler"), optional=("priority",))
     assert details == [
-        {"field": "items[0].Queue_id", "reason": "is not known here; did you mean queue_id?"},
-        {"field": "items[0].extra", "reason": "is not known here"},
+        {"field": "items[0].Queue_id", "reason": "is not a known field; did you mean queue_id?"},
+        {"field": "items[0].extra", "reason": "is not a known field"},
         {"field": "items[0].queue_id", "reason": "is required"},
         {"field": "items[0].handler", "reason": "is required"},
     ]

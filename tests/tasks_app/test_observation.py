@@ -68,7 +68,7 @@ def lines() -> Iterator[list[logging.LogRecord]]:
 
 
 def starving_lines(records: list[logging.LogRecord]) -> list[tuple[str, int]]:
-    return [(one.getMessage(), one.priority) for one in records if "starves" in one.getMessage()]
+    return [(one.getMessage(), one.priority) for one in records if "starving" in one.getMessage()]
 
 
 def test_a_look_is_taken_once_however_many_nodes_ask():
@@ -131,11 +131,11 @@ def test_a_starving_priority_is_told_when_it_begins_and_when_it_ends(policy: str
     assert look_again().starving[0].priority == 3
     assert scrape()["orbit_starving_tiers"][()] == 1
     look_again()
-    assert starving_lines(lines) == [("a priority starves", 3)]
+    assert starving_lines(lines) == [("priority is starving", 3)]
     assert lines[-1].queue_id == tenant.queue_id
     factories.claim_ids(tenant, limit=2)
     look_again()
-    assert starving_lines(lines) == [("a priority starves", 3), ("a priority starves no longer", 3)]
+    assert starving_lines(lines) == [("priority is starving", 3), ("priority is no longer starving", 3)]
     assert scrape()["orbit_starving_tiers"][()] == 0
     look_again()
     assert len(starving_lines(lines)) == 2
@@ -184,10 +184,10 @@ def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(lines, 
     monkeypatch.setattr(observation, "ROWS_MAX", 1)
     assert [tier.priority for tier in look_again().tiers] == [9], urgent
     monkeypatch.undo()
-    assert [what for what, _ in starving_lines(lines)] == ["a priority starves"]
+    assert [what for what, _ in starving_lines(lines)] == ["priority is starving"]
     execute(f"UPDATE orbit_task SET available_at = available_at + 5000000000 WHERE task_id = '{starving}'")
     look_again()
-    assert [what for what, _ in starving_lines(lines)] == ["a priority starves", "a priority starves no longer"]
+    assert [what for what, _ in starving_lines(lines)] == ["priority is starving", "priority is no longer starving"]
 
 
 def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(tenant: Tenant, monkeypatch):
@@ -259,11 +259,11 @@ def test_what_should_have_happened_is_told_until_it_happens(tenant: Tenant, line
     late = scrape()["orbit_needs_person_oldest_seconds"][(("kind", "late_applications"),)]
     assert late >= 100
     name = factories.application_row(tenant).name
-    assert [(one.getMessage(), one.applications) for one in lines] == [("what is due does not happen", [name])]
+    assert [(one.getMessage(), one.applications) for one in lines] == [("scheduled state changes are overdue", [name])]
     execute("DELETE FROM orbit_plan")
     factories.sweep()
     look_again()
-    assert lines[-1].getMessage() == "what is due happens again"
+    assert lines[-1].getMessage() == "scheduled state changes are no longer overdue"
 
 
 def test_what_waits_for_a_person_is_counted_by_kind(tenant: Tenant):

@@ -41,11 +41,11 @@ def payload_of(body: str) -> Node:
         (b'{"a": "\\ud800x\\udc00"}', "must not contain a lone surrogate"),
         (b'{"\\ud800": 1}', "must not contain a lone surrogate"),
         (b'{"payload": {"a": ["\\udfff"]}}', "must not contain a lone surrogate"),
-        (b"{} {}", "must be one JSON value, with nothing behind it"),
-        (b"{}x", "must be one JSON value, with nothing behind it"),
-        (b"{}\0", "must be one JSON value, with nothing behind it"),
-        (b"1 2", "must be one JSON value, with nothing behind it"),
-        (b"01", "must be one JSON value, with nothing behind it"),
+        (b"{} {}", "must be a single JSON value with nothing after it"),
+        (b"{}x", "must be a single JSON value with nothing after it"),
+        (b"{}\0", "must be a single JSON value with nothing after it"),
+        (b"1 2", "must be a single JSON value with nothing after it"),
+        (b"01", "must be a single JSON value with nothing after it"),
     ],
 )
 def test_what_is_no_strict_document_is_refused_with_its_reason(body: bytes, reason: str):

@@ -151,7 +151,7 @@ def test_the_shape_of_retry_is_structural(retry: str, field: str):
 
 def test_a_place_may_leave_members_out():
     details = details_of(with_member, "available_at", '"2026-09-17T00:00:00Z"', without=("available_at",))
-    assert details == [{"field": "available_at", "reason": "is not known here"}]
+    assert details == [{"field": "available_at", "reason": "is not a known field"}]
 
 
 # -- semantic faults

@@ -50,11 +50,13 @@ def confirm(
         found = BulkOperation.objects.filter(form_key=key).first()
         if found is not None:
             if any(getattr(found, name) != value for name, value in asked.items()):
-                raise IdempotencyConflict(details=[{"field": "key", "reason": "was used with other content"}])
+                raise IdempotencyConflict(
+                    details=[{"field": "key", "reason": "was already used with different content"}]
+                )
             return found.bulk_id
         items = [[one, namespaces[one], revision] for one, revision in seen.items() if one in namespaces]
         if not items:
-            raise InvalidArgument.field("selection", "none of the tasks is there any more")
+            raise InvalidArgument.field("selection", "none of the tasks exists any more")
         now = to_datetime(tx.now_us)
         made = BulkOperation.objects.create(
             bulk_id=ids.new_id(tx.now_us), form_key=key, selection=json.dumps(items), results="{}",

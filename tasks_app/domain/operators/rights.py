@@ -64,7 +64,7 @@ class Operator:
         """Raises PermissionDenied."""
         if not self.may(right):
             details = [{"field": "", "reason": "missing right", "right": right.value}]
-            raise errors.PermissionDenied("your groups do not allow this", details=details)
+            raise errors.PermissionDenied("you do not have permission for this action", details=details)
 
 
 def allowed(operator: Operator, right: Right, target: Any) -> Principal:
@@ -118,7 +118,9 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
     if operator.application_ids is not None:
         if seen.pk not in operator.application_ids:
             raise errors.NotFound("no such application")
-        raise errors.PermissionDenied("an operator who is tied to applications cannot change their quotas")
+        raise errors.PermissionDenied(
+            "an operator who is restricted to specific applications cannot change their quotas"
+        )
 
     def run(tx: Tx) -> None:
         now = Application.objects.select_for_update().get(pk=seen.pk)
@@ -144,7 +146,7 @@ def issue(operator: Operator, namespace: Namespace, *, key: str, **wanted: Any) 
         if not Credential.objects.filter(credential_id=key).exists():
             raise
         raise errors.AlreadyExists(
-            f"this page has issued credential {key} already; if nobody saw its token, revoke it and issue another"
+            f"this form already issued credential {key}; if you lost its token, revoke it and issue another"
         ) from error
 
 
@@ -155,7 +157,7 @@ def rotate(operator: Operator, credential: Credential, **wanted: Any) -> IssuedC
     def run(tx: Tx) -> IssuedCredential:
         old = Credential.objects.select_for_update().filter(pk=credential.pk).first()
         if old is not None and old.rotated_to is not None:
-            raise errors.FailedPrecondition(f"credential {old.rotated_to} has taken its place already")
+            raise errors.FailedPrecondition(f"the credential was already replaced by credential {old.rotated_to}")
         return credentials.rotate_credential(tx, credential.pk, actor=operator.actor, **wanted)
 
     return run_transaction(run)

@@ -72,7 +72,7 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         _require_queue(caller, definition)
         max_plans = _lock_max_plans(caller.namespace_id)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
-            message = "a plan of this name exists already"
+            message = "a plan with this name already exists"
             is_visible = _in_scope(caller, _definition(taken.plan_id, taken.active_version))
             existing = {"plan_id": taken.plan_id} if is_visible else {}
             raise errors.AlreadyExists.about("name", "is taken", message, **existing)
@@ -125,7 +125,9 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
         if not 1 <= version <= plan.versions:
             raise errors.NotFound.about("version", "no such version", "no such version")
         if plan.revision != revision:
-            raise errors.RevisionConflict.about("revision", "the plan changed since then", current=str(plan.revision))
+            raise errors.RevisionConflict.about(
+                "revision", "the plan has changed since the given revision", current=str(plan.revision)
+            )
         if version != plan.active_version:
             definition = _readable(_definition(plan_id, version))
             caller.require_queue(definition.task.queue_id)
@@ -188,8 +190,8 @@ def _require_room(namespace_id: str, max_plans: int | None) -> None:
     count = Plan.objects.filter(namespace_id=namespace_id, paused=False).count()
     if max_plans is not None and count >= max_plans:
         message = (
-            f"the namespace has {count} plans that are not paused, and may have {max_plans}; pause one, or have the"
-            " operator raise max_plans"
+            f"the namespace has {count} plans that are not paused and the limit is {max_plans}; pause one, "
+            "or have the operator raise max_plans"
         )
         raise limit_reached("max_plans", message, maximum=max_plans, current=count)
 
@@ -213,7 +215,7 @@ def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datet
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
     except BadSchedule as error:
-        message = "the schedule of this version means nothing on this node"
+        message = "the schedule of this version is not valid on this node"
         raise FailedPrecondition.about("definition.schedule", str(error), message) from None
     return None if at is None else to_datetime(at)
 
@@ -241,7 +243,9 @@ def _find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Pl
     if definition is not None:
         principal.require_queue(definition.task.queue_id)
     elif principal.queue_scope is not None:
-        raise PermissionDenied("the queue of the plan cannot be read, and the credential is for a list of queues")
+        raise PermissionDenied(
+            "the plan's queue cannot be determined, and the credential is restricted to specific queues"
+        )
     return plan, definition
 
 
@@ -260,7 +264,7 @@ def _read(raw: str) -> PlanDefinition | None:
 
 def _readable(definition: PlanDefinition | None) -> PlanDefinition:
     if definition is None:
-        raise FailedPrecondition("the definition of this version cannot be read; make and activate another version")
+        raise FailedPrecondition("the definition of this version cannot be parsed; create and activate another version")
     return definition
 
 

@@ -65,7 +65,7 @@ class Cron:
         except CronSimError as error:
             raise BadSchedule(f"is not a cron expression: {error}") from None
         if fires is None:
-            raise BadSchedule("names a time that never comes")
+            raise BadSchedule("never matches any date")
         _zone(self.timezone)
 
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:

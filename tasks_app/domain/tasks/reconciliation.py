@@ -100,7 +100,7 @@ def _settle_open_step(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Act
     step = steps.open_step(row.task_id)
     name, happened = None if step is None else step.name, verdict.decision is Decision.CONTINUE
     if happened and (name is None or name != verdict.step):
-        message = "the task has no open step of that name"
+        message = "the task has no open step with that name"
         raise FailedPrecondition.about("step.name", "must be the open step", message, step=name)
     if name is None:
         return {}
@@ -136,7 +136,7 @@ def correct_step(
         book = steps.open_books(tx, [row], [name])[task_id]
         step = book.steps.get(name)
         if step is None or step.decided_by is None:
-            raise FailedPrecondition("only what a person said of a step can be corrected")
+            raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
             return row
         _set_result(book, name, result, actor)

@@ -130,8 +130,8 @@ def _mark_replayed(tx: Tx, principal: Principal, source_id: str, task: TaskView,
     if row is None:
         raise errors.NotFound("no such task")
     if row.replayed_as is not None:
-        message = "the task was replayed before"
-        raise errors.AlreadyExists.about("task_id", "was replayed before", message, task_id=row.replayed_as)
+        message = "the task was already replayed"
+        raise errors.AlreadyExists.about("task_id", "was already replayed", message, task_id=row.replayed_as)
     if row.state not in REPLAYABLE:
         message = f"a task that is {row.state.value} cannot be replayed"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
@@ -175,8 +175,8 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
             message = "the new task has started: cancel it instead"
             raise errors.FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
         if Child.objects.filter(child_id=new.task_id).exists():
-            raise errors.FailedPrecondition("another task waits for the new one: cancel it instead")
-        cancel_locked(tx, new, revision=new.revision, reason="the replay was taken back", actor=actor)
+            raise errors.FailedPrecondition("a parent task is waiting for the new task: cancel it instead")
+        cancel_locked(tx, new, revision=new.revision, reason="the replay was undone", actor=actor)
         ledger = Ledger(tx)
         ledger.note(source, event=EventType.REPLAYED, data={"replayed_as": None}, changes={"replayed_as": None})
         ledger.flush()
@@ -196,7 +196,7 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
             message = f"only a FAILED task can be dismissed; this one is {row.state.value}"
             raise wrong_state(row, "must be FAILED", message)
         if row.replayed_as is not None:
-            message = "the task was replayed: it is no dead letter"
+            message = "the task was replayed, so it is no longer a dead letter"
             raise errors.FailedPrecondition.about("task_id", "was replayed", message, task_id=row.replayed_as)
         if Task.objects.filter(task_id=task_id, dismissed_at=None).exists():
             require_revision(row, revision)
@@ -275,7 +275,7 @@ def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, act
             return list(json.loads(record.selection or ""))
         _require_valid(caller, order)
         if record is not None:
-            raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content")
+            raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content")
         selection = _select(caller, order)
         stored = {"digest": digest, "selection": json.dumps(selection), "created_at": tx.now_us}
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), **identity, **stored)
@@ -297,7 +297,7 @@ def _require_valid(principal: Principal, order: SelectionOrder) -> None:
     errors.require_range("limit", order.limit, REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX)
     if not order.states or not order.states <= REPLAYABLE:
         allowed = sorted(state.value for state in REPLAYABLE)
-        raise errors.InvalidArgument.field("states", "must be some of CANCELED, EXPIRED and FAILED", allowed=allowed)
+        raise errors.InvalidArgument.field("states", "must contain only CANCELED, EXPIRED and FAILED", allowed=allowed)
     errors.require_range("priority", order.priority, *priority_range(principal.policy))
     queues.get(principal, order.queue_id)
 

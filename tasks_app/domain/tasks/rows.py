@@ -171,7 +171,9 @@ def require_own(principal: Principal, task_id: str) -> None:
 
 def require_revision(row: TaskRow, revision: int) -> None:
     if row.revision != revision:
-        raise RevisionConflict.about("revision", "the task changed since", current=str(row.revision))
+        raise RevisionConflict.about(
+            "revision", "the task has changed since the given revision", current=str(row.revision)
+        )
 
 
 def wrong_state(row: TaskRow, reason: str, message: str) -> FailedPrecondition:

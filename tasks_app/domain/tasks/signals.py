@@ -58,7 +58,7 @@ def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: byte
         return False
     caller.require_queue(record.queue_id or "")
     if bytes(record.digest) != digest:
-        raise IdempotencyConflict.about("idempotency_key", "was used with other content")
+        raise IdempotencyConflict.about("idempotency_key", "was already used with different content")
     return True
 
 
@@ -68,7 +68,7 @@ def _deliver(ledger: Ledger, row: TaskRow, name: str, payload: str) -> None:
     step = SIGNAL_PREFIX + name
     book = steps.open_books(ledger.tx, [row], [step])[row.task_id]
     if step in book.steps:
-        raise AlreadyExists.about("name", "was signaled before", "the task was given this signal before")
+        raise AlreadyExists.about("name", "was already sent", "the task has already received this signal")
     wait = waits.current(row)
     is_awaited = wait is not None and name in json.loads(wait.signals)
     if not is_awaited:

@@ -127,7 +127,7 @@ class Book:
         if before == StepState.DONE:
             raise StepRefused(CONFLICT, f"step {item.name!r} is done")
         if item.event is StepEvent.BEGUN and self.counts[StepState.OPEN]:
-            raise StepRefused(CONFLICT, "another step is open: report first whether it happened")
+            raise StepRefused(CONFLICT, "another step is open: report its outcome first")
         self.put(item.name, after, result)
         return Answer.RECORDED
 
@@ -158,9 +158,9 @@ class Book:
     def _require_budget(self, size: int, *, is_new: bool) -> None:
         """Signals do not count: others send them, and `signals.py` limits them."""
         if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
-            raise StepRefused(LIMIT, f"a task has at most {STEPS_MAX} steps")
+            raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
         if self.sizes[StepState.DONE] + size > STEP_RESULTS_BYTES_MAX:
-            message = f"the results of a task's steps have at most {STEP_RESULTS_BYTES_MAX} bytes together"
+            message = f"the results of a task's steps must not exceed {STEP_RESULTS_BYTES_MAX} bytes in total"
             raise StepRefused(LIMIT, message)
 
     def _require_room_in_frame(self, added_bytes: int) -> None:
@@ -169,7 +169,10 @@ class Book:
             sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s"
             ((taken,),) = self.tx.rows(sql, [self.row.task_id])
             if int(taken) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
-                message = f"a task's steps and signals have at most {STEPS_BYTES_MAX} bytes together, names included"
+                message = (
+                    f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including "
+                    "their names"
+                )
                 raise StepRefused(LIMIT, message)
 
     def _unwritten_bytes(self) -> int:

@@ -119,7 +119,7 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
     require_range("weekly_limit", changes.get("weekly_limit"), 0, limits.QUOTA_MAX)
     require_range("max_plans", changes.get("max_plans"), 0, limits.NAMESPACE_PLANS_MAX)
     if set(changes) - set(NAMESPACE_LIMITS) or not changes:
-        raise InvalidArgument(f"name at least one limit to set: {', '.join(NAMESPACE_LIMITS)}")
+        raise InvalidArgument(f"specify at least one limit to set: {', '.join(NAMESPACE_LIMITS)}")
 
     def change(tx: Tx) -> None:
         rows = Namespace.objects.filter(namespace_id=namespace_id)

@@ -70,7 +70,7 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
         if order.superuser is not None and (difference := _superuser(tx, order.superuser, actor)):
             differences.append(f"superuser {order.superuser.name} is {difference}")
         if differences:
-            raise FailedPrecondition(f"exists with other values: {'; '.join(differences)}")
+            raise FailedPrecondition(f"already exists with different values: {'; '.join(differences)}")
         existing = applications.queues_by_name(namespace.namespace_id)
         for name in dict.fromkeys(order.queues):
             if name not in existing:
@@ -114,9 +114,9 @@ def _superuser(tx: Tx, wanted: Superuser, actor: Actor) -> str | None:
         user.save()
         audit.write(tx, actor, "user.create", "user", wanted.name, data={"superuser": True})
     elif not (user.is_superuser and user.is_staff and user.is_active):
-        return "a user without a superuser's rights, not a superuser"
+        return "an existing user who is not a superuser"
     elif not user.check_password(wanted.password):
-        return "a user with another password, not one with this password"
+        return "an existing user with a different password"
     return None
 
 

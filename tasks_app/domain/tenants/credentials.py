@@ -283,7 +283,7 @@ def rotate_credential(
     else:
         new_ends_at = _end_after(tx, expires_in_seconds)
     if new_ends_at is not None and new_ends_at <= tx.now_us:
-        raise InvalidArgument.field("expires_in", "the credential has expired: say when the new one is to end")
+        raise InvalidArgument.field("expires_in", "the credential has expired: specify when the new one expires")
     issued = issue_credential(
         tx,
         namespace_id=old.namespace_id,

@@ -53,7 +53,7 @@ def create(principal: Principal, settings: QueueSettings, *, actor: Actor) -> Qu
 
     def run(tx: Tx) -> Queue:
         if authorize(tx, principal, Action.QUEUES_MANAGE).queue_scope is not None:
-            raise PermissionDenied("a credential for a list of queues cannot make another queue")
+            raise PermissionDenied("a credential that is restricted to specific queues cannot create a queue")
         # The lock keeps concurrent calls from passing the limit together.
         namespace = Namespace.objects.select_for_update().get(namespace_id=principal.namespace_id)
         count, most = Queue.objects.filter(namespace=namespace).count(), limits.NAMESPACE_QUEUES_MAX
@@ -77,7 +77,7 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
     if refusal := faults.refusal():
         raise refusal
     if taken := Queue.objects.filter(namespace=namespace, name=settings.name).first():
-        raise AlreadyExists.about("name", "is taken", "a queue of this name exists already", queue_id=taken.queue_id)
+        raise AlreadyExists.about("name", "is taken", "a queue with this name already exists", queue_id=taken.queue_id)
     queue = Queue.objects.create(
         queue_id=ids.new_id(tx.now_us),
         namespace=namespace,
@@ -103,7 +103,9 @@ def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, r
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
         if queue.revision != revision:
-            raise RevisionConflict.about("revision", "the queue changed since then", current=str(queue.revision))
+            raise RevisionConflict.about(
+                "revision", "the queue has changed since the given revision", current=str(queue.revision)
+            )
         different = {name: value for name, value in changes.items() if getattr(queue, name) != value}
         return _write(tx, queue, different, "queue.change", actor=actor)
 
@@ -179,7 +181,7 @@ def _faults_of(changes: Mapping[str, Any], policy: Policy) -> Faults:
         neutral = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
         for name, value in neutral.items():
             if changes.get(name, value) != value:
-                faults.add(name, "means something in a STRICT namespace only")
+                faults.add(name, "is allowed only in a STRICT namespace")
     return faults
 
 

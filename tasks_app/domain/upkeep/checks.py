@@ -131,7 +131,7 @@ def drift_of(tx: Tx, kind: str, identity: Any) -> CounterDrift | None:
 
 def _finding(drift: CounterDrift) -> Finding:
     wrong = [
-        f"{column} is {stored}, the tasks say {drift.counted[column]}"
+        f"{column} is {stored}, but counting the tasks gives {drift.counted[column]}"
         for column, stored in drift.stored.items()
         if stored != drift.counted[column]
     ]

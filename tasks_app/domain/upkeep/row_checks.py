@@ -31,13 +31,13 @@ def _attempt_faults(rows: list[Row]) -> Iterator[str]:
     made = [row[5:] for row in rows if row[5] is not None]
     numbers = [number for _, number, _, _ in made]
     if numbers != list(range(1, starts + 1)):
-        yield f"was started {starts} times, its attempts are {numbers}"
+        yield f"was started {starts} times, but its attempt numbers are {numbers}"
     tokens = [one for _, _, one, _ in made]
     if tokens != sorted(set(tokens)) or any(one > token for one in tokens):
-        yield f"has the fencing token {token}, its attempts have {tokens}"
+        yield f"has the fencing token {token}, but its attempts have {tokens}"
     live = [one for one, _, _, attempt_state in made if attempt_state == AttemptState.RUNNING]
     if live != ([attempt_id] if state == TaskState.RUNNING else []):
-        yield f"is {state} under attempt {attempt_id}, the live attempts are {live}"
+        yield f"is {state} with attempt {attempt_id}, but its running attempts are {live}"
 
 
 def leases() -> Iterator[Finding]:
@@ -54,7 +54,7 @@ def leases() -> Iterator[Finding]:
                 beyond = (lease_until - limit) // US_PER_MS
                 yield Finding("leases", f"task {task_id}", f"its lease ends {beyond} ms after its {what}")
         if shared:
-            yield Finding("leases", f"task {task_id}", f"its attempt {attempt_id} is another task's")
+            yield Finding("leases", f"task {task_id}", f"its attempt {attempt_id} belongs to another task")
 
 
 def ownership() -> Iterator[Finding]:
@@ -75,10 +75,12 @@ def ownership() -> Iterator[Finding]:
     for task_id, *owners, new, source in rows:
         found_and_wanted = zip(owned, owners[::2], owners[1::2], strict=True)
         if wrong := [what for what, found, wanted in found_and_wanted if found != wanted]:
-            yield Finding("ownership", f"task {task_id}", f"not of its namespace: {', '.join(wrong)}")
+            yield Finding("ownership", f"task {task_id}", f"does not match its namespace in: {', '.join(wrong)}")
         # Retention may have deleted the replay: then only its id is left.
         if new is not None and source is not None and source != task_id:
-            yield Finding("ownership", f"task {task_id}", f"was replayed as {new}, which replays {source}")
+            yield Finding(
+                "ownership", f"task {task_id}", f"was replayed as {new}, but that task is a replay of {source}"
+            )
 
 
 def revisions() -> Iterator[Finding]:
@@ -94,7 +96,10 @@ def revisions() -> Iterator[Finding]:
     )
     for task_id, revision, events, distinct, first, last in rows:
         if not (events == distinct == revision and first == 1 and last == revision):
-            text = f"is at revision {revision}; its events: {events}, from {first} to {last}, {distinct} different"
+            text = (
+                f"is at revision {revision}, but has {events} events with {distinct} distinct revisions from "
+                f"{first} to {last}"
+            )
             yield Finding("revisions", f"task {task_id}", text)
 
 
@@ -147,7 +152,7 @@ def lanes() -> Iterator[Finding]:
             text = f"{free} permits are free and {held} tasks wait, but only {open_} can be claimed"
             yield Finding("lanes", name, text)
         if open_ > free:
-            yield Finding("lanes", name, f"{open_} tasks can be seen by claims for {free} free permits", is_note=True)
+            yield Finding("lanes", name, f"{open_} tasks are claimable, but only {free} permits are free", is_note=True)
         if open_ and held and recheck_at is None and (fault := _order_fault(ref, queue_id, handler_ref)):
             yield Finding("lanes", name, fault)
 
@@ -181,9 +186,13 @@ def feed() -> Iterator[Finding]:
         )
     for namespace_id, head, last in rows:
         if head is None:
-            yield Finding("feed", f"namespace {namespace_id}", "has no head of its feed")
+            yield Finding("feed", f"namespace {namespace_id}", "has no head row for its event feed")
         elif last is not None and last > head:
-            yield Finding("feed", f"namespace {namespace_id}", f"its feed ends at {head}, an event stands at {last}")
+            yield Finding(
+                "feed",
+                f"namespace {namespace_id}",
+                f"its feed head is at position {head}, but an event has position {last}",
+            )
 
 
 def register_checks() -> None:

@@ -38,7 +38,7 @@ class Subscription:
         if fault := url_fault(self.url):
             raise InvalidArgument.field("url", fault)
         if not self.states or not set(self.states) <= set(SENT_STATES):
-            raise InvalidArgument.field("states", f"must be some of {', '.join(SENT_STATES)}")
+            raise InvalidArgument.field("states", f"must contain only {', '.join(SENT_STATES)}")
         if Queue.objects.filter(namespace_id=namespace_id, queue_id__in=self.queue_ids).count() != len(self.queue_ids):
             raise InvalidArgument.field("queue_ids", "must be queues of the namespace")
         states, queue_ids = (" ".join(sorted(some)) for some in (self.states, self.queue_ids))
@@ -55,7 +55,7 @@ def url_fault(url: str) -> str | None:
         return expected
     if not is_address or len(url) > WEBHOOK_URL_LENGTH_MAX or not url.isascii() or not url.isprintable() or " " in url:
         return expected
-    return "must have no user, password or fragment" if "@" in parts.netloc or parts.fragment else None
+    return "must not contain a user name, password or fragment" if "@" in parts.netloc or parts.fragment else None
 
 
 def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: str) -> str:
@@ -73,9 +73,9 @@ def make(operator: Operator, namespace_id: str, wanted: Subscription, *, key: st
         # The lock keeps concurrent calls from passing the limit together.
         Namespace.objects.select_for_update().get(namespace_id=namespace_id)
         if Webhook.objects.filter(webhook_id=key).exists():
-            raise AlreadyExists("this page has made its webhook already; rotate its secret if nobody saw it")
+            raise AlreadyExists("this form has already created its webhook; rotate the secret if you did not save it")
         if Webhook.objects.filter(namespace_id=namespace_id).count() >= WEBHOOKS_MAX:
-            raise FailedPrecondition(f"the namespace has {WEBHOOKS_MAX} webhooks already")
+            raise FailedPrecondition(f"the namespace has reached its limit of {WEBHOOKS_MAX} webhooks")
         now = instants.to_datetime(tx.now_us)
         Webhook.objects.create(
             webhook_id=key, namespace_id=namespace_id, secret=secret, position=head_position(namespace_id),

@@ -135,7 +135,7 @@ def _likely_mistakes(order: BootstrapOrder) -> list[str]:
         if "," in name
     ]
     if order.superuser is not None and order.superuser.password != order.superuser.password.strip():
-        mistakes.append("the password begins or ends with a space, which must be typed at the login too")
+        mistakes.append("the password begins or ends with a space, which must also be typed when logging in")
     return mistakes
 
 
@@ -143,7 +143,7 @@ def _superuser(name: str | None, password_file: Path | None) -> Superuser | None
     if name is None and password_file is None:
         return None
     if name is None or password_file is None:
-        raise CommandError("--superuser and --superuser-password-file go together")
+        raise CommandError("--superuser and --superuser-password-file must be used together")
     # The login form changes the name in the same way, so any other spelling could never log in.
     name = User.normalize_username(name.strip())
     if fault := printable_fault(name, length_max=USERNAME_LENGTH_MAX):

@@ -117,7 +117,7 @@ def _list(options: dict[str, Any]) -> str:
 def _revoke(options: dict[str, Any]) -> str:
     identity = options["credential_id"]
     done = run_transaction(lambda tx: revoke_credential(tx, identity, actor=ACTOR, reason=options["reason"]))
-    return f"credential {identity} {'is revoked' if done else 'had been revoked before'}"
+    return f"credential {identity} {'is revoked' if done else 'was already revoked'}"
 
 
 def _rotate(options: dict[str, Any]) -> str:
@@ -128,7 +128,7 @@ def _rotate(options: dict[str, Any]) -> str:
         issued = rotate_credential(tx, identity, overlap_seconds=overlap, expires_in_seconds=expires_in, actor=ACTOR)
         return credentials.file_members(namespace, queues, issued)
 
-    return f"{_write(options['output'], rotate)}\ncredential {identity} ends in {overlap} s"
+    return f"{_write(options['output'], rotate)}\ncredential {identity} expires in {overlap} s"
 
 
 def _write(path: Path, issue: Callable[[Tx], dict[str, Any]]) -> str:

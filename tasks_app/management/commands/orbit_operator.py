@@ -65,10 +65,10 @@ def _change(options: dict[str, Any]) -> str:
             undo=lambda: second_factors.take(user, actor=ACTOR),
             undone=f"{user.get_username()} has no second factor now",
         )
-        return f"{user.get_username()}: for their authenticator → {options['output']} (mode 0600)"
+        return f"{user.get_username()}: authenticator secret → {options['output']} (mode 0600)"
     if options["verb"] == "no-second-factor":
         had_one = second_factors.take(user, actor=ACTOR)
-        return f"{user.get_username()}: {'the password is enough' if had_one else 'there was none'}"
+        return f"{user.get_username()}: two-factor authentication {'disabled' if had_one else 'was not enabled'}"
     names = options.get("application") or []
     with arguments.as_command_errors():
         wanted = frozenset(applications.find(name).application_id for name in names)
@@ -83,7 +83,7 @@ def _for_authenticator(url: str, spare_codes: list[str]) -> str:
     code.add_data(url)
     code.print_ascii(out=drawn, invert=True)
     spare = "\n".join(spare_codes)
-    return f"{drawn.getvalue()}\n{url}\n\nSpare codes, each good once:\n{spare}\n"
+    return f"{drawn.getvalue()}\n{url}\n\nRecovery codes (each works once):\n{spare}\n"
 
 
 def _table() -> str:

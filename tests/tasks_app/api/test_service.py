@@ -55,7 +55,7 @@ def test_a_database_that_does_not_answer_makes_a_node_unready_and_the_reason_hol
     answer = client.get("/readyz?verbose")
     assert answer.status_code == 503
     assert answer.json()["status"] == "unavailable"
-    assert answer.json()["reasons"] == ["database: the database does not answer (OperationalError)"]
+    assert answer.json()["reasons"] == ["database: the database is unreachable (OperationalError)"]
     assert answer.headers["Cache-Control"] == "no-store"
 
 

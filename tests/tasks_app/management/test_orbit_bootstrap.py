@@ -163,7 +163,7 @@ def test_refuses_to_follow_a_dangling_link(tmp_path: Path) -> None:
 
 
 def test_a_folder_that_does_not_exist_costs_no_credential(tmp_path: Path) -> None:
-    assert "cannot be made" in refusal(tmp_path / "no" / "c", *BASE)
+    assert "cannot be created" in refusal(tmp_path / "no" / "c", *BASE)
     assert not Credential.objects.exists()
 
 
@@ -230,10 +230,10 @@ def test_superuser_with_another_password_or_fewer_rights_differs(tmp_path: Path)
     more = superuser(tmp_path, "a long and unlikely one")
     run(tmp_path / "1", *BASE, *more)
     get_user_model().objects.update(is_superuser=False)
-    assert "superuser root is a user without a superuser's rights" in refusal(tmp_path / "2", *BASE, *more)
+    assert "superuser root is an existing user who is not a superuser" in refusal(tmp_path / "2", *BASE, *more)
     get_user_model().objects.update(is_superuser=True)
     said = refusal(tmp_path / "2", *BASE, *superuser(tmp_path, "another long and unlikely one"))
-    assert "superuser root is a user with another password" in said
+    assert "superuser root is an existing user with a different password" in said
     assert "unlikely" not in said
 
 

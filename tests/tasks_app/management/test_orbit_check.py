@@ -45,7 +45,7 @@ def test_prints_what_is_wrong_and_fails(tenant: Tenant) -> None:
     break_counter()
     break_revision()
     said, error = failing_run()
-    assert f"queue {tenant.queue_id}: unfinished is 5, the tasks say 1" in said
+    assert f"queue {tenant.queue_id}: unfinished is 5, but counting the tasks gives 1" in said
     assert "is at revision 5" in said
     assert error == "2 faults (counters, revisions)"
     assert Queue.objects.get().unfinished == 5, "without --repair nothing is changed"

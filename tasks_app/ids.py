@@ -22,7 +22,7 @@ def new_id(at_us: int) -> str:
     global _last
     stamp = at_us * 4096 // 1000
     with _lock:
-        # A clock that was far ahead once must not freeze the order: more than a second behind counts as a new start.
+        # A clock that was once far ahead must not freeze the order, so restart if the time is over a second behind.
         if 0 <= _last - stamp <= 1000 * 4096:
             stamp = _last + 1
         _last = stamp

@@ -18,8 +18,7 @@ _RFC3339 = re.compile(
 
 
 def process_now_us() -> int:
-    """The process's own clock. Inside a transaction use `tx.now_us` instead: nodes may be skewed, the database is
-    one."""
+    """Returns the process's clock. Inside a transaction use `tx.now_us`, because the clocks of nodes may differ."""
     return time.time_ns() // 1_000
 
 
@@ -83,7 +82,7 @@ def to_datetime(at_us: int) -> datetime:
 
 
 def from_datetime(moment: datetime) -> int:
-    """Raises ValueError for a naive datetime: which instant it means would be a guess."""
+    """Raises ValueError for a naive datetime, which is ambiguous."""
     if moment.tzinfo is None:
         raise ValueError("the datetime must have a time zone")
     return (moment - _EPOCH) // timedelta(microseconds=1)

@@ -1,7 +1,7 @@
-"""Fixed limits of Orbit, with their unit in the name.
+"""Orbit's fixed limits, each with its unit in the name.
 
-What an operator may tune is a setting (`orbit_project/config/configuration.py`); what is part of the contract stands
-here. Relations between limits are asserted at the end, so that a change that breaks one cannot be imported.
+These limits are part of the public contract. Tunable values are settings (`orbit_project/config/configuration.py`).
+Relations between limits are asserted at the end, so a change that breaks one fails at import.
 """
 
 KIB = 1024
@@ -13,7 +13,7 @@ BATCH_BODY_BYTES_MAX = 512 * KIB
 JSON_DEPTH_MAX = 64
 REQUEST_HEADER_KEY_LENGTH_MAX = 128
 
-REFUSAL_SECONDS = 1.0  # delay before a refusal for lack of room: an immediate one would be retried immediately
+REFUSAL_SECONDS = 1.0  # delay before a capacity error, because clients would retry an immediate one immediately
 
 # -- Tasks
 PAYLOAD_BYTES_MAX = 256 * KIB
@@ -58,9 +58,9 @@ REPLAY_LIMIT_MIN, REPLAY_LIMIT_MAX = 1, 500
 
 # -- Reads
 PAGE_LIMIT_MIN, PAGE_LIMIT_MAX, PAGE_LIMIT_DEFAULT = 1, 200, 50
-LIST_SECONDS_MAX = 1.0  # after it a list of tasks gives what it has found, and where to go on
-LIST_STRETCH_ROWS = 5_000  # looked through by one statement of such a list
-CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # in one page of children with their results; the last one may reach beyond it
+LIST_SECONDS_MAX = 1.0  # after this time, a task list returns what it has found and a cursor
+LIST_STRETCH_ROWS = 5_000  # rows scanned by one statement of a task list
+CHILD_RESULTS_BYTES_MAX = 2048 * KIB  # per page of children with results; the last child may exceed it
 WAIT_MS_MAX = 30_000
 REASON_LENGTH_MAX = 1000
 CREDENTIAL_NAME_LENGTH_MAX = 64
@@ -87,8 +87,8 @@ MISFIRE_AFTER_MS = 5_000  # a fire time that is noticed later than this is a mis
 CATCH_UP_LIMIT_MAX = 1_000
 CATCH_UP_LIMIT_DEFAULT = 100
 NEXT_FIRE_TIMES_SHOWN = 5
-PLAN_PAGE_BYTES_MAX = 2048 * KIB  # of definitions that one page looks at; the last one may reach beyond it
-PLAN_PAGE_ROWS_MAX = 1_000  # plans that one page looks at, whether the credential may see them or not
+PLAN_PAGE_BYTES_MAX = 2048 * KIB  # definitions read for one page; the last one may exceed it
+PLAN_PAGE_ROWS_MAX = 1_000  # plans read for one page, including those outside the credential's scope
 
 # -- Worker protocol
 FRAME_BYTES_MAX = 1024 * KIB
@@ -105,7 +105,7 @@ SESSION_RESUME_SECONDS = 60
 EMPTY_ANSWERS_MAX = 128
 
 # -- Calls to other systems
-NAME_LOOKUPS_MAX = 64  # at once and per process, those included whose call has ended and whose resolver still waits
+NAME_LOOKUPS_MAX = 64  # concurrent lookups per process, including those whose caller has timed out
 
 # -- Webhooks
 WEBHOOK_NAME_LENGTH_MAX = 64

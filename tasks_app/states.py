@@ -7,11 +7,11 @@ from django.db import models
 
 
 class TaskState(models.TextChoices):
-    """Who enters a state and who leaves it."""
+    """The states of a task. The comments list the transitions into and out of each state."""
 
     SCHEDULED = "SCHEDULED", "Scheduled"  # in: accept (not due), retry with back-off. out: due, cancel, deadline
-    READY = "READY", "Ready"  # in: accept (due), due, give back, yield, reconcile. out: claim, cancel, deadline
-    RESERVED = "RESERVED", "Reserved"  # in: claim. out: start, give back, cancel, deadline
+    READY = "READY", "Ready"  # in: accept (due), due, release, yield, reconcile. out: claim, cancel, deadline
+    RESERVED = "RESERVED", "Reserved"  # in: claim. out: start, release, cancel, deadline
     RUNNING = "RUNNING", "Running"  # in: start, or a claim that starts at once. out: finish, lease end, release
     UNKNOWN = "UNKNOWN", "Unknown"  # in: lease end of work that is not safe to repeat, an open step. out: reconcile
     SUCCEEDED = "SUCCEEDED", "Succeeded"
@@ -66,21 +66,21 @@ class AttemptState(models.TextChoices):
     FAILED = "FAILED", "Failed"
     CANCELED = "CANCELED", "Canceled"
     LOST = "LOST", "Lost"  # its lease ended without a report
-    UNKNOWN = "UNKNOWN", "Unknown"  # its worker said that it cannot know what came of it
-    WAITING = "WAITING", "Waiting"  # it gave its slot back until a time, a signal or the task's children
+    UNKNOWN = "UNKNOWN", "Unknown"  # its worker reported that the outcome is unknown
+    WAITING = "WAITING", "Waiting"  # suspended until a time, a signal or the end of its children
 
 
 class StepState(models.TextChoices):
     """What is known of a step of a task."""
 
-    OPEN = "OPEN", "Open"  # begun, and nobody knows whether it happened
+    OPEN = "OPEN", "Open"  # started, with an unknown outcome
     DONE = "DONE", "Done"
     SIGNAL = "SIGNAL", "Signal"  # DONE as well: a message to the task, recorded like a step
-    UNDONE = "UNDONE", "Undone"  # forgotten; kept to know a repeat of that report
+    UNDONE = "UNDONE", "Undone"  # had no effect; kept to detect a repeated report
 
 
 class Steps(models.IntegerChoices):
-    """What a task has recorded: the row of the task says it, so that tasks without steps cost nothing more."""
+    """Summarizes a task's steps in its own row, so that tasks without steps need no extra query."""
 
     NONE = 0, "none"
     SIGNALS = 1, "signals only"

@@ -24,7 +24,7 @@ ADDRESSES_MAX: Final = 10_000
 _BEARER: Final = re.compile(r"bearer +([A-Za-z0-9\-._~+/]{1,512}=*)", re.ASCII | re.IGNORECASE)
 _CACHE_SECONDS: Final = 10.0
 _CACHE_SIZE_MAX: Final = 10_000
-_cache: dict[bytes, tuple[Principal, float]] = {}  # token digest: (principal, end of the entry)
+_cache: dict[bytes, tuple[Principal, float]] = {}  # token digest -> (principal, expiry time)
 
 
 def authenticate(request: HttpRequest) -> Principal:
@@ -57,7 +57,7 @@ def _token(request: HttpRequest) -> str | None:
 
 
 class AuthFailures:
-    """A bucket of `per_minute` failures for each address, refilled evenly. Forgets the least recent address."""
+    """A token bucket that allows each address `per_minute` failures. Evicts the least recently seen address."""
 
     def __init__(self, *, per_minute: int, clock: Callable[[], float]) -> None:
         self._per_minute = per_minute
@@ -66,7 +66,7 @@ class AuthFailures:
         self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()  # address: (failures left, when)
 
     def count(self, address: str) -> int | None:
-        """Counts one failure. None while the address is within its limit, else the milliseconds until it is."""
+        """Counts one failure. Returns None if the address is within its limit, otherwise the milliseconds to wait."""
         now, per_second = self._clock(), self._per_minute / 60
         with self._lock:
             left, at = self._buckets.pop(address, (self._per_minute, now))

@@ -9,7 +9,8 @@ from django.http import HttpRequest
 
 # The node lists the headers that came more than once; WSGI joins their values with commas (PEP 3333).
 REPEATED_HEADERS: Final = "orbit.repeated_headers"
-CLIENT_GONE: Final = "orbit.client_gone"  # set by the node too: a function that says whether the client has left
+# Also set by the node: a function that returns whether the client has disconnected.
+CLIENT_GONE: Final = "orbit.client_gone"
 _ATTRIBUTE: Final = "orbit_context"
 _TRACEPARENT: Final = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.ASCII)
 
@@ -21,7 +22,7 @@ class RequestContext:
 
 
 def context_of(request: HttpRequest, *, traceparent: str | None = None) -> RequestContext:
-    """The request's context, created by the first call. `traceparent` names a span that it has already."""
+    """Returns the request's context, creating it on first use. `traceparent` names an existing span, if any."""
     context: RequestContext | None = getattr(request, _ATTRIBUTE, None)
     if context is None:
         context = RequestContext(secrets.token_hex(16), traceparent or continued(header_once(request, "traceparent")))
@@ -38,12 +39,12 @@ def continued(traceparent: str | None) -> str | None:
     if version == "ff" or trace_id == "0" * 32 or parent_id == "0" * 16:
         return None
     if version == "00" and rest is not None:
-        return None  # only a later version may have more after its flags
+        return None  # only later versions allow data after the flags
     return f"00-{trace_id}-{secrets.token_hex(8)}-{flags}"
 
 
 def header_values(request: HttpRequest, name: str) -> list[str]:
-    """The values of a header (lower-case name): none, one, or two that stand for any number of repeats."""
+    """Returns the values of a header (lower-case name). A repeated header gives two values, however many were sent."""
     value: str | None = request.META.get("HTTP_" + name.upper().replace("-", "_"))
     if value is None:
         return []

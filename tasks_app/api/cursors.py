@@ -19,7 +19,7 @@ def seal(binding: Sequence[Any], position: Any) -> str:
 
 
 def unseal(cursor: str, binding: Sequence[Any], *, field: str = "cursor") -> Any:
-    """The position that `seal` put into the cursor. Raises InvalidArgument naming the parameter `field`."""
+    """Returns the position stored in the cursor. Raises InvalidArgument for the parameter `field`."""
     if len(cursor) <= _LENGTH_MAX:
         with contextlib.suppress(BadSignature, ValueError):
             fingerprint, position = _signer().unsign_object(cursor)

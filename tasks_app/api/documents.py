@@ -24,7 +24,7 @@ Document = dict[str, Any]
 
 
 def task_document(task: TaskView, policy: Policy, *, waiting: Waiting | None = None) -> Document:
-    """A whole task. Priority 0 is left out in an AGED namespace; a STRICT one always shows the priority."""
+    """Serializes a full task. Priority 0 is omitted in an AGED namespace; a STRICT one always shows the priority."""
     why = None if waiting is None else waiting_document(waiting)
     return _task(task, policy, payload=RawJson(task.payload or "null"), error=_raw(task.error), waiting=why)
 
@@ -54,7 +54,7 @@ def receipt_document(receipt: Receipt) -> Document:
 
 
 def batch_document(results: Sequence[ItemResult], member: str, names: Sequence[str]) -> Document:
-    """The results, each with its name under `member`, and their counts: 200 alone must not look like full success."""
+    """Serializes batch results, each identified by `member`, with counts, because a 200 does not mean all succeeded."""
     items: list[Document] = []
     for index, (name, result) in enumerate(zip(names, results, strict=True)):
         item: Document = {"index": index, member: name, "status": result.verdict.value}
@@ -75,7 +75,7 @@ def waiting_document(waiting: Waiting) -> Document:
 
 
 def step_document(step: Step) -> Document:
-    """`result` is there once the step is done, `begun_at` for a step that must not run twice."""
+    """Serializes a step. `result` is present once it is done, and `begun_at` if it must not run twice."""
     members = {
         "name": step.name,
         "state": "OPEN" if step.state == StepState.OPEN else "DONE",
@@ -200,7 +200,7 @@ def firing_document(firing: PlanFiring) -> Document:
 
 
 def statistics_document(found: QueueStatistics, head: Waiting | None) -> Document:
-    """`head` says why the first task waits; None where none does."""
+    """Serializes queue statistics. `head` explains why the first task is waiting, or is None if no task is."""
     budget = {"left": found.starts_left, "next_at": _instant(found.next_start_at)}
     return {
         "counts": dict(found.counts),

@@ -42,7 +42,7 @@ _NO_BODY: Final = parse_document("{}")
 
 
 class Endpoint(APIView):
-    """One path. A view reads `self.principal`, `self.query` and the body, calls one domain function, and answers."""
+    """The view of one path. Each method reads the principal, query and body, calls one domain function and responds."""
 
     http: HttpRequest
     operation: operation
@@ -64,7 +64,7 @@ class Endpoint(APIView):
         return Actor(ActorKind.CREDENTIAL, self.principal.credential_id, self.context.request_id)
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
-        """Makes every check that comes before the view. Replaces REST framework's own order."""
+        """Runs all checks that precede the view. Replaces REST framework's own order."""
         self.http = http = request._request
         declared = operation_of(type(self), str(http.method))
         if declared is None:
@@ -72,11 +72,12 @@ class Endpoint(APIView):
             raise errors.MethodNotAllowed(details=[detail])
         self.operation = declared
         length, bytes_max = int(http.META.get("CONTENT_LENGTH") or 0), declared.body_bytes_max
-        if length > bytes_max:  # nothing is read yet; a node has cut the connection at this limit already
+        if length > bytes_max:  # the body has not been read; a node also enforces this limit on the connection
             detail = {"field": "", "reason": "the body exceeds the size limit", "bytes_max": bytes_max}
             raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
         cached = cached_principal(http) if declared.reads_credential else None
-        if cached is not None and cached.may(declared.action):  # if not, it may have been given the right since
+        # Otherwise check the database: the action may have been granted since.
+        if cached is not None and cached.may(declared.action):
             self.principal, self._principal_is_cached = cached, True
         else:
             self.principal = authenticate(http)
@@ -94,7 +95,7 @@ class Endpoint(APIView):
         self.document = parse_document(http.body) if length > 0 else _NO_BODY
 
     def fields(self) -> Fields:
-        """The members of the body. Refuses missing and unknown ones, by the schema that the operation declares."""
+        """Returns the fields of the body. Rejects missing and unknown fields, according to the operation's schema."""
         schema = COMPONENTS[self.operation.body_schema]
         return read_object(self.document, required=schema.get("required", ()), optional=schema["properties"])
 

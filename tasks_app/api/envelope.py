@@ -17,7 +17,7 @@ _RAW_PLACE = re.compile(f'"{_RAW_MARK}([0-9]+)"')
 
 @dataclass(frozen=True)
 class RawJson:
-    """A JSON document as text, to be embedded digit for digit."""
+    """JSON text that is embedded in a response verbatim."""
 
     text: str
 
@@ -32,7 +32,7 @@ def failure(request_id: str, error: OrbitError) -> bytes:
 
 
 def dump(document: Any) -> bytes:
-    """The document as UTF-8 JSON, members in their order, every `RawJson` in it verbatim."""
+    """Serializes the document as UTF-8 JSON, preserving key order and embedding each `RawJson` verbatim."""
     texts: list[str] = []
 
     def place(value: Any) -> str:

@@ -45,7 +45,7 @@ STATUS: Final[Mapping[str, int]] = {
 
 
 def refuse(request: HttpRequest, exception: Exception) -> HttpResponse:
-    """The response to a request that ended in any exception. Only INTERNAL is logged with a traceback."""
+    """Builds the error response for any exception. Only INTERNAL is logged with a traceback."""
     error = _translated(exception)
     if isinstance(error, errors.Internal):
         logger.error(
@@ -97,7 +97,7 @@ def is_api(request: HttpRequest) -> bool:
 
 
 def safe_only(view: View) -> View:
-    """Lets GET and HEAD through. Other methods get the API's 405, not Django's demand for a CSRF token."""
+    """Allows only GET and HEAD. Other methods get the API's 405 response instead of Django's CSRF failure."""
 
     @functools.wraps(view)
     def guarded(request: HttpRequest) -> HttpResponse:

@@ -22,7 +22,7 @@ TAG: Final = "events"
 class _Events(Endpoint):
     @property
     def feed(self) -> list[str]:
-        """What the cursors of the feed are bound to."""
+        """Returns the values that the feed's cursors are bound to."""
         return ["events", self.principal.namespace_id]
 
     def shown(self, event: Event) -> Document:

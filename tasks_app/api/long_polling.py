@@ -1,8 +1,8 @@
-"""Long polls (`wait_ms`): a view never waits itself, it asks the node to hold its response back.
+"""Implements long polling (`wait_ms`). A view never blocks: it asks the node to delay its response.
 
-The current response goes out with the header `X-Orbit-Wait`, which says what to watch. A node holds it in its event
-loop, where waiting costs no thread, runs the request again when something changed or time is up, and strips the header.
-Under plain WSGI nobody waits: the current response is sent at once.
+The view returns the current response with the header `X-Orbit-Wait`, which specifies what to watch. The node holds the
+response in its event loop, where waiting needs no thread. It runs the request again after a change or a timeout, and
+strips the header. Under plain WSGI, the current response is sent immediately.
 """
 
 import json
@@ -16,7 +16,7 @@ ENVIRON_ENABLED: Final = "orbit.long_polls"
 
 
 def earlier_wait(request: HttpRequest) -> dict[str, Any]:
-    """What this request asked the node to watch; empty on its first run."""
+    """Returns what this request asked the node to watch, or nothing on its first run."""
     return request.META.get(ENVIRON_WAIT) or {}
 
 

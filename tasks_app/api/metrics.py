@@ -31,7 +31,7 @@ _QUEUE = ("application", "namespace", "queue")
 
 class ObservationCollector(Collector):
     def describe(self) -> Iterable[Metric]:
-        return []  # else the registry would collect once at import
+        return []  # otherwise the registry would call collect() at import time
 
     def collect(self) -> Iterable[Metric]:
         build = _gauge(
@@ -126,7 +126,7 @@ def _one(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(name, text, value=value)
 
 
-# Series of closed sets exist from the start, at 0: Prometheus cannot see the first increase of a missing one.
+# Create the series of known label values at 0, because Prometheus misses the first increase of a new series.
 for _counter, _values in (
     (telemetry.CLAIMS, ["claimed", *(reason.value for reason in EmptyReason)]),
     (telemetry.ENDED, [state.value for state in (*ENDS, TaskState.UNKNOWN)]),

@@ -35,7 +35,7 @@ class RequestContextMiddleware:
         logged = {"request_id": context.request_id}
         if context.traceparent is not None:
             logged["trace_id"] = context.traceparent.split("-")[1]
-        client_id = header_once(request, "x-request-id")  # logged beside ours, never adopted
+        client_id = header_once(request, "x-request-id")  # logged alongside the server's id, never used in its place
         if client_id and client_id.isascii() and client_id.isprintable() and len(client_id) <= _CLIENT_ID_LENGTH_MAX:
             logged["client_request_id"] = client_id
         with structlog.contextvars.bound_contextvars(**logged):

@@ -20,7 +20,7 @@ from tasks_app.wire.json_schema import STRING, Schema, integer, listed, ref, sho
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
-_ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the refusals that any request can meet
+_ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the error statuses that any request can return
 _REFUSALS: Final[Mapping[int, str]] = {
     400: "INVALID_ARGUMENT: `details` identifies the invalid field and the rule that it violates.",
     401: "UNAUTHENTICATED: the credential is missing, unknown, expired or revoked.",
@@ -111,8 +111,8 @@ class operation:
     optional_body: str = ""
     body_bytes_max: int = limits.BODY_BYTES_MAX
     parameters: Sequence[Parameter] = ()
-    refusals: Sequence[int] = ()  # statuses beyond those that any request can meet
-    reads_credential: bool = False  # the method's own transaction checks the credential, so a cached one will do
+    refusals: Sequence[int] = ()  # error statuses in addition to `_ALWAYS`
+    reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
 
     @property
     def body_schema(self) -> str:
@@ -144,7 +144,7 @@ class operation:
 
 
 def operation_of(view: type, method: str) -> operation | None:
-    """The declaration of an HTTP method of a view, if it has one. HEAD has that of GET."""
+    """Returns the declaration of a view's HTTP method, if it has one. HEAD uses the declaration of GET."""
     name = "get" if method == "HEAD" else method.lower()
     return getattr(getattr(view, name, None), "orbit_operation", None)
 

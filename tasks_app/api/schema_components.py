@@ -32,7 +32,7 @@ from tasks_app.wire.json_schema import (
 )
 
 _ANY: Final[Schema] = {"description": "Any JSON value. Numbers are preserved exactly."}
-# Spelled out: generators turn a bare "object" into a type without members.
+# Explicit, because client generators turn a bare "object" into a type without members.
 _OBJECT: Final[Schema] = {"type": "object", "additionalProperties": True}
 STATE: Final[Schema] = one_of(TaskState.values)
 KEY: Final[Schema] = text(1, limits.REQUEST_HEADER_KEY_LENGTH_MAX, pattern="^[!-~]+$")
@@ -87,7 +87,7 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
     "parent_fencing_token": STRING,
 }
 
-# A plan says when, and has no parent.
+# A plan's schedule sets the start time, and its tasks have no parent.
 _PLAN_TASK: Final = {name: schema for name, schema in _TASK_REQUEST.items() if name not in TASK_MEMBERS_UNKNOWN}
 _TASK_REQUIRED: Final = ["queue_id", "handler", "handler_version", "payload_version", "payload"]
 

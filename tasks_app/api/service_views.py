@@ -15,13 +15,13 @@ from tasks_app.runtime import readiness
 
 @safe_only
 def live(request: HttpRequest) -> HttpResponse:
-    """The process is up. Never asks the database: a node whose database hangs is slow, not dead."""
+    """Liveness probe. It never queries the database: restarting a node does not help when the database hangs."""
     return JsonResponse({"status": "ok"}, headers={"Cache-Control": "no-store"})
 
 
 @safe_only
 def ready(request: HttpRequest) -> HttpResponse:
-    """Requests may be sent here; else 503 and why. `?verbose` lists every check."""
+    """Readiness probe. Returns 503 with the reasons if the node is not ready. `?verbose` lists every check."""
     found = readiness.findings()
     reasons = [f"{name}: {problem}" for name, problem in found.items() if problem is not None]
     document: dict[str, Any] = {"status": "unavailable", "reasons": reasons} if reasons else {"status": "ok"}

@@ -54,7 +54,7 @@ class TaskEndpoint(Endpoint):
     """An endpoint that answers with a task, a receipt or the results of a batch."""
 
     def accepted(self, receipt: Receipt, task: TaskView | None) -> HttpResponse:
-        """Without `task` it is read: a repeat shows the task as it is now, if it is still kept."""
+        """Responds with a receipt. If `task` is not given, its current state is read, unless it has been pruned."""
         task = task or reads.find(self.principal, receipt.task_id)
         data = {
             "task": None if task is None else visibility.task(self.principal, task),
@@ -71,7 +71,7 @@ class TaskEndpoint(Endpoint):
 
     @contextlib.contextmanager
     def batch_budget(self) -> Iterator[Callable[[], bool]]:
-        """Bounds the time of a batch. Yields a function that says whether time is up or the client has left."""
+        """Limits the duration of a batch. Yields a function that is true after a timeout or a client disconnect."""
         ends_at = time.monotonic() + settings.ORBIT.batch_budget_ms / 1000
         has_left = self.http.META.get(CLIENT_GONE, lambda: False)
         with give_up_at(ends_at):
@@ -329,7 +329,7 @@ def _filter(query: Query) -> TaskFilter:
 
 
 def _verdict(fields: Fields) -> reconciliation.Verdict:
-    """The decision and the members that belong to it; others are refused."""
+    """Parses the decision and its fields. Rejects fields that belong to other decisions."""
     text, allowed = fields.required_string("decision"), [decision.value for decision in Decision]
     if text not in allowed:
         raise InvalidArgument.field("decision", f"must be one of {', '.join(allowed)}", allowed=allowed)

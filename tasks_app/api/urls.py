@@ -8,8 +8,10 @@ from tasks_app.api.errors import unknown_path
 
 
 class SegmentConverter(StringConverter):
-    """An id in a path, well formed or not: a malformed one is 400 after authentication, not 404. A colon ends it, so
-    that an unknown verb is an unknown path."""
+    """Matches any id in a path, so that a malformed id gives 400 after authentication instead of 404.
+
+    A colon ends the id, so that an unknown action is an unknown path.
+    """
 
     regex = "[^/:]+"
 

@@ -36,7 +36,7 @@ def task(principal: Principal, view: TaskView, *, why: Waiting | None = None) ->
 
 
 def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]:
-    """The same tasks without parents and plans outside the scope. A replay is always in the queue of its source."""
+    """Removes references to parents and plans outside the scope. A replay is always in the queue of its source."""
     if principal.queue_scope is None:
         return views
     parents = _tasks_in_scope(principal, {view.parent_task_id for view in views if view.parent_task_id})
@@ -54,7 +54,7 @@ def tasks(principal: Principal, views: Sequence[TaskView]) -> Sequence[TaskView]
 
 
 def waiting(principal: Principal, why: Waiting | None) -> Waiting | None:
-    """The same reason, naming only tasks in the scope. `NAME_hidden` counts those left out of the list NAME."""
+    """Removes tasks outside the scope from a wait reason. `NAME_hidden` counts those omitted from the list NAME."""
     if why is None or principal.queue_scope is None:
         return why
     detail = dict(why.detail)
@@ -114,7 +114,7 @@ def _with_readable_definition(principal: Principal, document: Document, raw: str
 
 
 def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]:
-    """A pruned task has no queue any more, so only a credential for every queue sees its id."""
+    """Filters tasks by scope. A pruned task has no queue, so only an unrestricted credential sees its id."""
     if principal.queue_scope is None:
         return set(task_ids)
     queues = Task.objects.filter(task_id__in=task_ids).values_list("task_id", "queue_id")

@@ -1,1 +1,1 @@
-"""Django database back ends for MySQL/MariaDB and SQLite, and what is checked of a server."""
+"""Django database backends for MySQL, MariaDB and SQLite, and checks of the server's configuration."""

@@ -1,4 +1,4 @@
-"""Checks at start that the database server keeps what Orbit promises: version, settings, tables and character set."""
+"""Checks at startup that the database supports Orbit's guarantees: version, settings, tables and character set."""
 
 import logging
 import re
@@ -15,7 +15,7 @@ logger = logging.getLogger(__name__)
 MARIADB_VERSION_MIN = (10, 6)
 MYSQL_VERSION_MIN = (8, 0, 17)  # the first with utf8mb4_0900_bin; CHECK is enforced from 8.0.16
 SQLITE_VERSION_MIN = (3, 37)
-SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on the disk before it is answered
+SQLITE_SYNCHRONOUS_MIN = 2  # FULL: a commit is on disk before it is acknowledged
 PACKET_BYTES_ADVISED = 16 * 1024 * 1024
 
 
@@ -30,7 +30,7 @@ def require_sound(connection: BaseDatabaseWrapper, *, before_migration: bool = F
 
 
 def server_faults(connection: BaseDatabaseWrapper) -> list[str]:
-    """One sentence for each version, setting or kind of table that would break a guarantee."""
+    """Returns one message for each version, setting or table type that would break a guarantee."""
     faults = _setting_faults(connection)
     if tables := tables_without_innodb(connection):
         faults.append(
@@ -93,7 +93,7 @@ def _fixed_setting_faults(connection: BaseDatabaseWrapper) -> list[str]:
         )
     packet_bytes = int(variables["max_allowed_packet"])
     if packet_bytes < PACKET_BYTES_ADVISED:
-        # Not a fault: an installation with small payloads works.
+        # Only a warning: an installation with small payloads still works.
         logger.warning(
             "max_allowed_packet is %d bytes, so large payloads and results may fail. Set it to 16M or more",
             packet_bytes,

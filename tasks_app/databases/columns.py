@@ -1,4 +1,4 @@
-"""Columns that accept and start write with plain SQL, in the order in which they are written."""
+"""The columns that submissions and starts write with raw SQL, in order."""
 
 TASK_INSERT_COLUMNS = (
     "task_id", "namespace_id", "application_id", "queue_id", "handler_ref", "payload_version", "payload", "priority",

@@ -1,8 +1,8 @@
-"""Crash points for tests: `point(name)` is called before and after every commit and does nothing unless armed.
+"""Crash points for tests. `point(name)` is called before and after every commit.
 
-Nothing happens unless ORBIT_TEST_FAULT_POINT names a point before this module is imported, as
-`name:mode:k`: at the k-th passing (1 is the first) the process is killed (`kill`), stops itself (`stop`), sleeps
-(`sleep`, 2 s) or raises (`raise`). Without the variable `point` is an empty function.
+`point` does nothing unless ORBIT_TEST_FAULT_POINT is set to `name:mode:k` before this module is imported. On the k-th
+call (counting from 1), the process is killed (`kill`), stops itself (`stop`), sleeps for 2 seconds (`sleep`) or raises
+an exception (`raise`).
 """
 
 import os
@@ -34,7 +34,7 @@ class _Armed:
         if self._mode == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif self._mode == "stop":
-            # Sent to the process, another thread might receive it first, while this one continues to its COMMIT.
+            # A signal sent to the process could reach another thread first, while this one continues to its COMMIT.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
         elif self._mode == "sleep":
             time.sleep(_SLEEP_SECONDS)
@@ -43,7 +43,7 @@ class _Armed:
 
 
 def _absent(name: str) -> None:
-    """Production: nothing is here."""
+    """Does nothing. Used when no crash point is armed."""
 
 
 _order = os.environ.get("ORBIT_TEST_FAULT_POINT")

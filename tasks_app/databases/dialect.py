@@ -53,7 +53,7 @@ def placeholders(values: Sized) -> str:
 
 
 def union_all(connection: BaseDatabaseWrapper, selects: Sequence[str]) -> str:
-    """Arms that each have their own ORDER BY and LIMIT."""
+    """Combines SELECTs that each have their own ORDER BY and LIMIT."""
     if is_mysql(connection):
         return " UNION ALL ".join(f"({select})" for select in selects)
     if len(selects) > _SQLITE_ARMS_MAX:

@@ -1,7 +1,8 @@
-"""How long the database server and its clients wait for locks, and for each other before they give up the connection.
+"""Timeouts of the database server and its clients, for locks and for an unresponsive peer.
 
-A power cut, a paused machine or a firewall that drops a flow sends no notice, so whatever is not bounded here would be
-held for ever. `docs/internals/decisions/silence.md` explains the numbers and how they depend on each other.
+A power failure, a paused machine or a firewall that drops packets does not close the connection, so without these
+timeouts locks would be held forever. `docs/internals/decisions/silence.md` explains the values and how they depend on
+each other.
 """
 
 import math
@@ -16,10 +17,10 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 MYSQL_LOCK_SECONDS: Final = 5  # for each row lock
 SQLITE_LOCK_SECONDS: Final = 20  # for the write lock
 
-NEXT_STATEMENT_SECONDS: Final = 10  # the server, for a client that holds locks; then it rolls back
-ANSWER_SECONDS: Final = 12  # a client, for the answer to each statement; then its connection is lost
-PEER_SILENCE_SECONDS: Final = 10  # a client's kernel, for any packet of the server's machine
-IDLE_SECONDS: Final = 600  # MariaDB, for a client that holds nothing but a connection
+NEXT_STATEMENT_SECONDS: Final = 10  # how long the server waits for a client that holds locks, before rolling back
+ANSWER_SECONDS: Final = 12  # how long a client waits for each response, before dropping the connection
+PEER_SILENCE_SECONDS: Final = 10  # how long a client's kernel waits for any packet from the server
+IDLE_SECONDS: Final = 600  # how long MariaDB keeps an idle connection that holds no locks
 STATEMENT_SECONDS_MAX: Final = 86_400  # a change of a table of ten million rows is one statement
 
 assert MYSQL_LOCK_SECONDS * 2 < ANSWER_SECONDS, "a client must still be listening when its lock wait times out"
@@ -34,7 +35,7 @@ SESSION: Final = (
 
 
 def lock_seconds(left: float, *, usual: int) -> int:
-    """The usual lock time-out, or the time `left` if shorter. Rounded up: servers take no fractions, and 0 no wait."""
+    """Returns the default lock timeout, or `left` if shorter. Rounds up to whole seconds, because 0 means no wait."""
     return max(1, min(usual, math.ceil(left)))
 
 

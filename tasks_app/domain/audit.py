@@ -12,7 +12,7 @@ from tasks_app.models import ActorKind
 
 @dataclass(frozen=True, slots=True)
 class Actor:
-    """Who acts: a credential (by id), a user of the admin site (by name), a command, or Orbit itself."""
+    """The actor of an audit entry: a credential (by id), an admin user (by name), a command, or Orbit itself."""
 
     kind: ActorKind
     name: str

@@ -17,10 +17,10 @@ FILE_MODE = 0o600
 
 
 def write_secret_file(path: Path, make: Callable[[], str], *, undo: Callable[[], object], undone: str) -> None:
-    """Creates `path` (mode 0600; it must not exist), then makes the secret, then writes it. Raises CommandError.
+    """Creates `path` (mode 0600; it must not exist), generates the secret, and writes it. Raises CommandError.
 
-    In that order a path that cannot be written costs no secret. If the last step fails, `undo()` withdraws the secret
-    that nobody will ever see, and the message ends with `undone`.
+    In this order, no secret is generated if the path is not writable. If the write fails, `undo()` revokes the secret
+    and the error message ends with `undone`.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, FILE_MODE)

@@ -38,7 +38,7 @@ def computed(sql: str, *, output_field: Field[Any, Any], db_comment: str) -> Gen
 # AGED: tier is 0, so this is available_at - priority x 30 s. STRICT: tier is minus the priority: available_at.
 DISPATCH_AT = f"available_at - (priority + tier) * {AGED_STEP_SECONDS * 1_000_000}"
 
-# When maintenance must look at the row; one narrow index instead of one per kind of sweep.
+# When maintenance must next process the row. One narrow index serves every kind of sweep.
 WAKE_AT = (
     "CASE"
     " WHEN state = 'SCHEDULED' THEN (CASE WHEN deadline_at < available_at THEN deadline_at ELSE available_at END)"
@@ -50,7 +50,7 @@ WAKE_AT = (
     " END"
 )
 
-# What needs a person: outcomes to reconcile and dead letters. NULL for everything else, so that the index stays small.
+# Marks UNKNOWN tasks and dead letters. NULL for all other tasks, so that the index stays small.
 ATTENTION = (
     "CASE WHEN state = 'UNKNOWN' THEN 'UNKNOWN'"
     " WHEN state = 'FAILED' AND replayed_as IS NULL AND dismissed_at IS NULL THEN 'DEAD' END"

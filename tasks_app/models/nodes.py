@@ -14,7 +14,7 @@ class NodeState(models.TextChoices):
 
 
 class Node(models.Model):
-    """One row per node name; a restarted process of the same name is a new incarnation and owns nothing of the old."""
+    """One row per node name. A restarted process is a new incarnation and inherits nothing from the previous one."""
 
     node_id = ExactTextField(primary_key=True, max_length=64, db_comment="ORBIT_NODE_ID")
     incarnation = IdField(db_comment="one per process start")

@@ -21,7 +21,7 @@ class Operation(models.TextChoices):
 
 
 class IdempotencyRecord(models.Model):
-    """One key of one namespace and operation, the content it stands for and the receipt that was given."""
+    """An idempotency key of one namespace and operation, with the digest of its request and the receipt."""
 
     record_id = IdField(primary_key=True, db_comment="time-ordered, so that retention walks the primary key")
     namespace = Reference(Namespace, db_comment="tenant")
@@ -48,7 +48,7 @@ class IdempotencyRecord(models.Model):
 
 
 class Event(models.Model):
-    """What happened to a task, written in the transaction in which it happened. Never changed but for its position."""
+    """A change to a task, written in the same transaction. Immutable except for its position."""
 
     event_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered by the database's clock")
     namespace = Reference(Namespace, db_comment="tenant")
@@ -76,7 +76,7 @@ class Event(models.Model):
 
 
 class EventHead(models.Model):
-    """The last position that was given in a namespace's feed. Its row lock makes giving positions one at a time."""
+    """The last position assigned in a namespace's feed. Its row lock serializes the assignment of positions."""
 
     namespace = models.OneToOneField(
         Namespace, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="whose feed"
@@ -117,6 +117,7 @@ class AuditEntry(models.Model):
         constraints = [is_member("audit_actor_kind_known", "actor_kind", ActorKind.values)]
         indexes = [
             models.Index(fields=["object_id", "audit_id"], name="audit_of_object"),
-            # What people did, newest first, among millions of entries of credentials. Grows at the end of each kind.
+            # Finds operators' actions, newest first, among millions of entries by credentials. Each kind is
+            # append-only.
             models.Index(fields=["actor_kind", "audit_id"], name="audit_of_kind"),
         ]

@@ -171,13 +171,13 @@ class Task(models.Model):
             # Claims: one seek per (queue, lane, handler) that gives tasks in order. See
             # docs/internals/decisions/claim-index.md.
             models.Index(fields=["queue", "state", "lane", "handler", *_IN_ORDER], name="task_to_claim"),
-            # Sweeps: everything whose time has come, oldest first, of each application apart.
+            # Sweeps: the due tasks of each application, oldest first.
             models.Index(fields=["application", "wake_at"], name="task_to_wake"),
             # Waiters of one resource key, grouped by queue and handler, in order.
             models.Index(
                 fields=["resource", "state", "lane", "queue", "handler", *_IN_ORDER], name="task_waiting_for_resource"
             ),
-            # Lists: newest first in a namespace or a queue; what waits for a person.
+            # Lists: newest first in a namespace or a queue, and tasks that need attention.
             models.Index(fields=["namespace", "task_id"], name="task_in_namespace"),
             models.Index(fields=["namespace", "attention", "task_id"], name="task_needing_attention"),
         ]
@@ -253,7 +253,7 @@ class Step(models.Model):
 
 
 class Wait(models.Model):
-    """What a task that gave its slot back waits for. It applies while the task is SCHEDULED, until it restarts."""
+    """What a suspended task is waiting for. It applies while the task is SCHEDULED, until it restarts."""
 
     task = models.OneToOneField(
         Task, primary_key=True, on_delete=models.DO_NOTHING, db_constraint=False, db_comment="which task"

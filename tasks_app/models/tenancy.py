@@ -99,7 +99,7 @@ class Namespace(models.Model):
 
 
 class Queue(StartRated, models.Model):
-    """A line of tasks. Limits and their counters are in one row, locked after tasks and resource keys."""
+    """A queue of tasks. Its limits and counters are in one row, which is locked after tasks and resource keys."""
 
     queue_id = IdField(primary_key=True, db_comment="32 hex digits")
     namespace = Reference(Namespace, db_comment="owner", related_name="queues", db_index=True)
@@ -195,7 +195,7 @@ class CredentialQueue(models.Model):
 
 
 class Handler(models.Model):
-    """A handler of a namespace as a small integer: it leads the claim index, so that foreign work is never scanned."""
+    """Maps a handler to a small integer for the claim index, so that claims never scan tasks of other handlers."""
 
     handler_ref = models.BigAutoField(primary_key=True, db_comment="stands for the handler in the claim index")
     namespace = Reference(Namespace, db_comment="whose handler", db_index=True)
@@ -218,7 +218,7 @@ class Handler(models.Model):
 
 
 class ResourceKey(models.Model):
-    """A key that at most `resource_limit` tasks of the namespace hold at once. Its row is the lock of its waiters."""
+    """A key that at most `resource_limit` tasks of a namespace hold at once. Its row lock guards its waiters."""
 
     resource_ref = models.BigAutoField(primary_key=True, db_comment="stands for the key in task rows")
     namespace = Reference(Namespace, db_comment="whose key", db_index=True)
@@ -241,7 +241,7 @@ class ResourceKey(models.Model):
 
 
 class OperatorTenant(models.Model):
-    """Ties a user of the operators' site to an application. A user without a row is tied to none and sees all."""
+    """Restricts an admin user to an application. A user without any row sees all applications."""
 
     user_id = models.IntegerField(db_comment="of Django's users")
     application = Reference(Application, db_comment="what they may see")

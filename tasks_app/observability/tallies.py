@@ -59,7 +59,7 @@ def taken() -> Tallies:
 
 
 def give_back(tallies: Tallies) -> None:
-    """Returns counts that could not be stored, for the next `taken`."""
+    """Puts back counts that could not be stored, so that the next `taken` returns them."""
     with _lock:
         for key, numbers in tallies.items():
             now = _tallies.get(key)

@@ -116,7 +116,7 @@ def batch_item_failed(error: Exception) -> None:
 
 
 def outbox_entry(result: str, *, entry: str = "", code: str = "") -> None:
-    """`result` is sent, refused (a person has to look) or later."""
+    """Counts an outbox entry. `result` is "sent", "refused" (needs an operator) or "later"."""
     OUTBOX_ENTRIES.labels(result=result).inc()
     if result == "refused":
         logger.error("outbox entry rejected", extra={"entry": entry, "code": code})
@@ -145,7 +145,7 @@ def set_aside(kind: str, error: BaseException, *, failures: int, pause_seconds: 
 
 
 def lateness_began(applications: Sequence[str], count: int, oldest_seconds: float) -> None:
-    """A task, a lease, a deadline or a plan is past its time and nothing happened. Logged once, by one node."""
+    """Logs that a task, lease, deadline or plan is overdue and has not been processed. Logged once, by one node."""
     facts = {"applications": list(applications), "count": count, "oldest_seconds": oldest_seconds}
     logger.error("scheduled state changes are overdue", extra=facts)
 

@@ -1,9 +1,9 @@
-"""Makes one HTTP request exactly once, with one deadline over all of it.
+"""Sends one HTTP request exactly once, with a single overall deadline.
 
-Written on httpcore2, the layer below httpx2, because the time-outs of a client are per read: a peer that sends one byte
-every few seconds keeps it waiting for ever. Here the look-up of the name, the addresses that are tried and all that is
-done on the socket share one deadline. The connection is made for this request and closed after it, so no pool can send
-anything again; there are no retries, no redirects, no proxies of the environment, no cookies and no decompression.
+It uses httpcore2, the layer below httpx2, because a client's timeouts apply per read: a peer that sends one byte every
+few seconds would block it forever. Here the DNS lookup, all connection attempts and all socket I/O share one deadline.
+Each request has its own connection, so no pool can resend it. There are no retries, redirects, environment proxies,
+cookies or decompression.
 """
 
 import ssl
@@ -188,7 +188,7 @@ class _DeadlineStream(httpcore2.NetworkStream):
         return data
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
-        # From the first byte on, nobody but the peer knows what was done with the request.
+        # Once the first byte is sent, only the peer knows whether the request took effect.
         self._backend.connected = True
         self._inner.write(buffer, self._backend.remaining(httpcore2.WriteTimeout))
 

@@ -1,8 +1,8 @@
 """Resolves a host name within a deadline.
 
-The system's resolver cannot be interrupted and keeps its own time: glibc waits 5 s for each name server, twice. So it
-is asked in a thread of its own, which is left behind when the time is over and ends when the resolver gives up. There
-is a bound on the threads that wait; numeric addresses need none.
+The system resolver cannot be interrupted and has its own timeouts: glibc waits 5 seconds for each name server, twice.
+Each lookup therefore runs in its own thread, which is abandoned at the deadline and exits when the resolver returns.
+The number of these threads is limited. Numeric addresses need no thread.
 """
 
 import socket
@@ -32,7 +32,7 @@ def addresses_of(host: str, port: int, *, deadline: float) -> list[str]:
         try:
             found.set_result(_ask(host, port))
         except BaseException as error:
-            found.set_exception(error)  # it belongs to whoever waits
+            found.set_exception(error)  # re-raised in the waiting caller
         finally:
             _lookups.release()
 

@@ -1,10 +1,10 @@
-"""Parses and validates a submitted task, and computes the digest by which a repeated one is recognised.
+"""Parses and validates a submitted task, and computes the digest that identifies a repeated submission.
 
-Faults come in three kinds, checked at three moments:
-- *structural* (`read_task`, `read_batch`): members, JSON types, `null`, encodings. They refuse a whole batch.
-- *semantic* (`semantic_fault`): ranges, lengths, characters, enums, rules across fields. They refuse one item.
-- *of time* (`time_fault`): what depends on now. Checked after the receipt was looked up, so that a repeat is answered
-  with its receipt however late it comes.
+Validation has three stages:
+- Structure (`read_task`, `read_batch`): fields, JSON types, `null` and encodings. An error rejects a whole batch.
+- Values (`semantic_fault`): ranges, lengths, characters, enums and cross-field rules. An error rejects one item.
+- Time (`time_fault`): rules that depend on the current time. They are checked after the receipt lookup, so that a
+repeated request gets its receipt however late it arrives.
 """
 
 import hashlib
@@ -38,7 +38,7 @@ OPTIONAL: Final = (
 _RETRY_OPTIONAL: Final = ("max_attempts", "initial_backoff_ms", "max_backoff_ms", "multiplier")
 _KEY: Final = re.compile(rf"[\x21-\x7e]{{1,{limits.REQUEST_HEADER_KEY_LENGTH_MAX}}}")
 _KEY_RULE: Final = f"must be 1 to {limits.REQUEST_HEADER_KEY_LENGTH_MAX} printable ASCII characters without spaces"
-_DIGEST_FORM: Final = b"orbit submit 1\n"  # a change of the normal form would need another name
+_DIGEST_FORM: Final = b"orbit submit 1\n"  # must change if the canonical form changes
 
 
 @dataclass(frozen=True)
@@ -165,7 +165,7 @@ def resolve_times(request: SubmitRequest, now_us: int) -> tuple[int, int | None]
 
 
 def digest(request: SubmitRequest, policy: Policy) -> bytes:
-    """SHA-256 (32 bytes) of the request's normal form: two requests with one digest ask for the same."""
+    """Returns the SHA-256 (32 bytes) of the request's canonical form. Equivalent requests have the same digest."""
     payload_digest = request.payload_digest or hashlib.sha256(canonical(parse_document(request.payload))).digest()
     retry, priority = request.retry, request.priority
     # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.

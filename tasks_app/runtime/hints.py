@@ -1,6 +1,6 @@
-"""Tells other parts of this process what was just committed. A hint saves waiting; it never authorises anything.
+"""Notifies other parts of this process of commits. Hints only reduce latency; correctness never depends on them.
 
-Hints wake the claim dispatcher and long polls. A lost hint costs at most a scan cycle.
+Hints wake the claim dispatcher and long polls. A lost hint causes a delay of at most one scan cycle.
 """
 
 import logging
@@ -14,12 +14,12 @@ logger = logging.getLogger(__name__)
 class HintKind(Enum):
     WORK_ADDED = "work_added"  # a task became claimable in the queue
     CAME_DUE = "came_due"  # a task of the application is due; another node may have made it claimable
-    PERMIT_FREED = "permit_freed"  # something of the queue or its application ended or was given back
-    LIMITS_CHANGED = "limits_changed"  # of the queue, or of the whole namespace where none is named; a pause is one
+    PERMIT_FREED = "permit_freed"  # a task of the queue or its application ended or was released
+    LIMITS_CHANGED = "limits_changed"  # of the queue, or of the namespace if no queue is given; includes pausing
     TASK_CHANGED = "task_changed"  # the revision of a task grew; detail: its state
     CANCEL_REQUESTED = "cancel_requested"  # a running attempt should stop
     ATTEMPT_REVOKED = "attempt_revoked"  # a reservation or a lease is gone; detail: the reason
-    CHILD_ENDED = "child_ended"  # of the task that is named, which may wait for it
+    CHILD_ENDED = "child_ended"  # a child of the given task ended
     CREDENTIAL_CHANGED = "credential_changed"  # revoked, expired or narrowed
 
 

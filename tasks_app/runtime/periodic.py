@@ -17,8 +17,8 @@ JITTER_RATIO = 0.2
 BATCHES_MAX = 50  # in one go; then others get their turn at the database
 PAUSE_SECONDS_MAX = 30.0
 
-# In heavy overload a loop with a backlog rests after each batch, but not so long that what comes due for other tenants
-# meanwhile is late.
+# Under heavy overload, a loop with a backlog pauses after each batch, but briefly enough not to delay work that becomes
+# due for other tenants.
 REST_PER_WORK, REST_SECONDS_MAX = 5, 0.3
 
 
@@ -78,7 +78,7 @@ class Loop:
                         break
                     if self._load.is_heavy:
                         self._stopping.wait(min(REST_PER_WORK * (time.monotonic() - began), REST_SECONDS_MAX))
-            except Exception as error:  # whatever it is, the next try may work; the loop must not end
+            except Exception as error:  # the loop must survive any error; the next run may succeed
                 failures += 1
                 telemetry.LOOP_ERRORS.labels(loop=self.name).inc()
                 if failures == 1:

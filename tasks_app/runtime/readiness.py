@@ -38,9 +38,11 @@ def _run(check: Check) -> str | None:
 
 
 def _database() -> str | None:
-    """A server that is cut off from its cluster, or has become a replica, answers SELECT 1 but refuses writes.
-    The probe retries on a new connection: one that was lost since the last probe says nothing about
-    the database, and would make every node unready at once when the writer moves."""
+    """Checks that the database accepts writes. A replica or a partitioned cluster member still answers SELECT 1.
+
+    The probe retries on a new connection. A connection that was lost since the last probe says nothing about the
+    database, and would make every node unready at once after a failover.
+    """
     if connections[DATABASE].vendor == "mysql":
         _leave_outdated_session()
         try:

@@ -1,4 +1,4 @@
-"""Backs off from rows on which maintenance failed, longer with every failure, so that they hold up nothing else.
+"""Skips rows on which maintenance failed, with a growing backoff, so that they do not block other rows.
 
 Each process keeps its own list, in memory.
 """
@@ -22,22 +22,22 @@ T = TypeVar("T", bound=Hashable)
 
 
 class SetAside(Generic[T]):
-    """Things of one kind that failed, by what identifies them."""
+    """The failed items of one kind, by id."""
 
     def __init__(self, kind: str) -> None:
         self._kind = kind
-        self._failures: dict[T, tuple[int, float]] = {}  # how often in a row, and until when it is left alone
+        self._failures: dict[T, tuple[int, float]] = {}  # id -> (consecutive failures, time until which it is skipped)
 
     def __contains__(self, one: T) -> bool:
         """Whether its last try failed."""
         return one in self._failures
 
     def resting(self) -> set[T]:
-        """What is left alone now."""
+        """Returns the items that are currently skipped."""
         now = time.monotonic()
         known = list(self._failures.items())
         for one, (_, until) in known:
-            if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node did it
+            if until + PAUSE_SECONDS_MAX < now:  # it has not come up again, so another node has processed it
                 self.worked(one)
         return {one for one, (_, until) in known if until > now}
 
@@ -63,12 +63,12 @@ def short_lock_timeout() -> AbstractContextManager[None]:
 
 
 def is_lock_error(error: BaseException) -> bool:
-    """Somebody else holds a row for long."""
+    """Whether the error was caused by a lock that another transaction holds."""
     return isinstance(error, Error) and error_code(error) in ROLLED_BACK_CODES
 
 
 def is_row_error(error: BaseException) -> bool:
-    """Whether other rows may go through where this one did not."""
+    """Whether the error is specific to this row, so that other rows may succeed."""
     if isinstance(error, Error):
         return is_lock_error(error) or isinstance(error, IntegrityError | DataError)
     return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)

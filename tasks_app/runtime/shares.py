@@ -1,7 +1,7 @@
-"""Fair shares: how much one application may hold of a shared resource (threads, places in a queue, connections).
+"""Fair shares: how much of a shared resource (threads, queue slots, connections) one application may hold.
 
-An application that holds some must leave a part free for others; one that holds nothing may take the last one. So one
-application alone gets three quarters, a second one three quarters of the rest, and so on.
+An application can use at most 75% of the capacity that the others leave. A single application gets 75%, a second one
+75% of the rest, and so on. An application that holds nothing may always take the last unit.
 """
 
 from typing import Final
@@ -10,5 +10,5 @@ HELD_PER_FREE: Final = 3
 
 
 def may_take(held: int, free: int) -> bool:
-    """Whether a holder of `held` may take one more while `free` are left: at most three times what stays free."""
+    """Whether a holder of `held` units may take one of `free`. It may hold at most three times what stays free."""
     return free > 0 and (held == 0 or held + 1 <= HELD_PER_FREE * (free - 1))

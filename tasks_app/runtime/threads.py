@@ -26,7 +26,7 @@ THROTTLED_THREADS = 2  # for the requests of one caller
 
 
 class PoolSaturated(Exception):
-    """The queue of the pool or the key's share of it is full, or the pool is closed: nothing was done, ask again."""
+    """The pool's queue or the key's share of it is full, or the pool is closed. The job did not run; retry later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +60,7 @@ class _KeyQueue:
     running: int = 0
 
     def may_hold(self, held: int, free: int) -> bool:
-        """Whether the key may have one more of something of which it holds `held` and `free` are left."""
+        """Whether the key may take one more unit, given that it holds `held` and `free` are left."""
         return free > 0 if self.key is None else may_take(held, free)
 
 
@@ -217,7 +217,7 @@ class BoundedPool:
 
 
 def _perform(job: _Job) -> None:
-    # Whatever the work raises belongs to whoever awaits the future; the thread itself must outlive it.
+    # Any exception is passed to the future, and the thread keeps running.
     try:
         close_old_connections()
         result = job.work()

@@ -1,13 +1,12 @@
-"""A strict JSON parser that keeps numbers exactly as they were written.
+"""A strict JSON parser that preserves numbers exactly as they were written.
 
-`parse_document` reads a whole document once and refuses what docs/reference/http-api.md lists. The `Node` that it
-returns knows
-the exact text of each value, so that a payload comes back digit for digit, and opens its members only when asked.
-`json_fields.py` reads typed members; `canonical` is what digests are made of.
+`parse_document` reads a whole document once and rejects the input listed in docs/reference/http-api.md. The returned
+`Node` has the exact text of each value, so payloads are returned unchanged, and it parses its members lazily.
+`json_fields.py` reads typed members, and `canonical` produces the input for digests.
 
-The work is done by the standard library's scanner in C. What it would let through is caught around it: bytes that are
-not UTF-8, a byte order mark and lone surrogates before it, duplicate keys and `NaN` in its hooks, and depth before it
-starts, so that no depth of nesting can reach its recursion.
+Parsing uses the standard library's C scanner, with additional checks. Invalid UTF-8, byte order marks and lone
+surrogates are rejected before scanning, and duplicate keys and `NaN` in the scanner's hooks. Depth is also checked
+first, so that deep nesting cannot exhaust the scanner's recursion.
 """
 
 from __future__ import annotations
@@ -22,8 +21,9 @@ from typing import Any, Final, NoReturn
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
 
-# A number is kept as its text behind this mark. No string of a document can begin with it: lone surrogates are refused.
-# So numbers and strings stay apart in parsed values and in the canonical form, without an object per number.
+# A number is stored as its text, prefixed with this marker. No string in a document can begin with it, because lone
+# surrogates are rejected. This distinguishes numbers from strings in parsed values and in the canonical form, without
+# an object per number.
 _NUMBER_MARK: Final = "\ud800"
 
 _BRACKET_STEPS = bytes.maketrans(b"[{]}", bytes([1, 1, 255, 255]))  # 255 is -1 in a signed byte
@@ -66,7 +66,7 @@ _scan: _Scanner = json.JSONDecoder(
     parse_float=_NUMBER_MARK.__add__,
     parse_constant=_refuse_constant,
 ).scan_once  # type: ignore[attr-defined]
-# Finds the end of a value that `_scan` has read before. `len` stands where a number would be built at a cost.
+# Finds the end of a value that `_scan` has already read. `len` replaces the costly construction of numbers.
 _skip: _Scanner = json.JSONDecoder(parse_int=len, parse_float=len).scan_once  # type: ignore[attr-defined]
 _scan_string: Callable[[str, int, bool], tuple[str, int]] = json.decoder.scanstring  # type: ignore[attr-defined]
 
@@ -155,10 +155,10 @@ def parse_document(body: bytes | str, *, depth_max: int = JSON_DEPTH_MAX) -> Nod
 
 
 def canonical(node: Node) -> bytes:
-    """Equal for two values that mean the same, different otherwise: an injective form for digests.
+    """Returns a canonical form for digests, which is equal exactly for equivalent values.
 
-    Members are sorted, white space is gone, escapes are resolved; numbers stand as they were written, each as a string
-    behind a mark that no string can begin with (so `1` and `"1"` differ, and so do `1` and `1.0`).
+    Members are sorted, whitespace is removed and escapes are resolved. Numbers keep their original text, prefixed with
+    a marker that no string can begin with, so `1` differs from both `"1"` and `1.0`.
     """
     return json.dumps(node._value, sort_keys=True, separators=(",", ":")).encode("ascii")
 
@@ -281,7 +281,7 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[Node]
     nodes: list[Node] = []
     at = start
     for index, value in enumerate(values):
-        at = _after_white_space(text, at + 1)  # behind the bracket or the comma
+        at = _after_white_space(text, at + 1)  # after the bracket or the comma
         end = _skip(text, at)[1]
         nodes.append(Node(text, at, end, value, f"{path}[{index}]"))
         at = _after_white_space(text, end)

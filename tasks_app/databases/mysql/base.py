@@ -1,18 +1,21 @@
-"""The MySQL/MariaDB back end: Django's own with fewer round trips per transaction, and with checks of idle connections.
+"""The MySQL and MariaDB backend. It extends Django's with fewer round trips and checks of idle connections.
 
-- Django opens a transaction with `SET autocommit=0` and ends it with `COMMIT; SET autocommit=1`: three round trips.
-  Here the session is told when it needs to know, in the packet of the next statement, so that a transaction costs one
-  round trip of its own: COMMIT.
-- A transaction is never a START TRANSACTION in a session that commits by itself. Galera may take a transaction back
-  between two statements of one packet; the rest would then take effect alone, and COMMIT would say OK
-  (docs/internals/decisions/clusters.md). With autocommit off the rest is in a transaction too, and the packet ends in
-  an error.
-- A connection that was idle for a while is pinged before its next use outside a transaction. A ping at every use would
-  cost a round trip, no ping at all gives the first caller after `wait_timeout` an error.
-- A plain read outside a transaction that finds its connection gone is sent again on a new one: it changed nothing, and
-  a thread that was idle while the server restarted must not fail its next caller.
-- A connection whose server is gone, or takes no changes any more, is not used again, whoever met the error: what comes
-  after the transaction opens a new one, which may lead to another server.
+Django opens a transaction with `SET autocommit=0` and ends it with `COMMIT; SET autocommit=1`: three round trips. This
+backend sends those settings in the packet of the next statement, so only COMMIT needs its own round trip.
+
+It never uses START TRANSACTION in an autocommit session. Galera can roll a transaction back between two statements of
+one packet. The remaining statements would then commit on their own, and COMMIT would succeed
+(docs/internals/decisions/clusters.md). With autocommit off, they also run in a transaction, and the packet ends in an
+error.
+
+A connection that has been idle is pinged before its next use outside a transaction. Pinging before every use would cost
+a round trip, and never pinging would fail the first caller after `wait_timeout`.
+
+A plain read outside a transaction is retried on a new connection if its connection was lost. The read changed nothing,
+and a thread that was idle during a server restart must not fail its next caller.
+
+A connection is discarded if its server is gone or refuses writes, regardless of which code saw the error. The next use
+after the transaction opens a new connection, which may reach another server.
 """
 
 from __future__ import annotations
@@ -106,7 +109,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
 
     def _nextset(self) -> Any:
         found = self.cursor.nextset()
-        # The driver says "no more" as well where the connection ended in the middle of the names of the columns.
+        # The driver also reports "no more results" if the connection ended in the middle of the column names.
         if found is None and (code := self.cursor.connection.errno()):
             raise OperationalError(code, self.cursor.connection.error())
         return found
@@ -134,7 +137,7 @@ class CursorWrapper(mysql_base.CursorWrapper):
 class DatabaseWrapper(mysql_base.DatabaseWrapper):
     SchemaEditorClass = DatabaseSchemaEditor
     _used_at = 0.0
-    is_lost = False  # not to be used again, once the transaction in which that was found out has ended
+    is_lost = False  # if set, the connection is discarded when the current transaction ends
     _begin_pending = False  # a transaction has begun, and has sent no statement yet
     _lock_wait = _lock_wait_wanted = MYSQL_LOCK_SECONDS  # as set in the session; for the next transaction
 
@@ -152,7 +155,7 @@ class DatabaseWrapper(mysql_base.DatabaseWrapper):
         return made
 
     def wait_for_locks(self, seconds: float) -> None:
-        """The next transaction waits for each lock no longer than `seconds`, and no longer than usual."""
+        """Limits each lock wait of the next transaction to `seconds`, or to the default timeout if that is shorter."""
         self._lock_wait_wanted = time_limits.lock_seconds(seconds, usual=MYSQL_LOCK_SECONDS)
 
     def _set_autocommit(self, autocommit: bool) -> None:

@@ -9,7 +9,7 @@ from tasks_app.databases.time_limits import SQLITE_LOCK_SECONDS, lock_seconds
 
 
 class DatabaseWrapper(sqlite_base.DatabaseWrapper):
-    _lock_wait = SQLITE_LOCK_SECONDS  # as the connection was told
+    _lock_wait = SQLITE_LOCK_SECONDS  # the value currently set on the connection
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         self._lock_wait = SQLITE_LOCK_SECONDS
@@ -17,7 +17,7 @@ class DatabaseWrapper(sqlite_base.DatabaseWrapper):
         return super().get_new_connection(conn_params)
 
     def wait_for_locks(self, seconds: float) -> None:
-        """The next transaction waits for its turn no longer than `seconds`, and no longer than usual."""
+        """Limits the next transaction's wait for the write lock to `seconds`, or to the default if that is shorter."""
         wanted = lock_seconds(seconds, usual=SQLITE_LOCK_SECONDS)
         if wanted != self._lock_wait:
             self.ensure_connection()

@@ -1,9 +1,10 @@
-"""Counters and limits of queues and applications: unfinished tasks, running tasks, start rates.
+"""Maintains the counters and limits of queues and applications: unfinished tasks, running tasks and start rates.
 
-They are columns of the queue's and the application's row, updated last before COMMIT, queues first (measured: 1.7 times
-the throughput of the reverse). A limit is part of the update's WHERE: the row count says whether there was room.
+They are columns of the queue and application rows. They are updated just before COMMIT, queues first, which measured
+1.7 times the throughput of the reverse order. Each limit is part of the update's WHERE clause, so the row count shows
+whether the limit allowed the change.
 
-A decrement is never refused: a counter that is too low stays at 0, and the task still ends. `observation.py` and
+A decrement is never rejected: a counter that is too low stays at 0, and the task still ends. `observation.py` and
 `orbit_check` find wrong counters by comparing them with the tasks.
 """
 
@@ -16,16 +17,16 @@ from tasks_app.errors import ApplicationFull, QueueFull
 
 
 class RunningLimit(Exception):
-    """The queue or the application has no running permit left: an answer to a claim or a start, not an error."""
+    """The queue or application has reached `max_running`. This is a normal result of a claim or start, not an error."""
 
 
 def counter_statements(
     queues: Mapping[str, Sequence[int]], applications: Mapping[str, Sequence[int]]
 ) -> tuple[list[Query], Callable[[Sequence[int]], None]]:
-    """Statements that add (unfinished, running) deltas, and the function that checks their row counts.
+    """Returns statements that add (unfinished, running) deltas, and a function that checks their row counts.
 
-    Only increments are checked against a limit: a lowered limit takes nothing away. The function raises QueueFull,
-    ApplicationFull or RunningLimit.
+    Only increments are checked against a limit, so lowering a limit does not affect admitted tasks. The function raises
+    QueueFull, ApplicationFull or RunningLimit.
     """
     statements: list[Query] = []
     refusals: list[Exception] = []
@@ -70,27 +71,29 @@ class StartBudget:
 
     @classmethod
     def of(cls, starts: int | None, per_ms: int | None, level: int, level_at: int) -> Self | None:
-        """None where there is no start rate."""
+        """Returns the budget, or None if there is no start rate."""
         return None if starts is None or per_ms is None else cls(starts, per_ms * 1000, level, level_at)
 
     def level_now(self, now_us: int) -> int:
-        # A clock that went back (another node of a failed-over database) refills nothing and takes nothing.
+        # If the clock went backwards (for example after a database failover), the level stays unchanged.
         return min(self.starts * self.per_us, self.level + max(0, now_us - self.level_at) * self.starts)
 
     def left(self, now_us: int) -> int:
         return self.level_now(now_us) // self.per_us
 
     def next_at(self, now_us: int, starts: int = 1) -> int:
-        """When so many starts, no more than the bucket holds, will be possible at once (now, if they are)."""
+        """Returns the earliest time at which this many starts are available. The number must not exceed the bucket
+        size.
+        """
         missing = starts * self.per_us - self.level_now(now_us)
         return now_us if missing <= 0 else now_us + -(-missing // self.starts)
 
 
 def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: int) -> dict[str, Any]:
-    """The columns for settings of a queue or an application. `budget` is that of its current start rate.
+    """Returns the columns for the settings of a queue or an application. `budget` is its current start budget.
 
-    `start_rate` is (starts, per_ms) or None. The first rate starts with a full bucket; another one keeps the starts
-    that were left, so that changing it back and forth refills nothing.
+    `start_rate` is (starts, per_ms) or None. The first rate begins with a full bucket. A changed rate keeps the
+    remaining starts, so that changing it back and forth does not refill the bucket.
     """
     columns = dict(settings)
     if "start_rate" in columns:
@@ -104,7 +107,7 @@ def columns_of(settings: Mapping[str, Any], budget: StartBudget | None, now_us: 
 
 def spend_statement(table: str, key: str, identity: str, *, amount: int, now_us: int) -> Query:
     """Spends `amount` starts of a row that has a start rate; matches no row when the budget is too small."""
-    # A full bucket needs no more than per_us to fill: cutting the time there keeps every product inside 64 bits.
+    # The bucket is full after per_us at most. Capping the elapsed time there keeps every product within 64 bits.
     elapsed = (
         "(CASE WHEN %s - start_level_at > start_rate_per_ms * 1000 THEN start_rate_per_ms * 1000"
         " WHEN %s > start_level_at THEN %s - start_level_at ELSE 0 END)"

@@ -1,12 +1,12 @@
-"""Resource keys: at most `resource_limit` tasks of a namespace that name the same key run at once.
+"""Enforces resource keys: at most `resource_limit` tasks of a namespace with the same key run concurrently.
 
-READY tasks of a key are in lane KEYED (visible to claims) or HELD (hidden). For every queue and handler only the first
-waiters are KEYED, as many as the key has free permits. So held work costs claims nothing, and a freed permit goes to
-the task that is first in order.
+A READY task with a key is in lane KEYED (visible to claims) or HELD (hidden). For each queue and handler, only as many
+waiting tasks are KEYED as the key has free permits. Held tasks therefore do not slow claims down, and a released permit
+goes to the first task in order.
 
-Lanes change only under the lock of the key's row, so a waiter that commits just after a permit was freed cannot be
-forgotten. Other tasks' rows are taken with SKIP LOCKED here, which keeps the lock order free of cycles; maintenance
-rechecks a key whose waiters had to be skipped.
+Lanes change only while the key's row is locked, so a task that commits just after a permit was released is not missed.
+Rows of other tasks are locked with SKIP LOCKED, which keeps the lock order free of cycles. Maintenance rechecks a key
+if any of its tasks were skipped.
 """
 
 from collections import defaultdict
@@ -27,11 +27,11 @@ _READY = TaskState.READY.value
 
 
 class NoPermit(Exception):
-    """A transaction takes more permits of a key than are free."""
+    """A transaction tried to acquire more permits of a key than are free."""
 
 
 class Changes:
-    """What a transaction does to keys: permits taken and given back, groups whose waiters changed."""
+    """A transaction's changes to keys: permits acquired and released, and groups whose waiting tasks changed."""
 
     def __init__(self) -> None:
         self.held: dict[int, int] = defaultdict(int)
@@ -58,7 +58,7 @@ def settle(tx: Tx, changes: Changes) -> None:
             tx.execute("UPDATE orbit_resource_key SET held = %s WHERE resource_ref = %s", [held, resource_ref])
         free, groups = max(0, limit - held), changes.groups[resource_ref]
         if change < 0:
-            groups = {*_waiting_groups(tx, resource_ref), *groups}  # a freed permit concerns all waiters
+            groups = {*_waiting_groups(tx, resource_ref), *groups}  # a released permit affects all waiting tasks
         elif change > 0:
             _close_beyond(tx, resource_ref, free)
         if (free or change < 0) and not _open_best(tx, resource_ref, groups, free):
@@ -128,7 +128,7 @@ def _key_row(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> _KeyRow
 
 
 def _waiting_groups(tx: Tx, resource_ref: int) -> Iterable[Group]:
-    """The (queue, handler) pairs with HELD waiters: one seek a group, however many tasks wait in each."""
+    """Returns the (queue, handler) pairs with HELD tasks, using one index seek per group regardless of its size."""
     index = dialect.force_index(tx.connection, "task_waiting_for_resource")
     sql = (
         f"SELECT queue_id, handler_ref FROM orbit_task{index} WHERE resource_ref = %s AND state = %s AND lane = %s"
@@ -184,7 +184,7 @@ def _close_beyond(tx: Tx, resource_ref: int, free: int) -> None:
         seen[queue_id, handler_ref] += 1
         if seen[queue_id, handler_ref] > free:
             close.append(task_id)
-    # A claim that has locked a skipped task finds out at the key's row that there is no permit for it.
+    # If a claim has locked a skipped task, it finds that no permit is free when it locks the key.
     _move_unlocked(tx, close, Lane.KEYED, Lane.HELD)
 
 

@@ -1,8 +1,8 @@
 """Runs one operation over a fixed selection of tasks, in batches, with a result for each task.
 
-The selection is what the operator was shown. It is confirmed under a key, so that a form sent twice is one operation,
-with one audit entry. A run resumes where the last one stopped: each replay has a key of its own and each dismissal
-names the revision that was seen, so that a run that died between a task and storing its result does nothing twice.
+The selection is the list that the operator saw. It is confirmed with a key, so that submitting the form twice creates
+one operation and one audit entry. A run resumes where the previous one stopped. Each replay has its own key and each
+dismissal specifies the expected revision, so nothing is done twice if a run crashes before storing a result.
 """
 
 import json
@@ -77,7 +77,7 @@ def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ..
 
 
 def get(operator: Operator, bulk_id: str) -> BulkOperation:
-    """Raises PermissionDenied without the right to its verb, and NotFound, also if it has tasks of other tenants."""
+    """Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's."""
     operation = first_or_not_found(BulkOperation.objects.filter(pk=bulk_id), "no such bulk operation")
     operator.require(RIGHTS[BulkVerb(operation.verb)])
     _require_own(operator, (namespace_id for _, namespace_id, _ in json.loads(operation.selection)))
@@ -96,9 +96,10 @@ def results_of(operation: BulkOperation) -> dict[str, Result | None]:
 
 
 def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> BulkOperation:
-    """Applies the verb to the tasks that were not tried yet, in order, until `is_over`. Raises what `get` raises.
+    """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
 
-    A refusal is the result of its task. If the database does not answer, the run stops and that task has no result.
+    A rejection is stored as the result of its task. If the database is unavailable, the run stops and that task has no
+    result.
     """
     operation = get(operator, bulk_id)
     tried, principal_of = json.loads(operation.results), cache(operator_of)

@@ -1,8 +1,8 @@
-"""Defines operators (users of the admin site), their rights, and the operations that only they have.
+"""Defines operators (users of the admin site), their permissions, and the operations that only they can perform.
 
-An operator has no credential; their groups give them rights. `allowed` checks a right and returns the principal that
-domain functions ask for, so a page cannot forget the check. Each verb runs the same function as the API and leaves the
-same audit entry, with the user's name.
+An operator has no credential: permissions come from their groups. `allowed` checks a permission and returns the
+principal that domain functions require, so a page cannot omit the check. Each action calls the same function as the API
+and writes the same audit entry, with the user's name.
 """
 
 from collections.abc import Mapping
@@ -25,7 +25,7 @@ from tasks_app.models import ActorKind, Application, Credential, Namespace, Oper
 
 
 class Right(Enum):
-    """What an operator may be allowed; the values are Django permissions, declared by the models they are about."""
+    """An operator's permissions. The values are Django permissions, declared on the models that they apply to."""
 
     READ_PAYLOAD = "tasks_app.read_payload"
     CANCEL = "tasks_app.cancel_task"
@@ -45,12 +45,12 @@ class Right(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Operator:
-    """A user of the admin site at one moment. For one who is tied to applications, the others do not exist."""
+    """A snapshot of an admin user. If they are restricted to some applications, all others appear not to exist."""
 
     name: str
     rights: frozenset[str]  # Django permissions, `app.codename`
     request_id: str | None = None
-    application_ids: frozenset[str] | None = None  # the tenants that they are tied to; None: every tenant
+    application_ids: frozenset[str] | None = None  # the applications that they are restricted to; None for all
 
     @property
     def actor(self) -> Actor:

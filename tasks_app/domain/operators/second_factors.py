@@ -23,7 +23,7 @@ def has_one(user: Any) -> bool:
 
 
 def is_right(user: Any, code: str) -> bool:
-    """Whether the code is the user's; uses it up."""
+    """Checks a one-time code and, if it is valid, consumes it."""
     kind = TOTPDevice if len(code) == _DIGITS else StaticDevice
     device = kind.objects.filter(user=user, confirmed=True).first()
     return device is not None and verify_token(user, device.persistent_id, code) is not None

@@ -1,1 +1,1 @@
-"""Plans: tasks that are submitted by the clock."""
+"""Plans: recurring schedules that submit tasks."""

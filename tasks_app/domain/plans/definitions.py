@@ -1,7 +1,7 @@
 """Parses and validates the definition of a plan.
 
-As with submits, structural faults (members, JSON types) are refused by `read_definition`, everything else by
-`check_definition`.
+As with submissions, `read_definition` checks the structure (fields and JSON types), and `check_definition` checks the
+values.
 """
 
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from tasks_app.states import Policy
 from tasks_app.wire.json_fields import Faults, read_object
 from tasks_app.wire.strict_json import Node, parse_document
 
-# A plan says when; a parent is a running attempt, which no plan can name.
+# The schedule sets the start time. A parent must be a running attempt, which a plan cannot refer to.
 TASK_MEMBERS_UNKNOWN: Final = ("available_at", "parent_task_id", "parent_fencing_token")
 
 
@@ -35,7 +35,7 @@ class PlanDefinition:
     task: SubmitRequest
 
     def timing(self) -> Timing:
-        """The rules of a valid definition. Raises BadSchedule, ValueError."""
+        """Returns the schedule and rules of a valid definition. Raises BadSchedule or ValueError."""
         is_cron = self.interval_ms is None
         return Timing(
             schedule=Cron(self.cron or "", self.timezone or "") if is_cron else Interval(self.interval_ms or 0),
@@ -46,7 +46,7 @@ class PlanDefinition:
 
 
 def read_definition(node: Node) -> PlanDefinition:
-    """The definition at `node`. Raises InvalidArgument for structural faults."""
+    """Parses the definition at `node`. Raises InvalidArgument if its structure is invalid."""
     fields = read_object(node, required=("schedule", "misfire", "overlap", "task"), optional=("catch_up_limit",))
     schedule = read_object(fields.required_node("schedule"), optional=("cron", "timezone", "interval_ms"))
     if schedule.names() not in ({"cron", "timezone"}, {"interval_ms"}):
@@ -77,15 +77,15 @@ def check_definition(definition: PlanDefinition, policy: Policy) -> None:
         words = [word.value for word in known]
         if value not in words:
             faults.add(name, f"must be one of {', '.join(words)}", allowed=words)
-    # Without effect unless the plan catches up, and allowed all the same: callers write defaults out.
+    # This has no effect unless the plan catches up. It is still accepted, because callers often send defaults.
     faults.range("catch_up_limit", definition.catch_up_limit, 1, CATCH_UP_LIMIT_MAX)
-    # Every time in a plan's task is relative, so any moment will do for checking them.
+    # All times in a plan's task are relative, so they can be validated against any instant.
     if fault := faults.refusal() or semantic_fault(definition.task, policy) or time_fault(definition.task, 0):
         raise fault
 
 
 def _check_schedule(definition: PlanDefinition, faults: Faults) -> None:
-    # Expression and time zone are each tried with a valid partner, so that both faults are reported.
+    # Validate the expression and the time zone separately, so that both errors are reported.
     made: dict[str, Callable[[], Schedule]] = {
         "cron": lambda: Cron(definition.cron or "", "UTC"),
         "timezone": lambda: Cron("* * * * *", definition.timezone or ""),

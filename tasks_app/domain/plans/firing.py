@@ -1,9 +1,9 @@
-"""Submits the tasks of plans: by the clock on every node, or on request.
+"""Submits the tasks of plans, on schedule (on every node) or on request.
 
-A firing is a submit through `accept` with the identity `plan.fire` / `{plan_id}:{fire instant in UTC}`, so however many
-nodes fire, one task is created. The transaction that accepts it locks the plan and checks that the instant is due:
-a plan that was paused, given another version, or advanced by another node fires nothing. Refused, skipped and missed
-firings are recorded under the same lock, together with the next fire time.
+A firing is a submission through `accept` with the identity `plan.fire` / `{plan_id}:{fire instant in UTC}`, so only one
+task is created even if several nodes fire. The accepting transaction locks the plan and checks that the fire time is
+still due. Nothing fires if the plan was paused, switched to another version or advanced by another node. Refused,
+skipped and missed firings are recorded under the same lock, together with the next fire time.
 """
 
 import hashlib
@@ -37,23 +37,23 @@ from tasks_app.runtime.set_aside import SetAside, is_lock_error, short_lock_time
 from tasks_app.states import Action
 
 PLANS_PER_PASS: Final = 50
-TURN_SECONDS: Final = 0.1  # then plans that came due meanwhile get their turn
+TURN_SECONDS: Final = 0.1  # after this time, plans that have become due in the meantime get a turn
 MISSED_ROWS_MAX: Final = 1000  # missed firings that get a row each, per pass; all are counted
 _TRIES_MAX: Final = 5
 _failing: SetAside[str] = SetAside("plan")
 
 
 class _Superseded(Exception):
-    """The plan changed since it was read: another node was first, or somebody changed it."""
+    """The plan has changed since it was read: another node fired it, or it was edited."""
 
 
 class _Overlapping(Exception):
-    """A task of the plan is unfinished, and the version says that this skips the firing."""
+    """A task of the plan is unfinished, and the version's overlap rule skips the firing."""
 
 
 @dataclass(frozen=True, slots=True)
 class _DuePlan:
-    """A plan whose next fire time has come, as it was read."""
+    """A snapshot of a plan whose next fire time is due."""
 
     plan_id: str
     namespace_id: str
@@ -65,12 +65,14 @@ class _DuePlan:
 
 
 def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
-    """Fires due plans, taking applications in turn, each with its most overdue plan first. Returns how many: at most
-    `limit`, fewer if they take long. If there were any, call it again at once. Safe on any number of nodes at once.
+    """Fires due plans, round robin by application and most overdue first. Safe to run on several nodes concurrently.
 
-    An application that floods the node fires only the first of its plans that fire more than once a minute. That one
-    is not counted, so that it is no reason to call again at once. A plan that fails does not hold the others up: it is
-    reported, not counted, and tried again, after a pause if it fails again.
+    Returns the number of plans fired: at most `limit`, and fewer if firing is slow. If it is not 0, call again
+    immediately.
+
+    If an application is flooding the node, only the first of its plans that fire more than once a minute is fired. That
+    plan is not counted, so it does not cause an immediate further call. A failing plan does not block the others: it is
+    logged, not counted, and retried, with a delay after repeated failures.
     """
     fired = 0
     end = time.monotonic() + TURN_SECONDS
@@ -111,7 +113,7 @@ def _is_frequent(definition: str) -> bool:
 
 
 def _next_due(passed: Collection[str], limit: int, load: Load) -> tuple[int, Sequence[tuple[Any, ...]]]:
-    """(now, rows): of the plans that are due and not `passed`, the first of each application, then the second, …"""
+    """Returns (now, rows) for due plans not in `passed`: the first of each application, then the second, and so on."""
     beside = f" AND p.plan_id NOT IN ({dialect.placeholders(passed)})" if passed else ""
     with reading() as tx:
         now = tx.now_us
@@ -140,10 +142,10 @@ class _NotFired:
 
 
 def _fire(plan: _DuePlan, *, seconds: float) -> None:
-    """Fires what is due. After `seconds`, times that can be caught up with later are left for the next turn."""
+    """Fires the plan's due times. After `seconds`, times that can be caught up later are left for the next turn."""
     with reading() as tx:
         if tx.row("SELECT next_fire_at FROM orbit_plan WHERE plan_id = %s", [plan.plan_id]) != (plan.next_fire_at,):
-            return  # another node was first; to learn that under the lock would cost two transactions
+            return  # another node has fired it; detecting that under the lock would cost two transactions
     timing = plan.definition.timing()
     found = due(timing, anchor=plan.activated_at, next_fire_at=plan.next_fire_at, now_us=plan.now_us)
     principal = operator_of(plan.namespace_id)
@@ -168,10 +170,9 @@ def _fire(plan: _DuePlan, *, seconds: float) -> None:
 
 
 def _fire_one(principal: Principal, plan: _DuePlan, at: int, *, then: Due | None) -> TaskView | _NotFired | None:
-    """The new task; None if it was there already. The transaction that accepts it also sets the next fire time of
-    `then`.
+    """Submits one firing and, in the same transaction, sets the next fire time from `then`.
 
-    Raises _Superseded, and Unavailable for an unknown outcome.
+    Returns the new task, or None if it already existed. Raises _Superseded, or Unavailable if the outcome is unknown.
     """
     request = plan.definition.task
     submission = Submission(
@@ -212,7 +213,7 @@ def _record_fired(tx: Tx, plan: _DuePlan, at: int, task: TaskView, then: Due | N
 
 
 def _lock(tx: Tx, plan_id: str) -> tuple[int | None, int | None]:
-    """The active version and the next fire time of a plan, locked. Plain SQL: it runs for every firing."""
+    """Locks a plan and returns its active version and next fire time. Uses raw SQL because it runs for every firing."""
     sql = f"SELECT active_version, next_fire_at FROM orbit_plan WHERE plan_id = %s{dialect.for_update(tx.connection)}"
     return tx.row(sql, [plan_id]) or (None, None)
 
@@ -226,7 +227,7 @@ def _insert_fired(tx: Tx, plan_id: str, version: int, at: int, task: TaskView) -
 
 
 def _advance(tx: Tx, plan: _DuePlan, found: Due, not_fired: Sequence[_NotFired]) -> None:
-    """Records what was not accepted and sets the next fire time, unless somebody else has done so."""
+    """Records the firings that created no task and sets the next fire time, unless another node already has."""
     if _lock(tx, plan.plan_id) != (plan.version, plan.next_fire_at):
         return
     recorded = [_NotFired(at, FiringStatus.MISSED) for at in found.missed[-MISSED_ROWS_MAX:]] + list(not_fired)
@@ -245,7 +246,7 @@ def _set_next(tx: Tx, plan: _DuePlan, found: Due, *, missed: int) -> None:
 
 
 def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> int:
-    """How many were new. An instant that has a firing (accepted before a crash, or a trigger) keeps it."""
+    """Returns the number of new records. An existing firing (accepted before a crash, or triggered) is kept."""
     columns = ("plan_id", "version", "fire_time", "status", "error", "created_at")
     rows = []
     for firing in firings:
@@ -257,10 +258,10 @@ def _record_not_fired(tx: Tx, plan: _DuePlan, firings: Sequence[_NotFired]) -> i
 def trigger(
     principal: Principal, plan_id: str, *, key: str, traceparent: str | None = None, actor: Actor | None = None
 ) -> Accepted:
-    """One firing of the active version now, also of a paused plan and beside an unfinished task of it.
+    """Fires the active version once, even if the plan is paused or has an unfinished task.
 
-    Returns and raises like a submit, plus NotFound for the plan. The key stands for the plan, whichever version is
-    active: a repeat gives the same receipt.
+    Returns and raises like a submission, and raises NotFound for the plan. The idempotency key applies to the plan
+    regardless of the active version, so a repeated request returns the same receipt.
     """
     for _ in range(_TRIES_MAX):
         plan, definition = find_active(principal, plan_id)

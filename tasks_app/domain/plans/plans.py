@@ -27,7 +27,7 @@ from tasks_app.models import Namespace, Plan, PlanFiring, PlanVersion, Queue
 from tasks_app.states import UNFINISHED, Action
 
 _ROWS_PER_QUERY: Final = 20
-_OVERLAP_FIRINGS: Final = 1000  # the overlap rule checks the tasks of so many firings
+_OVERLAP_FIRINGS: Final = 1000  # the number of recent firings whose tasks the overlap rule checks
 _View = TypeVar("_View")
 _Position = TypeVar("_Position", str, int)
 
@@ -35,13 +35,13 @@ _Position = TypeVar("_Position", str, int)
 class BlockReason(Enum):
     """Why a plan that is not paused fires nothing."""
 
-    UNFINISHED_TASK = "UNFINISHED_TASK"  # overlap is SKIP; an UNKNOWN one is unfinished until somebody decides
+    UNFINISHED_TASK = "UNFINISHED_TASK"  # overlap is SKIP; an UNKNOWN task is unfinished until it is reconciled
     UNREADABLE_DEFINITION = "UNREADABLE_DEFINITION"
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """What holds a plan up; `task_id` and `task_state` are those of an unfinished task."""
+    """What blocks a plan. `task_id` and `task_state` refer to an unfinished task."""
 
     reason: BlockReason
     task_id: str | None = None
@@ -59,10 +59,10 @@ class PlanView:
 
 
 def create(principal: Principal, name: str, definition: PlanDefinition, *, actor: Actor) -> PlanView:
-    """A new plan with version 1 active.
+    """Creates a plan with version 1 active.
 
-    Raises InvalidArgument, PayloadTooLarge, AlreadyExists (with the `plan_id` that has the name), NotFound or
-    PermissionDenied for the queue of its task, FailedPrecondition where the namespace has no room for another.
+    Raises InvalidArgument, PayloadTooLarge, AlreadyExists (with the existing `plan_id`), NotFound or PermissionDenied
+    for the task's queue, and FailedPrecondition if the namespace has reached its limit of plans.
     """
 
     def run(tx: Tx) -> PlanView:
@@ -96,7 +96,7 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
 
 
 def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, *, actor: Actor) -> PlanVersion:
-    """The next version of a plan; it fires once it is activated. Raises what `create` raises."""
+    """Adds a version, which does not fire until it is activated. Raises the same errors as `create`."""
 
     def run(tx: Tx) -> PlanVersion:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
@@ -143,12 +143,12 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
 
 
 def pause(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
-    """Stops firing; times that pass meanwhile never count. Repeatable: a new note replaces the old one."""
+    """Pauses a plan. Fire times during the pause are not caught up. Pausing again replaces the note."""
     return _pause_or_resume(principal, plan_id, paused=True, note=note, actor=actor)
 
 
 def resume(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
-    """Fires again from the next fire time on. Repeatable."""
+    """Resumes a plan at its next fire time. Idempotent."""
     return _pause_or_resume(principal, plan_id, paused=False, note=note, actor=actor)
 
 
@@ -162,7 +162,8 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
             changes = {"paused": paused, "note": note, "next_fire_at": None}
             if not paused:
                 _require_room(plan.namespace_id, _lock_max_plans(plan.namespace_id))
-                # Intervals keep their even steps; what passed meanwhile is neither fired nor missed.
+                # Intervals keep their original alignment. Fire times during the pause count as neither fired nor
+                # missed.
                 anchor = from_datetime(plan.activated_at)
                 changes["next_fire_at"] = _next_fire_at(_readable(definition), tx.now_us, anchor)
         elif note is not None and note != plan.note:
@@ -182,7 +183,7 @@ def _require_queue(principal: Principal, definition: PlanDefinition) -> None:
 
 
 def _lock_max_plans(namespace_id: str) -> int | None:
-    """Locks the row of the namespace, so that two plans cannot take the last place, and returns its limit."""
+    """Locks the namespace and returns its `max_plans`. The lock stops concurrent requests from exceeding the limit."""
     return Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
 
 
@@ -254,8 +255,10 @@ def _definition(plan_id: str, version: int) -> PlanDefinition | None:
 
 
 def _read(raw: str) -> PlanDefinition | None:
-    """None for a text that is broken, or from a later release. Such a plan is still shown, can be paused, and fires
-    again once a readable version is active."""
+    """Parses a stored definition. Returns None if it is corrupt or was written by a later release.
+
+    Such a plan is still listed and can be paused. It fires again once a readable version is active.
+    """
     try:
         return stored_definition(raw)
     except errors.OrbitError:
@@ -269,7 +272,7 @@ def _readable(definition: PlanDefinition | None) -> PlanDefinition:
 
 
 def _in_scope(principal: Principal, definition: PlanDefinition | None) -> bool:
-    """An unreadable definition is only for credentials that may use every queue."""
+    """Whether the definition's queue is in scope. An unreadable definition requires an unrestricted credential."""
     return principal.queue_scope is None or (definition is not None and principal.in_scope(definition.task.queue_id))
 
 
@@ -279,7 +282,8 @@ def _view(plan: Plan, definition: PlanDefinition | None, blocked: Block | None =
     times: list[int] = []
     if plan.next_fire_at is not None:
         times = [from_datetime(plan.next_fire_at)]
-        # A schedule is invalid on a node with older zone files. That must not hide the plan; each try to fire logs it.
+        # A schedule can be invalid on a node with older time zone data. Still show the plan; each firing logs the
+        # error.
         with contextlib.suppress(BadSchedule):
             schedule, anchor = definition.timing().schedule, from_datetime(plan.activated_at)
             times += next_fire_times(schedule, after=times[0], anchor=anchor, count=limits.NEXT_FIRE_TIMES_SHOWN - 1)
@@ -312,11 +316,11 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
 def _page(
     every: QuerySet[Any], column: str, read: Callable[[Any], _View | None], *, limit: int, after: _Position
 ) -> tuple[list[_View], _Position | None]:
-    """Up to `limit` rows that `read` lets through, ordered by `column`, and the position to continue after (None at the
-    end). Each row has a `definition`.
+    """Returns up to `limit` rows that `read` accepts, ordered by `column`, and the next position (None at the end).
 
-    200 definitions of 256 KiB would be 50 MiB for one request, and plans that the credential may not see cost the
-    same to read. So a page ends early, even empty, after `PLAN_PAGE_BYTES_MAX` or `PLAN_PAGE_ROWS_MAX`.
+    Each row has a `definition`. 200 definitions of 256 KiB would be 50 MiB for one request, and plans outside the
+    credential's scope cost as much to read. A page therefore ends after `PLAN_PAGE_BYTES_MAX` or `PLAN_PAGE_ROWS_MAX`,
+    even if it is empty.
     """
     found: list[_View] = []
     size = looked_at = 0
@@ -367,7 +371,7 @@ def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinitio
 
 
 def unfinished_task(tx: Tx, plan_id: str) -> tuple[str, str] | None:
-    """(task_id, state) of one of the plan's latest tasks that has not ended; one with an unknown outcome first."""
+    """Returns (task_id, state) of a recent unfinished task of the plan, preferring an UNKNOWN one."""
     states = sorted(state.value for state in UNFINISHED)
     return tx.row(
         "SELECT t.task_id, t.state FROM (SELECT task_id FROM orbit_plan_firing WHERE plan_id = %s AND task_id IS NOT"

@@ -1,10 +1,11 @@
-"""Computes when a plan fires. The clock is an argument.
+"""Computes when a plan fires. The current time is passed as an argument.
 
-Cron expressions (`cron_syntax.py` has their spellings) are read in a time zone:
-- a local time that does not exist (clocks go forward) fires once, after the gap;
-- a local time that comes twice (clocks go back) fires once, the first time;
-- patterns whose minutes or hours begin with `*` go by instants: every one of them whose local time fits.
-Intervals are counted from the activation of the version; its first firing is one interval later.
+Cron expressions (see `cron_syntax.py`) are evaluated in a time zone:
+- A local time that does not exist (clocks go forward) fires once, after the gap.
+- A local time that occurs twice (clocks go back) fires once, at the first occurrence.
+- If the minute or hour field begins with `*`, every instant whose local time matches fires.
+
+Intervals are measured from the activation of the version. The first firing is one interval later.
 """
 
 import functools
@@ -22,13 +23,13 @@ from tasks_app import limits
 from tasks_app.domain.plans.cron_syntax import standard_form
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime, to_datetime
 
-TIMES_PER_CALL_MAX: Final = 5_000  # fire times that one call of `due` works through
+TIMES_PER_CALL_MAX: Final = 5_000  # the most fire times that one call of `due` processes
 
 assert limits.CATCH_UP_LIMIT_MAX < TIMES_PER_CALL_MAX
 
 
 class Misfire(StrEnum):
-    """What becomes of fire times that were noticed too late."""
+    """How to handle fire times that are processed late."""
 
     SKIP = "SKIP"  # all of them are missed
     FIRE_ONCE = "FIRE_ONCE"  # the newest fires, the others are missed
@@ -36,7 +37,7 @@ class Misfire(StrEnum):
 
 
 class Overlap(StrEnum):
-    """What becomes of a fire time while a task of the plan is unfinished."""
+    """How to handle a fire time while a task of the plan is unfinished."""
 
     ALLOW = "ALLOW"
     SKIP = "SKIP"
@@ -72,7 +73,7 @@ class Cron:
         """Every fire time later than `after`, in order, until there is none within 50 years. Ignores `anchor`."""
         last = after
         for at in self._moments_after(after):
-            # Between the two passes of a repeated hour the next local time may name an instant that has passed.
+            # During a repeated hour, the next local time can map to an instant that has already passed.
             if at > last:
                 yield from self._skipped(last, at)
                 last = at
@@ -83,8 +84,9 @@ class Cron:
         return (from_datetime(moment) for moment in CronSim(standard_form(self.expression), local))
 
     def _skipped(self, last: int, at: int) -> Iterator[int]:
-        """Fire times that cronsim skips: it steps from full hour to full hour, even where the clock changed by less
-        than an hour (Lord Howe). Only patterns that go by instants have any.
+        """Returns the fire times that cronsim misses when the clock changes by less than an hour (Lord Howe Island).
+
+        cronsim steps in whole hours. This affects only patterns whose minute or hour field begins with `*`.
         """
         if not any(part.startswith("*") for part in standard_form(self.expression).split()[:2]):
             return
@@ -146,9 +148,9 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """What to do about the fire times that have come. All instants in order; `missed` are the ones not to be fired.
+    """The fire times that are due, in order. Those in `missed` must not be fired.
 
-    `next_fire_at` is when to ask again (at once if it has passed); None if the plan never fires again.
+    `next_fire_at` is when to check again (immediately if it has passed), or None if the plan never fires again.
     """
 
     fire: tuple[int, ...]
@@ -157,9 +159,9 @@ class Due:
 
 
 def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
-    """What is due at `now_us` of a plan whose next fire time is `next_fire_at`.
+    """Returns what is due at `now_us` for a plan whose next fire time is `next_fire_at`.
 
-    A fire time noticed up to 5 s late is on time and fires whatever the misfire rule says.
+    A fire time that is at most 5 seconds late counts as on time, and fires regardless of the misfire rule.
     """
     times: list[int] = []
     following: int | None = None
@@ -174,8 +176,8 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
     given_up = max(0, len(misfires) - kept)
     missed, fire = tuple(misfires[:given_up]), (*misfires[given_up:], *on_time)
     if following is not None and following <= now_us:
-        # More has passed than one call works through. There are enough newer fire times, so the oldest are missed
-        # whatever the rule; the call that reaches the present decides about the rest.
+        # More fire times have passed than one call processes. There are enough newer ones, so the oldest are missed
+        # under every rule. The call that reaches the present handles the rest.
         return Due((), missed, fire[0] if fire else following)
     return Due(fire, missed, following)
 
@@ -188,15 +190,15 @@ def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) 
 @functools.cache
 def _zone_names() -> dict[str, str]:
     """The names of the time zones, by their lower-case spelling."""
-    # These two are files beside the zones whose meaning depends on the machine, and nodes must agree on a time.
+    # These two entries depend on the machine, and all nodes must compute the same fire times.
     return {name.lower(): name for name in available_timezones() - {"localtime", "Factory"}}
 
 
 @functools.lru_cache(maxsize=1024)
 def _zone(name: str) -> tzinfo:
     if name.lower() == "utc":
-        return UTC  # also where the machine has no zone files
-    # The list comes first, so that a name that is a folder, or leads out of it, never reaches the file system.
+        return UTC  # works even without time zone data
+    # Check the list first, so that a directory name or a path traversal never reaches the file system.
     if name.lower() not in _zone_names():
         raise BadSchedule("is not the name of a time zone, such as Europe/Berlin or UTC")
     return ZoneInfo(_zone_names()[name.lower()])

@@ -1,6 +1,7 @@
-"""Finds what needs an operator now, and where work piles up.
+"""Finds what needs an operator's attention, and which queues have a backlog.
 
-Counts stop at `COUNTED_MAX`: an operator needs to know that it is many, and a page must not count millions.
+Counts are capped at `COUNTED_MAX`: beyond that the exact number does not matter, and a page must not count millions of
+rows.
 """
 
 from collections import Counter
@@ -35,15 +36,15 @@ Tenants = frozenset[str] | None  # application ids; None: all
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """One kind of thing that waits for a person. `count` is at most one more than `COUNTED_MAX`.
+    """One kind of item that needs attention. `count` is at most `COUNTED_MAX + 1`.
 
-    `oldest_at` is None where unknown. `names` lists what is affected, the worst first.
+    `oldest_at` is None if unknown. `names` lists what is affected, worst first.
     """
 
     count: int
     oldest_at: int | None
     names: tuple[str, ...] = ()
-    latest: Sequence[int] = ()  # when the newest `AGED_MAX` came, in order; empty where unknown
+    latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
 
     @property
     def count_text(self) -> str:
@@ -87,7 +88,7 @@ dead_letters = partial(tasks_needing, "DEAD")
 
 
 def full_queues(tenants: Tenants = None) -> Need:
-    """Queues that refuse new tasks or run as many as they may. Since when is not recorded."""
+    """Returns the queues that are at their limit of unfinished or running tasks. The start time is not recorded."""
     full = only_of(Queue.objects.filter(QUEUE_IS_FULL), "application_id", tenants)
     return replace(_need(full, "updated_at"), oldest_at=None)
 
@@ -122,7 +123,7 @@ def silent_nodes(tenants: Tenants = None) -> Need:
 
 
 def _need(rows: QuerySet[Any], since: str, *, names: Sequence[str] = FULL_NAME) -> Need:
-    """`since` is the column that says since when; the oldest are named first."""
+    """Builds a `Need`. `since` is the column with the start time; the oldest items are listed first."""
     found = rows.order_by(since).values_list(since, *names)[: COUNTED_MAX + 1]
     oldest_at = from_datetime(found[0][0]) if found else None
     return Need(len(found), oldest_at, tuple(" / ".join(names) for _since, *names in found))
@@ -214,7 +215,7 @@ def done_by_people(term: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class DeadGroup:
-    """Dead letters of one queue, handler and error code; `first_at` and `last_at` say when they became such."""
+    """Dead letters with the same queue, handler and error code. `first_at` and `last_at` are when they failed."""
 
     queue_id: str
     queue: str

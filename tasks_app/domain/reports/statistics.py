@@ -21,7 +21,7 @@ from tasks_app.limits import AGED_STEP_SECONDS
 from tasks_app.states import Lane, TaskState
 
 LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
-REST: Final = 20  # a count is cached for so many times as long as it took
+REST: Final = 20  # a count is cached for this multiple of the time it took
 
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
@@ -71,7 +71,7 @@ class _Count:
     by_state: Mapping[str, int]
     backing_off: int
     backlog: Backlog
-    seconds: float = 0.0  # that it took
+    seconds: float = 0.0  # how long the count took
     valid_until: float = 0.0
 
 
@@ -147,7 +147,7 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:
-    """The READY task that the order puts first, whatever holds it back: one seek per lane and handler."""
+    """Returns the first READY task in claim order, even if it is blocked. Uses one seek per lane and handler."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     heads = []
     for lane in (Lane.OPEN, Lane.KEYED, Lane.HELD, Lane.YIELDED):

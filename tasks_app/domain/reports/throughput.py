@@ -114,7 +114,7 @@ class Figures:
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One application, queue or handler: now, and in the same time a week earlier (None: nothing is known of it)."""
+    """Figures for one application, queue or handler: now, and for the same period a week earlier (None if unknown)."""
 
     identity: str
     name: str

@@ -1,1 +1,1 @@
-"""What happens to a task, from its acceptance to its end: one module for each operation."""
+"""The lifecycle of a task, from acceptance to its final state. Each operation has its own module."""

@@ -1,8 +1,8 @@
 """Wakes parents whose children have all ended, and cancels a task together with its descendants.
 
-Whether they have ended is read from their rows under the lock of the parent, never counted, so two last children that
-end at the same moment cannot each leave it to the other. The end of a child adds nothing to its own transaction: a hint
-after the commit wakes the parent quickly, and a sweep over all waiting parents makes up for lost hints.
+The children's states are read while the parent is locked, instead of being counted, so the parent is woken even if its
+last two children end concurrently. Ending a child adds no work to its own transaction: a hint after the commit wakes
+the parent quickly, and a sweep over all waiting parents covers lost hints.
 """
 
 import threading
@@ -23,7 +23,7 @@ from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.states import UNFINISHED, TaskState
 
-SWEEP_ROWS = 20_000  # parents that one sweep checks; the next one continues behind them
+SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
 TOGETHER_SECONDS = 0.05  # hints that arrive within this time are checked together
 CANCEL_BATCH = 200
 FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
@@ -38,7 +38,7 @@ class Parents:
         self.news = threading.Event()
         self._hinted: deque[str] = deque(maxlen=_HINTS_MAX)
         self._is_listening = False
-        self._after = ""  # the child behind which the sweep continues
+        self._after = ""  # the child after which the sweep continues
 
     def step(self) -> None:
         if not self._is_listening:
@@ -49,7 +49,7 @@ class Parents:
             try:
                 run_transaction(partial(_wake, parent_id=parent_id))
                 crash_points.point("children.committed")
-            except Exception as error:  # the other parents must not wait for this one; the sweep finds it again
+            except Exception as error:  # one failure must not block the other parents; the sweep retries it
                 failure = error
         if failure is not None:
             raise failure
@@ -69,14 +69,14 @@ class Parents:
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
     def _overdue(self) -> list[str]:
-        """The next parents in turn whose watched child has ended."""
+        """Returns the next batch of parents whose watched child has ended."""
         rows = _watched(f"child_id > %s ORDER BY child_id LIMIT {SWEEP_ROWS}", [self._after])
         self._after = max(child_id for _, child_id, _ in rows) if len(rows) == SWEEP_ROWS else ""
         return [parent_id for parent_id, _, has_ended in rows if has_ended]
 
 
 def _watched(which: str, params: Sequence[str]) -> Sequence[tuple[str, str, bool]]:
-    """(parent, watched child, whether that has ended or was pruned). No locks: they would hold up a busy parent."""
+    """Returns (parent, watched child, whether it ended or was pruned). Locks would block a busy parent."""
     with reading() as tx:
         return tx.rows(
             "SELECT w.task_id, w.child_id, c.finished_at IS NOT NULL OR c.task_id IS NULL"

@@ -1,8 +1,8 @@
-"""Reads the events of a task, and the feed of a namespace: one order in which no reader can miss an event.
+"""Reads the events of a task, and the event feed of a namespace, which is ordered so that readers miss nothing.
 
-An event gets its position after the commit that wrote it, from the next reader of the feed, under the row lock of the
-namespace's `EventHead`. A reader continues behind the last position it saw, so an event that commits late gets a later
-position and is read later, however long its transaction was open (docs/internals/decisions/event-feed.md).
+An event gets its position after it is committed. The next reader of the feed assigns it while locking the namespace's
+`EventHead`. Readers continue after the last position they saw, so an event that commits late gets a later position and
+is still read, however long its transaction was open (docs/internals/decisions/event-feed.md).
 """
 
 from collections import defaultdict, deque
@@ -16,8 +16,8 @@ from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, EventHead
 
 SEQUENCE_BATCH: Final = 1000  # events that get their position in one transaction
-_ROUNDS_MAX: Final = 20  # batches that one read works through for a credential that may see few of the events
-_STATEMENT_ROWS: Final = 100  # rows of one UPDATE: a CASE is searched arm by arm
+_ROUNDS_MAX: Final = 20  # the most batches that one read scans for a credential that can see few of the events
+_STATEMENT_ROWS: Final = 100  # rows per UPDATE; a CASE expression is searched linearly
 
 
 class FeedPage(NamedTuple):
@@ -33,11 +33,11 @@ def of_task(principal: Principal, task_id: str, *, limit: int, after: str | None
 
 
 def read_feed(principal: Principal, *, after: int, limit: int) -> FeedPage:
-    """Up to `limit` events behind position `after` that the credential may see.
+    """Returns up to `limit` events after position `after` that the credential may see.
 
-    Positions are assigned only when the events that have one do not fill the page, so a reader that is behind locks
-    nothing. An empty page is the end of the feed, unless the credential sees less than one event in
-    `SEQUENCE_BATCH * _ROUNDS_MAX`: it then asks again from `next_position`.
+    Positions are assigned only if the events that already have one do not fill the page, so a lagging reader takes no
+    locks. An empty page means the end of the feed, unless the credential sees fewer than one event in `SEQUENCE_BATCH *
+    _ROUNDS_MAX`. In that case the client continues from `next_position`.
     """
     page = _page(principal, after, limit)
     for _ in range(_ROUNDS_MAX):
@@ -51,7 +51,7 @@ def _page(principal: Principal, after: int, limit: int) -> FeedPage:
     wanted = Event.objects.filter(namespace_id=principal.namespace_id, position__gt=after)
     if principal.queue_scope is not None:
         wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
-    # The head first: an event that gets its position between the two reads is then read next time, not skipped.
+    # Read the head first, so that an event that gets its position between the two reads is not skipped.
     head = head_position(principal.namespace_id)
     events = list(wanted.order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
@@ -59,9 +59,9 @@ def _page(principal: Principal, after: int, limit: int) -> FeedPage:
 
 
 def start_after(principal: Principal, event_id: str) -> int:
-    """A position from which everything behind that event is read: nothing is skipped, some events may be repeated.
+    """Returns a position from which all events after the given one are read. Some events may be repeated.
 
-    An event without a position will get one behind the head; all kept events lie behind one that was pruned.
+    An event without a position will get one after the head. All retained events come after a pruned one.
     """
     head = head_position(principal.namespace_id)
     found = Event.objects.filter(event_id=event_id, namespace_id=principal.namespace_id).first()
@@ -86,7 +86,7 @@ def sequence(namespace_id: str) -> int:
     with reading() as tx:
         if not _unplaced_ids(tx, namespace_id, 1):
             return 0
-    # After a lost COMMIT the caller reads and calls again, which continues behind whatever was placed.
+    # After an unknown commit, the caller reads and calls again, which continues after any assigned positions.
     return run_transaction(lambda tx: _sequence_in(tx, namespace_id), on_unknown=lambda: 1)
 
 
@@ -98,7 +98,7 @@ class _Unplaced(NamedTuple):
 
 
 def _sequence_in(tx: Tx, namespace_id: str) -> int:
-    # Locked until COMMIT: the next positions are assigned behind ours, and only once ours are visible to readers.
+    # Locked until COMMIT, so later positions are assigned only after these are visible to readers.
     head = EventHead.objects.select_for_update().get(namespace_id=namespace_id)
     placed = in_order(_unplaced(tx, namespace_id, SEQUENCE_BATCH))
     if not placed:
@@ -117,9 +117,12 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
 
 
 def _unplaced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
-    """No ORDER BY, which would sort the whole backlog for each batch. The index returns the oldest rows first, though
-    no engine promises it and nothing depends on it."""
-    # SQLite gives the index of a UNIQUE a name of its own, and uses it without being told.
+    """Returns the ids of a batch of events without a position.
+
+    ORDER BY would sort the whole backlog for each batch. In practice the index returns the oldest rows first, but no
+    engine guarantees that and nothing depends on it.
+    """
+    # SQLite generates its own name for a UNIQUE index, and uses the index without a hint.
     index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
     sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}"
     return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
@@ -140,10 +143,10 @@ def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
 
 
 def in_order(events: Iterable[_Unplaced]) -> list[_Unplaced]:
-    """By time, and the events of one task by revision.
+    """Sorts events by time, and the events of each task by revision.
 
-    A transaction may read the clock before it waits for a lock, so the later of two changes of a task may have the
-    earlier time. Such events swap places among themselves.
+    A transaction may read the clock before it waits for a lock, so the later of two changes to a task can have the
+    earlier time. Such events are swapped with each other.
     """
     by_time = sorted(events)
     by_task: dict[str, deque[_Unplaced]] = defaultdict(deque)

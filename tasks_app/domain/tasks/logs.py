@@ -22,7 +22,7 @@ ATTEMPTS_MAX: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Lines:
-    """Lines of an attempt, each ending in a line break, and how many older ones are missing before them."""
+    """Log lines of an attempt, each ending in a line break, and the number of older lines that were dropped."""
 
     attempt_id: str
     text: str
@@ -49,14 +49,14 @@ def _append(tx: Tx, more: Lines) -> None:
 
 
 def joined(before: Lines, more: Lines) -> Lines:
-    """All of their lines, or the newest that fit into `LOG_BYTES_MAX`."""
-    if more.dropped:  # lines are missing between the two: what is shown has no gap
+    """Joins the lines, keeping the newest that fit into `LOG_BYTES_MAX`."""
+    if more.dropped:  # discard the older lines, so that the log has no gap in the middle
         before = Lines(before.attempt_id, "", before.dropped + before.text.count("\n"))
     whole = (before.text + more.text).encode()
     dropped = before.dropped + more.dropped
     if len(whole) <= LOG_BYTES_MAX:
         return Lines(before.attempt_id, whole.decode(), dropped)
-    # From the next line on; of a single line that is too long, the end.
+    # Cut at the next line break. If a single line is too long, keep its end.
     start = whole.find(b"\n", len(whole) - LOG_BYTES_MAX - 1) + 1
     if start in (0, len(whole)):
         start = len(whole) - LOG_BYTES_MAX
@@ -66,7 +66,7 @@ def joined(before: Lines, more: Lines) -> Lines:
 
 @dataclass(frozen=True, slots=True)
 class AttemptLog:
-    """What is kept of one attempt; `written_at` (microseconds) is when lines came last."""
+    """The retained log of one attempt. `written_at` is the time of the last write, in microseconds."""
 
     attempt_id: str
     number: int

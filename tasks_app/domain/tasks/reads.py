@@ -42,7 +42,7 @@ class TaskView:
     created_at: int
     updated_at: int
     retry: RetryPolicy
-    # What a new task does not have yet:
+    # Fields that are empty for a new task:
     revision: int = 1
     attempts: int = 0
     losses: int = 0
@@ -89,7 +89,7 @@ def get(principal: Principal, task_id: str) -> TaskView:
 
 
 def find(principal: Principal, task_id: str) -> TaskView | None:
-    """The task if it is still kept, for a caller that has checked the scope already."""
+    """Returns the task, or None if it was pruned. The caller must have checked the scope."""
     sql = f"SELECT {_WHOLE} FROM orbit_task t{_JOINS} WHERE t.task_id = %s AND t.namespace_id = %s"
     with reading() as tx:
         row = tx.row(sql, [task_id, principal.namespace_id])
@@ -98,7 +98,7 @@ def find(principal: Principal, task_id: str) -> TaskView | None:
 
 @dataclass(frozen=True, slots=True)
 class TaskFilter:
-    """What a page of tasks is narrowed to; None and empty mean everything. Instants are microseconds."""
+    """Filters for a list of tasks. None or an empty value matches everything. Times are in microseconds."""
 
     queue_id: str | None = None
     states: Sequence[TaskState] = ()
@@ -126,7 +126,7 @@ def page(
     if plan is None:
         return [], None
     with reading() as tx:
-        # Ids first; only the rows of the page are then read whole.
+        # Select the ids first, then read full rows only for the page.
         if wanted.parent_task_id is not None:
             found, last = _children(tx, wanted, plan, limit=limit, before=before)
         else:
@@ -173,10 +173,10 @@ def _children(
 
 
 def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int, is_scoped: bool) -> tuple[list[str], str | None]:
-    """Up to `count` ids, newest first, and the id at which the search stopped if it took too long.
+    """Returns up to `count` ids, newest first, and the id at which the search stopped if it timed out.
 
-    If the second index finds few rows, all of them are read. Otherwise the first is walked stretch by stretch, so that
-    a filter that matches nothing never reads a table of millions in one statement.
+    If the second index matches few rows, all of them are read. Otherwise the first index is scanned in chunks, so that
+    a filter that matches nothing never reads millions of rows in one statement.
     """
     walk = [*plan.walk, *_before("t.task_id", before)]
     if plan.indexed:
@@ -202,14 +202,14 @@ def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int, is_scoped: b
 
 
 def _ids(tx: Tx, index: str, conditions: list[Query], count: int, *, offset: int = 0) -> list[str]:
-    """Newest first. The index is named: left to themselves, the optimisers read a whole namespace for a short range."""
+    """Returns ids, newest first. Without the index hint, the optimizers scan a whole namespace for a short range."""
     where, params = _where(conditions)
     sql = f"SELECT t.task_id FROM orbit_task t{dialect.force_index(tx.connection, index)} WHERE {where}"
     return [task_id for (task_id,) in tx.rows(f"{sql} ORDER BY t.task_id DESC LIMIT {count} OFFSET {offset}", params)]
 
 
 def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
-    """None if nothing can match."""
+    """Returns the query plan for a filter, or None if nothing can match."""
     namespace_id = principal.namespace_id
     plan = _Plan(walk=[("t.namespace_id = %s", [namespace_id])])
     if wanted.queue_id is not None:
@@ -246,7 +246,7 @@ def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:
             return None
         plan.index, plan.indexed = "task_waiting_for_resource", [("t.resource_ref = %s", [key.pk])]
         plan.rest += plan.indexed
-    # Ids begin with the moment of acceptance: the range of ids spares the rows outside, the column decides exactly.
+    # Ids begin with the acceptance time. The id range narrows the scan, and the column gives the exact bound.
     if wanted.created_from is not None:
         plan.walk.append(("t.task_id >= %s", [ids.id_floor(max(0, wanted.created_from))]))
         plan.rest.append(("t.created_at >= %s", [wanted.created_from]))

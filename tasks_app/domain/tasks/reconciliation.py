@@ -29,9 +29,9 @@ class Decision(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What was decided and why. `result` is JSON text; `error` (code, message, details as JSON text).
+    """An operator's decision and its reason. `result` is JSON text; `error` is (code, message, details as JSON text).
 
-    With CONTINUE `step` names the open step that did happen, and `result` is the step's.
+    With CONTINUE, `step` names the open step that completed, and `result` is the result of that step.
     """
 
     decision: Decision
@@ -66,7 +66,7 @@ def reconcile(principal: Principal, task_id: str, verdict: Verdict, *, revision:
 
 
 def _was_decided(task_id: str, verdict: Verdict, *, revision: int, actor: Actor) -> bool:
-    """Whether the audit trail has this very decision. A revision has at most one, which may be somebody else's."""
+    """Whether the audit log has this exact decision. A revision has at most one, possibly made by another operator."""
     entries = AuditEntry.objects.filter(object_id=task_id, action="task.reconcile", revision_before=revision)
     ours = (actor.kind, actor.name, actor.request_id, verdict.reason, verdict.decision.value)
     return any(
@@ -87,7 +87,7 @@ def _outcome(ledger: Ledger, row: TaskRow, verdict: Verdict, actor: Actor) -> tu
     settled = _settle_open_step(ledger, row, verdict, actor)
     changes |= settled
     if settled and row.cancel_requested_at is not None:
-        return TaskState.CANCELED, changes  # the cancel had to wait while the outcome was unknown
+        return TaskState.CANCELED, changes  # the cancellation was deferred while the outcome was unknown
     changes |= {"available_at": ledger.tx.now_us, "cancel_requested_at": None}
     changes["max_attempts"] = row.max_attempts + 1 if settled else max(row.max_attempts, row.attempts + 1)
     if row.is_past_deadline(ledger.tx.now_us):

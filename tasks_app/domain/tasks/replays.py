@@ -1,7 +1,7 @@
 """Replays and dismisses tasks that ended without success.
 
-A replay is a submit: the task is accepted as a new one, and in the same transaction the old one gets `replayed_as` and
-leaves the dead letters. The row of the old task is locked first, so a task is replayed only once.
+A replay submits a new task. In the same transaction, the original gets `replayed_as` and is removed from the dead
+letters. The original's row is locked first, so a task can be replayed only once.
 """
 
 import hashlib
@@ -41,7 +41,7 @@ from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import SubmitRequest, priority_range
 from tasks_app.states import ENDS, NOT_STARTED, REPLAYABLE, Action, EventType, RetryMode, Steps, TaskState
 
-_ONE_FORM: Final = b"orbit replay 1\n"  # a change of the normal form would need another name
+_ONE_FORM: Final = b"orbit replay 1\n"  # must change if the canonical form changes
 _MANY_FORM: Final = b"orbit replay many 1\n"
 
 
@@ -57,10 +57,10 @@ def replay(
     actor: Actor | None = None,
     operation: Operation = Operation.TASK_REPLAY,
 ) -> Receipt:
-    """Submits a FAILED, EXPIRED or CANCELED task again, with its priority and finished steps unless told otherwise.
+    """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its priority and completed steps.
 
-    Raises what a submit raises, and NotFound, FailedPrecondition (not in such a state) and AlreadyExists (replayed
-    before under another key; `details` name the new task).
+    Raises the errors of a submission, NotFound, FailedPrecondition (wrong state) and AlreadyExists (already replayed
+    with another key; `details` identifies the new task).
     """
     content = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
     digest = _digest(_ONE_FORM, content if steps else {**content, "steps": False})
@@ -147,7 +147,7 @@ def _mark_replayed(tx: Tx, principal: Principal, source_id: str, task: TaskView,
 
 
 def _inherit(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
-    """A replay takes over the steps of its source, and its parent while that is unfinished."""
+    """Gives a replay the steps of the original task, and its parent if the parent is unfinished."""
     if mark:
         take_over(tx, source_id, task_id, mark)
     for parent in _lock_with_parent(tx, source_id).values():
@@ -159,9 +159,9 @@ def _inherit(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
 
 
 def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
-    """Takes a replay back while the new task has not started: that is canceled, and the old one can be replayed again.
+    """Undoes a replay that has not started: cancels the new task, so that the original can be replayed again.
 
-    Raises PermissionDenied, and FailedPrecondition (not replayed, or started since).
+    Raises PermissionDenied, and FailedPrecondition if the task was not replayed or the new task has started.
     """
 
     def run(tx: Tx) -> None:
@@ -213,9 +213,9 @@ def dismiss(principal: Principal, task_id: str, *, revision: int, reason: str, a
 
 @dataclass(frozen=True, slots=True)
 class SelectionOrder:
-    """The oldest `limit` tasks of a queue in those states and of that handler (any version; None: any handler).
+    """Selects the oldest `limit` tasks of a queue by state and handler (any version; None matches any handler).
 
-    Tasks that were replayed or dismissed are never among them. `priority` None keeps that of each.
+    Replayed and dismissed tasks are excluded. If `priority` is None, each task keeps its own.
     """
 
     queue_id: str
@@ -233,11 +233,11 @@ class ReplayedItem(NamedTuple):
 def replay_many(
     principal: Principal, order: SelectionOrder, *, key: str, is_over: Callable[[], bool], actor: Actor | None = None
 ) -> list[ReplayedItem]:
-    """Replays a selection, oldest first, each task in a transaction of its own, until `is_over()`.
+    """Replays a selection, oldest first and one transaction per task, until `is_over()` returns True.
 
-    The selection is frozen under the key before the first replay: the same key again covers the same tasks, gives the
-    same receipts and retries what was refused or not reached. Raises InvalidArgument, NotFound, PermissionDenied,
-    IdempotencyConflict and Unavailable, all before any replay.
+    The selection is stored with the idempotency key before the first replay. Repeating the key covers the same tasks,
+    returns the same receipts, and retries the tasks that were rejected or not reached. Raises InvalidArgument,
+    NotFound, PermissionDenied, IdempotencyConflict and Unavailable, all before any replay.
     """
     sources = _frozen_selection(principal, order, key, actor or principal.actor)
     replay_item = partial(replay, principal, priority=order.priority, actor=actor, operation=Operation.TASKS_REPLAY)
@@ -245,14 +245,14 @@ def replay_many(
     for source_id in sources:
         if is_over():
             break
-        # The blank keeps the key of an item apart from every key that a caller can send.
+        # Callers' keys cannot contain a space, so an item's key never collides with one of them.
         item_key = f"{hashlib.sha256(key.encode()).hexdigest()} {source_id}"
         outcome: Receipt | OrbitError
         try:
             outcome = replay_item(source_id, key=item_key)
         except OrbitError as error:
             outcome = error
-        except Exception as error:  # what was committed before this item must be reported all the same
+        except Exception as error:  # the items committed before this one must still be reported
             telemetry.batch_item_failed(error)
             outcome = errors.Unavailable()
         results[source_id] = ItemResult.of(outcome)
@@ -262,7 +262,7 @@ def replay_many(
 
 
 def _frozen_selection(principal: Principal, order: SelectionOrder, key: str, actor: Actor) -> list[str]:
-    """The tasks that the key stands for. Its first use selects and stores them."""
+    """Returns the tasks stored for the idempotency key. The first use of the key selects and stores them."""
     namespace_id, operation, states = principal.namespace_id, Operation.TASKS_REPLAY.value, sorted(order.states)
     identity = {"namespace_id": namespace_id, "operation": operation, "idempotency_key": key}
     digest = _digest(_MANY_FORM, {**asdict(order), "states": states})
@@ -303,7 +303,7 @@ def _require_valid(principal: Principal, order: SelectionOrder) -> None:
 
 
 def _select(principal: Principal, order: SelectionOrder) -> list[str]:
-    """Oldest first: ids begin with the moment of acceptance."""
+    """Selects tasks oldest first. Ids begin with the acceptance time."""
     wanted = Task.objects.filter(
         namespace_id=principal.namespace_id, queue_id=order.queue_id, replayed_as=None, dismissed_at=None
     )

@@ -64,7 +64,7 @@ class TaskRow:
         return self.deadline_at is not None and self.deadline_at <= now_us
 
     def has_lease(self, now_us: int) -> bool:
-        """An expired lease is over even before a sweep has noticed."""
+        """Whether the lease is valid. An expired lease is invalid even before a sweep has processed it."""
         return self.lease_until is not None and self.lease_until > now_us
 
     def is_held_by(self, held: Held, state: TaskState) -> bool:
@@ -136,12 +136,12 @@ class LockedTasks:
         return row if is_running else None
 
     def refusal(self, held: Held) -> Result:
-        """The answer for an attempt that was not found to hold its task."""
+        """Returns the result for an attempt that does not hold its task."""
         return Result(held.attempt_id, Answer.LOCKED if held.task_id in self.busy else Answer.LOST)
 
 
 def due_by_application(tx: Tx, now_us: int) -> list[tuple[str, int]]:
-    """(application_id, its oldest `wake_at`) where that has passed: one index seek for each application."""
+    """Returns (application_id, oldest `wake_at`) for applications with due tasks, using one index seek for each."""
     index = dialect.force_index(tx.connection, "task_to_wake")
     if tx.is_mysql:  # a loose scan of the index; a subquery for each application would read all of its tasks
         sql = f"SELECT application_id, MIN(wake_at) FROM orbit_task{index} WHERE wake_at <= %s GROUP BY application_id"

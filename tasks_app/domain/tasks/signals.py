@@ -22,10 +22,10 @@ from tasks_app.wire.strict_json import canonical, parse_document
 def signal(
     principal: Principal, task_id: str, name: str, payload: str, *, key: str, actor: Actor, reason: str | None = None
 ) -> None:
-    """Records the signal, unless the same key did so before. `payload` is JSON text.
+    """Records a signal. Repeating the idempotency key has no effect. `payload` is JSON text.
 
-    Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was signaled under another key),
-    FailedPrecondition (the task has ended, or has no room for the signal).
+    Raises NotFound, PermissionDenied, IdempotencyConflict, AlreadyExists (the name was sent with another key) and
+    FailedPrecondition (the task has ended, or has reached a limit on signals).
     """
     content = hashlib.sha256(canonical(parse_document(payload))).hexdigest()
     digest = hashlib.sha256(json.dumps([task_id, name, content]).encode()).digest()

@@ -1,10 +1,12 @@
-"""Records and reads the steps of tasks. A step is a named part of a task that no later attempt has to repeat.
+"""Records and reads the steps of tasks. A step is a named part of a task that later attempts do not repeat.
 
-    BEGUN   a step that must not run twice; its work starts once this is committed, and it is open until reported
-    DONE    it happened, with this result; a step that may be repeated is reported by this alone
-    UNDONE  it certainly had no effect, and is forgotten
+Workers report these events:
+- BEGUN: a step that must not run twice is about to start. Its work starts after the commit, and it stays open until its
+outcome is reported.
+- DONE: the step completed with this result. A repeatable step reports only this event.
+- UNDONE: the step definitely had no effect, and its record is removed.
 
-`endings.py` decides what becomes of a task whose attempt ends with an open step.
+`endings.py` decides the state of a task whose attempt ends with an open step.
 """
 
 import json
@@ -28,8 +30,8 @@ from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEven
 from tasks_app.states import EventType, Steps, StepState
 
 CONFLICT, LIMIT = "STEP_CONFLICT", "STEP_LIMIT"
-STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # in one answer to `start`; the steps of a single task always fit
-_ENTRY_BYTES = 64  # of a step in a message, besides its name and result
+STEPS_BYTES_MAX = FRAME_BYTES_MAX - 64 * KIB  # per response to `start`; the steps of a single task always fit
+_ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and result
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
 _ESCAPES_SQL = "LENGTH(name) - LENGTH(REPLACE(REPLACE(name, CHAR(34), ''), CHAR(92), ''))"  # quotes and backslashes
 ENTRY_BYTES_SQL = f"size + LENGTH(HEX(name)) / 2 + {_ESCAPES_SQL} + {_ENTRY_BYTES}"  # of a step in a message
@@ -45,7 +47,7 @@ class StepRefused(Exception):
 
 
 def record(items: Sequence[StepItem], *, wait: bool = True) -> list[Result]:
-    """RECORDED; ALREADY if this attempt recorded the same before; LOST as for a renewal; or INVALID with a code."""
+    """Records a step. Returns RECORDED, ALREADY (a repeat by this attempt), LOST (as for a renewal) or INVALID."""
     if not items:
         return []
     results = run_idempotent_transaction(lambda tx: _record_in(tx, items, wait=wait))
@@ -104,7 +106,7 @@ _COLUMNS = tuple(_Step.__annotations__)
 
 @dataclass(slots=True)
 class Book:
-    """The steps of one locked task: those that this transaction names, and the number and size of all of them."""
+    """The steps of one locked task that this transaction refers to, and the count and size of all its steps."""
 
     tx: Tx
     row: TaskRow
@@ -156,7 +158,7 @@ class Book:
         return step
 
     def _require_budget(self, size: int, *, is_new: bool) -> None:
-        """Signals do not count: others send them, and `signals.py` limits them."""
+        """Enforces the limits on steps. Signals are excluded: other clients send them, and `signals.py` limits them."""
         if is_new and self.counts[StepState.OPEN] + self.counts[StepState.DONE] >= STEPS_MAX:
             raise StepRefused(LIMIT, f"a task can have at most {STEPS_MAX} steps")
         if self.sizes[StepState.DONE] + size > STEP_RESULTS_BYTES_MAX:
@@ -185,13 +187,13 @@ def entry_bytes(name: str, size: int) -> int:
 
 
 def bytes_of_signals(tx: Tx, task_id: str) -> int:
-    """How much of a message to a worker the signals of a task take."""
+    """Returns the number of bytes that a task's signals occupy in a message to a worker."""
     sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s AND state = 'SIGNAL'"
     return int(tx.rows(sql, [task_id])[0][0])
 
 
 def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[str, Book]:
-    """The books of locked tasks, by task, with the steps of these `names` loaded."""
+    """Returns a `Book` for each locked task, with the steps in `names` loaded."""
     books = {row.task_id: Book(tx, row) for row in rows}
     if not books:
         return books
@@ -228,7 +230,7 @@ def _mark(states: Container[str]) -> Steps:
 
 
 def _task_changes(tx: Tx, row: TaskRow, mark: Steps) -> dict[str, Any]:
-    """A task with recorded steps moves to its handler's twin `with_steps`, which only workers that know steps claim."""
+    """Moves a task with steps to the handler's `with_steps` row, claimed only by workers with step support."""
     if row.steps == mark:
         return {}
     changes: dict[str, Any] = {"steps": mark.value}
@@ -244,7 +246,7 @@ def _twin_handler(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
         " AND other.handler_version = one.handler_version AND other.with_steps = %s WHERE one.handler_ref = %s"
     )
     found = tx.rows(find, [with_steps, handler_ref])
-    if not found:  # rare: the first worker that knows steps creates it
+    if not found:  # rare: normally the first worker that supports steps has created it
         tx.execute(
             f"{dialect.insert_ignore(tx.connection)} orbit_handler (namespace_id, handler, handler_version, with_steps)"
             " SELECT namespace_id, handler, handler_version, %s FROM orbit_handler WHERE handler_ref = %s",
@@ -278,7 +280,7 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
 
 
 def beyond_a_frame(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
-    """The tasks in `sessions` (task -> session) whose steps do not fit into one answer to their session."""
+    """Returns the tasks in `sessions` (task -> session) whose steps do not fit into one response to their session."""
     sizes = tx.rows(
         f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) FROM orbit_step"
         f" WHERE task_id IN ({dialect.placeholders(sessions)}) AND state <> 'UNDONE' GROUP BY task_id",

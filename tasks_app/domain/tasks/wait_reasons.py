@@ -1,6 +1,6 @@
-"""Explains why a task waits: the first condition of a claim that is not met, and when or by whom it will be.
+"""Explains why a task is waiting: the first claim condition that is not met, and when or how it will be met.
 
-The rows are read one after the other without locks, so an answer may be outdated already and authorises nothing.
+The rows are read separately and without locks, so the result may be out of date. Use it only for display.
 """
 
 import json
@@ -24,7 +24,7 @@ HOLDERS_MAX: Final = 10
 
 
 class Reason(Enum):
-    """In the order in which they are checked."""
+    """The reasons for waiting, in the order in which they are checked."""
 
     WAITS = "WAITS"
     NOT_DUE = "NOT_DUE"
@@ -41,7 +41,7 @@ class Reason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """`detail` says what goes with the reason; names that end in `_at` are instants (microseconds)."""
+    """A reason and its details. Keys of `detail` that end in `_at` are times in microseconds."""
 
     reason: Reason
     detail: Mapping[str, Any]
@@ -71,7 +71,7 @@ def know_workers_by(look_up: Callable[[str], Sequence[Worker]]) -> None:
 
 
 def why(task_id: str) -> Waiting | None:
-    """Why that task waits; None if it does not wait (any more). The caller has checked permissions."""
+    """Returns why the task is waiting, or None if it is not. The caller must have checked permissions."""
     related = ("handler", "queue", "namespace", "application", "resource", "wait")
     waiting = Task.objects.filter(task_id=task_id, state__in=sorted(WAITING))
     task = waiting.select_related(*related).defer("payload", "error").first()
@@ -116,7 +116,7 @@ def _waits_for(wait: Wait) -> dict[str, Any]:
         children = Child.objects.filter(parent_id=wait.task_id).values("child_id")
         left = Task.objects.filter(task_id__in=children, finished_at=None)
         detail["children_left"] = left.count()
-        # These wait for an operator, and the parent with them.
+        # These children need an operator's decision, which also blocks the parent.
         unknown = left.filter(state=TaskState.UNKNOWN).order_by("task_id").values_list("task_id", flat=True)
         if unknown_children := list(unknown[:HOLDERS_MAX]):
             detail["unknown_children"] = unknown_children

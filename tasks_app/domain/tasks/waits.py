@@ -19,7 +19,7 @@ from tasks_app.rules.attempt_items import Wait
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.states import EventType, Lane, Steps, TaskState
 
-# `available_at` of a wait that nothing but the task's deadline ends: 9999-12-31.
+# The `available_at` of a wait without a timeout: 9999-12-31. The task's deadline still applies.
 NEVER_AT: Final = 253_402_214_400_000_000
 # A task that restarts this often without progress is slowed down, from the first interval to the second.
 IDLE_RESTARTS_FREE: Final = 5
@@ -49,7 +49,8 @@ def suspend(ledger: Ledger, row: TaskRow, wait: Wait) -> None:
     values = (row.task_id, row.attempts, wait.until, signals, child_id)
     ledger.also(*insert_statement("orbit_wait", _COLUMNS, [values], verb="REPLACE INTO"))
     tx.after_commit(telemetry.WAITS.inc)
-    # A task that reaches a wait does not crash its workers: one that polls for a month must outlive their restarts.
+    # Reaching a wait shows that the task does not crash its workers. A task that polls for a month must survive their
+    # restarts.
     changes = {"available_at": due_at, "max_attempts": row.max_attempts + 1, "losses": 0}
     if due_at > tx.now_us:
         changes["lane"] = Lane.OPEN.value  # not BACK_OFF
@@ -68,7 +69,7 @@ def _paced(tx: Tx, row: TaskRow, due_at: int) -> int:
 
 
 def restart_interval_us(idle_restarts: int) -> int:
-    """The least time between two starts of a task after so many without progress."""
+    """Returns the minimum time between two starts of a task after this many starts without progress."""
     excess = idle_restarts - IDLE_RESTARTS_FREE
     return 0 if excess <= 0 else min(_FIRST_INTERVAL_US << min(excess - 1, 10), _LONGEST_INTERVAL_US)
 
@@ -94,10 +95,10 @@ def current(row: TaskRow) -> models.Wait | None:
 
 
 def last_unfinished_child(tx: Tx, parent_id: str, up_to: str = "~") -> str | None:
-    """The newest unfinished child up to `up_to`. Children mostly end in the order of their submission, so the parent
-    watches only this one.
+    """Returns the newest unfinished child up to `up_to`.
 
-    An ended child stays ended, so the next search may start at this one. A replay, being newer, replaces it.
+    Children usually end in submission order, so the parent watches only this one. An ended child stays ended, so the
+    next search can start here. A replay is newer, and becomes the watched child.
     """
     join = "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"  # in this order, a child at a time
     found = tx.row(

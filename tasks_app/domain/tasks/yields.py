@@ -1,7 +1,7 @@
-"""Takes unstarted reservations back from a worker so that more urgent tasks can run.
+"""Revokes a worker's unstarted reservations so that more urgent tasks can run.
 
-What has started is never touched: a concurrent `start` wins or loses the lock on the row. A yielded task keeps its
-place in the queue, is claimable again after a short delay, and counts no attempt.
+Started tasks are never affected: the row lock serializes a yield with a concurrent `start`. A yielded task keeps its
+place in the queue and is claimable again after a short delay. A yield does not count as an attempt.
 """
 
 import random
@@ -23,9 +23,9 @@ from tasks_app.states import EventType, Lane, TaskState
 
 
 def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slots: int | None) -> list[Held]:
-    """Puts back, and returns, the reservations that yield to tasks which the session could claim if it had room.
+    """Releases and returns the reservations that yield to more urgent tasks which the session could otherwise claim.
 
-    `reservations` are in the order of their claims. At most `order.limit` urgent tasks are considered.
+    `reservations` are in claim order. At most `order.limit` urgent tasks are considered.
     """
     if not reservations:
         return []
@@ -47,7 +47,7 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
     }
     present = [rows[task_id] for task_id in unstarted]
     for row in present:
-        # A reservation that goes back leaves its place in its own queue, which another task of that queue may take.
+        # A released reservation frees a permit of its queue, which another task of that queue can use.
         if row.queue_id in room:
             room[row.queue_id] += 1
     urgent = _claimable_together(candidates, room)
@@ -67,13 +67,13 @@ def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_u
 def choose(
     reserved: Sequence[TaskRow], priorities: Sequence[int], *, min_delta: int, free_urgent_slots: int | None
 ) -> list[TaskRow]:
-    """Which of `reserved`, given in the order of their claims, make room for waiting tasks of these `priorities`.
+    """Chooses which of `reserved` (in claim order) yield to waiting tasks with these `priorities`.
 
-    One reservation goes for each task that is more urgent than it by `min_delta`: the most urgent task takes the place
-    of the lowest priority, and among equals that of the newest claim. A task that has yielded too often stays.
+    One reservation yields for each task whose priority is at least `min_delta` higher. The most urgent task replaces
+    the lowest priority, and among equals the newest claim. A task that has yielded too often is exempt.
 
-    `free_urgent_slots` is what `normal_reserved_slots` leaves for priorities above 0 (None: no such bound). Where none
-    is left, a task above 0 can only take the place of another above 0.
+    `free_urgent_slots` is the number of slots that `normal_reserved_slots` leaves for priorities above 0 (None if
+    unlimited). If none is left, a task above 0 can only replace another task above 0.
     """
     # Sorted so that the next one to go is at the end.
     candidates = sorted((row for row in reserved if row.yieldable), key=lambda row: -row.priority)
@@ -92,9 +92,9 @@ def choose(
 
 
 def _claimable_together(candidates: Sequence[Candidate], room: dict[str, int]) -> list[int]:
-    """The priorities of the candidates that could all be reserved at once.
+    """Returns the priorities of the candidates that could all be reserved together.
 
-    Five tasks of a queue that may run one more, or of one resource key, make one reservation give way and not five.
+    For example, five tasks of a queue or resource key with one free permit cause one yield, not five.
     """
     permits = resource_keys.wanted_permits([candidate.task_id for candidate in candidates])
     free = dict(permits.values())

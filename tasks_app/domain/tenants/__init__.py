@@ -1,1 +1,1 @@
-"""Who owns what: applications, namespaces, queues and the credentials that open them."""
+"""Tenants: applications, namespaces, queues and credentials."""

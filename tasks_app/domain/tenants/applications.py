@@ -81,9 +81,10 @@ def ensure_namespace(tx: Tx, application_id: str, name: str, settings: Namespace
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:
-    """Sets the given ones of `APPLICATION_QUOTAS` (`start_rate` is (starts, per_ms)); None lifts one.
+    """Sets the given `APPLICATION_QUOTAS` (`start_rate` is (starts, per_ms)). None removes a quota.
 
-    A limit below what is held stops new tasks and takes nothing away. Raises InvalidArgument for a number out of range.
+    A limit below current usage blocks new tasks and does not affect admitted ones. Raises InvalidArgument for a value
+    out of range.
     """
     if not quotas:
         return
@@ -97,7 +98,7 @@ def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any
     budget = budget_of(rows.select_for_update().get()) if "start_rate" in quotas else None
     rows.update(**columns_of(quotas, budget, tx.now_us))
     audit.write(tx, actor, "application.set", "application", application_id, data=dict(quotas))
-    # A lifted limit may let something run: claims that found nothing try again.
+    # A raised limit may allow tasks to run, so wake the claims that found nothing.
     namespace_ids = Namespace.objects.filter(application_id=application_id).values_list("namespace_id", flat=True)
     hints = [Hint(HintKind.LIMITS_CHANGED, namespace_id=namespace_id) for namespace_id in namespace_ids]
     tx.after_commit(lambda: publish(*hints))
@@ -110,7 +111,7 @@ def budget_of(row: Application | Queue) -> StartBudget | None:
 
 
 def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *, actor: Actor) -> None:
-    """Sets the given ones of `NAMESPACE_LIMITS` (None lifts any but `resource_limit`). Nothing held is taken away.
+    """Sets the given `NAMESPACE_LIMITS`. None removes any limit except `resource_limit`. Admitted work is unaffected.
 
     Tasks that a higher `resource_limit` admits are released before this returns. Raises NotFound, InvalidArgument.
     """
@@ -134,8 +135,8 @@ def set_namespace_limits(namespace_id: str, changes: Mapping[str, int | None], *
 
     run_transaction(change)
     if "resource_limit" in changes:
-        # After the commit, key by key: whoever settles a key from now on reads the new limit. If this is interrupted,
-        # maintenance finishes the keys that were marked above.
+        # Recheck each key after the commit, when every transaction reads the new limit. If this is interrupted,
+        # maintenance rechecks the keys that were marked above.
         marked = ResourceKey.objects.filter(namespace_id=namespace_id, recheck_at__isnull=False)
         for resource_ref in list(marked.order_by("resource_ref").values_list("resource_ref", flat=True)):
             run_transaction(partial(resource_keys.recheck, resource_ref=resource_ref))

@@ -1,7 +1,7 @@
-"""Creates an application, a namespace, queues and a credential, as far as they are missing.
+"""Creates an application, a namespace and queues if they do not exist, and issues a credential.
 
-Idempotent: what exists is left as it is. If it has other values than those asked for, the whole call fails, so that
-nobody relies on a limit or a policy that is not in force.
+Existing objects are left unchanged. If one has different values than requested, the whole call fails, so that nobody
+relies on a limit or policy that is not in effect.
 """
 
 from collections.abc import Mapping, Sequence

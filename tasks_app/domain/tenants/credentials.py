@@ -64,7 +64,7 @@ class Principal:
 
 
 def token_digest(token: str) -> bytes:
-    """What is stored of a token. A fast hash is right for 256 random bits."""
+    """Returns the digest that is stored for a token. A fast hash is sufficient for 256 random bits."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
@@ -91,7 +91,7 @@ def authenticate(token: str) -> Principal:
 
 
 def application_of(token: str) -> str | None:
-    """The application of a valid token, else None: what is sent with a revoked one must not count against it."""
+    """Returns the application of a valid token, or None. Requests with a revoked token must not count against it."""
     with reading() as tx:
         try:
             return principal_of(tx, tx.rows(*_token_query(tx, token))).application_id
@@ -103,7 +103,7 @@ _record_again_at = 0.0
 
 
 def _record_use(credential_id: str, now_us: int) -> None:
-    """Sets `last_used_at`. No request waits long or fails for that: after an error it is skipped for a while."""
+    """Sets `last_used_at` without failing or blocking the request. After an error it is skipped for a while."""
     global _record_again_at
     if time.monotonic() < _record_again_at:
         return
@@ -125,8 +125,10 @@ _OPERATOR = (
 
 
 def operator_of(namespace_id: str) -> Principal:
-    """A principal with every action on every queue, for those who need no credential: Orbit itself, or an admin user
-    whose rights the caller has checked. Raises NotFound."""
+    """Returns a principal with every action on every queue. Raises NotFound.
+
+    It is for callers without a credential: Orbit itself, or an admin user whose permissions have been checked.
+    """
     with reading() as tx:
         rows = tx.rows(*_operator_query(tx, namespace_id))
         if not rows:
@@ -202,9 +204,9 @@ def issue_credential(
     credential_id: str | None = None,
     name: str = "",
 ) -> IssuedCredential:
-    """A new credential; only the result has its token in clear. `queue_ids` None means every queue.
+    """Issues a credential. Only the result contains the plaintext token. `queue_ids=None` means every queue.
 
-    `credential_id` is for callers that must not issue two when they are asked twice: the second insert fails.
+    Pass `credential_id` to avoid issuing two credentials for a repeated request: the second insert fails.
     """
     wanted = tuple(sorted(set(actions)))
     for action in wanted:
@@ -271,10 +273,10 @@ class Expiry(Enum):
 def rotate_credential(
     tx: Tx, credential_id: str, *, overlap_seconds: int, expires_in_seconds: int | Expiry = Expiry.KEPT, actor: Actor
 ) -> IssuedCredential:
-    """A new credential with the same rights; the old one ends after `overlap_seconds`.
+    """Issues a new credential with the same permissions. The old one expires after `overlap_seconds`.
 
-    By default the new one expires when the old one would have: a rotation gives a new secret, not a longer right.
-    Raises NotFound; InvalidArgument if that moment has passed and no other was given.
+    By default the new credential keeps the original expiry time, so a rotation does not extend access. Raises NotFound,
+    and InvalidArgument if that time has passed and no other was given.
     """
     rows = Credential.objects.filter(credential_id=credential_id)
     old = first_or_not_found(rows.select_for_update().filter(revoked_at=None), "no such credential, or it was revoked")

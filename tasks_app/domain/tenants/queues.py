@@ -93,9 +93,9 @@ def create_in(tx: Tx, namespace_id: str, settings: QueueSettings, *, actor: Acto
 
 
 def change(principal: Principal, queue_id: str, changes: Mapping[str, Any], *, revision: int, actor: Actor) -> Queue:
-    """Sets the given ones of `QUEUE_SETTINGS`; None lifts a limit. What is held already is not taken away.
+    """Sets the given `QUEUE_SETTINGS`. None removes a limit. Admitted tasks are not affected.
 
-    Raises InvalidArgument, NotFound, PermissionDenied, RevisionConflict when the queue changed since `revision`.
+    Raises InvalidArgument, NotFound, PermissionDenied, and RevisionConflict if the queue has changed since `revision`.
     """
     if refusal := _faults_of(changes, principal.policy).refusal():
         raise refusal
@@ -127,7 +127,7 @@ def pause(principal: Principal, queue_id: str, *, reason: str | None, actor: Act
 
 
 def resume(principal: Principal, queue_id: str, *, actor: Actor) -> Queue:
-    """Lets the queue be claimed from again. Repeatable."""
+    """Allows claims from the queue again. Idempotent."""
 
     def run(tx: Tx) -> Queue:
         queue = _locked(tx, principal, queue_id)
@@ -156,7 +156,7 @@ def _write(
         revision_before=queue.revision, revision_after=queue.revision + 1,
         data={"before": before, "after": dict(changes)},
     )  # fmt: skip
-    # A lifted limit or a resumed queue may let something run: claims that found nothing try again.
+    # A raised limit or a resumed queue may allow tasks to run, so wake the claims that found nothing.
     hint = Hint(HintKind.LIMITS_CHANGED, namespace_id=queue.namespace_id, queue_id=queue.queue_id)
     tx.after_commit(lambda: publish(hint))
     queue.refresh_from_db()

@@ -1,8 +1,8 @@
-"""Checks the whole database for contradictions while everything runs (`orbit_check`).
+"""Checks the consistency of the whole database while Orbit is running (`orbit_check`).
 
-Each comparison is one statement, so it sees one consistent snapshot. Nothing is locked, tables are walked by primary
-key in chunks, and counts come from the claim index, so that a check of millions of rows disturbs nobody. Only counters
-can be repaired, from the rows that they count. Anything else is a fault of the code or the disk and needs an operator.
+Each comparison is one statement, so it sees a consistent snapshot. To limit the load, checks take no locks, scan tables
+in chunks by primary key, and count from the claim index. Only counters can be repaired, by recounting their rows. Any
+other finding indicates a bug or disk corruption and needs an operator.
 """
 
 import json
@@ -139,10 +139,10 @@ def _finding(drift: CounterDrift) -> Finding:
 
 
 def repair(drift: CounterDrift, *, actor: Actor) -> bool:
-    """Sets the counters to what the tasks say now; False if they agree by now.
+    """Resets the counters to the current task counts. Returns False if they already match.
 
-    The row is locked first. Every transaction that changes its tasks also changes the row, so none of them can commit
-    between our count and our commit.
+    The row is locked first. Every transaction that changes its tasks also changes the row, so none can commit between
+    this count and this commit.
     """
     table, where = f"orbit_{drift.kind}", f"WHERE {_PRIMARY_KEYS[drift.kind]} = %s"
 
@@ -151,7 +151,7 @@ def repair(drift: CounterDrift, *, actor: Actor) -> bool:
         current = drift_of(tx, drift.kind, drift.identity)
         if current is None:
             return False
-        # The permits of a key decide which of its waiters can be claimed: maintenance must look at them again.
+        # A key's permits determine which of its waiting tasks are claimable, so maintenance must recheck them.
         columns = current.counted | ({"recheck_at": tx.now_us} if drift.kind == RESOURCE_KEY else {})
         assignments = ", ".join(f"{column} = %s" for column in columns)
         tx.execute(f"UPDATE {table} SET {assignments} {where}", [*columns.values(), drift.identity])

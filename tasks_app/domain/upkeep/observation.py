@@ -1,9 +1,9 @@
-"""Measures the state of the whole system now and then on one node, and stores it for every `/metrics`.
+"""Periodically measures the state of the whole system on one node, and stores it for every node's `/metrics`.
 
-A scrape counts nothing: it reads the one row of `orbit_observation`. The first maintenance process that comes after
-`due_at` takes the next observation, so that N nodes measure once and each change is logged once. An observation reads
-without locks and its cost is bounded: counters that the schema keeps, an index-only count of at most `ROWS_MAX` rows,
-and a pause of at least `REST_FACTOR` times as long as it took.
+A scrape only reads the single row of `orbit_observation`. The first maintenance process to run after `due_at` takes the
+next observation, so the cluster measures once and logs each change once. An observation takes no locks and has a
+bounded cost: it reads stored counters, counts at most `ROWS_MAX` index entries, and is followed by a pause of at least
+`REST_FACTOR` times its duration.
 """
 
 import json
@@ -52,7 +52,7 @@ NEEDS: dict[str, Callable[[], Need]] = {
 
 
 def register_need(kind: str, look: Callable[[], Need]) -> None:
-    """Lets another app add a kind of thing that waits for a person."""
+    """Registers another app's kind of item that needs attention."""
     NEEDS[kind] = look
 
 
@@ -84,7 +84,7 @@ class Waits:
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """Stored as JSON that nodes of other versions read too: the names of its fields, and its parts', must stay."""
+    """Stored as JSON that nodes of other versions also read, so do not rename its fields, including nested ones."""
 
     taken_at: int
     seconds: float
@@ -239,7 +239,8 @@ def _count_left_out(inspected: Sequence[QueueLoad]) -> int:
 def _tiers(tx: Tx, queues: Sequence[QueueLoad]) -> tuple[list[Tier], dict[str, int]]:
     """The tiers, and for each queue that was too long to be counted to its end, how many tasks were left out."""
     left, found, uncounted = ROWS_MAX, [], {}
-    for queue in reversed([one for one in queues if one.unfinished]):  # short ones first: a giant must not hide them
+    # Short queues first, so that a long one cannot hide them.
+    for queue in reversed([one for one in queues if one.unfinished]):
         is_too_long = queue.unfinished > left
         tiers = attention.tiers_of(tx, queue, rows_max=left if is_too_long else None)
         if is_too_long:

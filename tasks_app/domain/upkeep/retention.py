@@ -46,12 +46,12 @@ ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
 FIRST_BATCH_ROWS: Final = 100
 FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
-BATCH_SECONDS_MAX: Final = 0.025  # no statement begins later than that in a batch; a batch may hold its locks for 0.1 s
-REST_RATIO: Final = 4  # resting time for working time
+BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this time; a batch may hold its locks for 0.1 s
+REST_RATIO: Final = 4  # ratio of pause time to working time
 REST_SECONDS_MIN, REST_SECONDS_MAX = 0.01, 2.0
 US_PER_DAY: Final = MS_PER_DAY * US_PER_MS
 
-Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to go on after (None: nothing older is left)
+Expired = tuple[Sequence[Any], Any]  # keys to delete, and the key to continue after (None at the end)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ def cutoff_of(days: int) -> int:
 
 
 def aged(name: str, table: str, key: str, days: Callable[[], int], *, where: str = "1 = 1") -> Kind:
-    """Rows with a time-ordered id that may go when they are old enough and `where` holds."""
+    """Defines a kind of row with a time-ordered id that is deleted once it is old enough and matches `where`."""
 
     def find(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
         rows, last = _oldest(tx, table, key, f"CASE WHEN {where} THEN 1 ELSE 0 END", after, cutoff, size)
@@ -146,7 +146,7 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
 
 def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
-    """An ended task stays ended. One that another node or a replay has locked is left for the next run."""
+    """Deletes ended tasks, whose state is final. A task locked by another node or a replay is left for the next run."""
     free = Task.objects.select_for_update(skip_locked=True).filter(pk__in=task_ids, finished_at__lt=cutoff)
     rows = free.order_by("pk").values_list("pk", "namespace_id", "attention")
     if not rows:
@@ -272,7 +272,7 @@ class Retention:
         self._batches: Iterator[Batch] | None = None
 
     def step(self) -> bool:
-        """One batch and the rest after it; False at the end of a round. After that, or a failure, a new one begins."""
+        """Runs one batch and its pause. Returns False at the end of a round. A failure also ends the round."""
         batches = self._batches or (batch for kind in kinds() for batch in run(kind))
         self._batches = None
         batch = next(batches, None)

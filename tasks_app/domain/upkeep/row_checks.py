@@ -16,7 +16,7 @@ from tasks_app.states import EVENTS_WITHOUT_REVISION, AttemptState, EventType, L
 
 
 def attempts() -> Iterator[Finding]:
-    """One live attempt per RUNNING task, its own; none elsewhere; as many attempts as starts, their tokens rising."""
+    """Checks that only RUNNING tasks have a live attempt, attempts match starts, and fencing tokens increase."""
     rows = walk(
         "SELECT t.task_id, t.state, t.attempts, t.fencing_token, t.attempt_id, a.attempt_id, a.number,"
         " a.fencing_token, a.state FROM orbit_task t LEFT JOIN orbit_attempt a ON a.task_id = t.task_id"
@@ -41,7 +41,7 @@ def _attempt_faults(rows: list[Row]) -> Iterator[str]:
 
 
 def leases() -> Iterator[Finding]:
-    """No running lease reaches past deadline or attempt time-out plus the grace; no two tasks share an attempt."""
+    """Checks that no lease outlasts the deadline or attempt timeout plus grace, and that no tasks share an attempt."""
     grace = settings.ORBIT.finish_grace_ms * US_PER_MS
     rows = walk(
         "SELECT task_id, lease_until, deadline_at, started_at + attempt_timeout_ms * 1000, attempt_id,"
@@ -58,7 +58,7 @@ def leases() -> Iterator[Finding]:
 
 
 def ownership() -> Iterator[Finding]:
-    """Queue, handler and resource key of a task are of its namespace; a replay and its source name each other."""
+    """Checks that a task's queue, handler and resource key are in its namespace, and that replay links are mutual."""
     rows = walk(
         "SELECT t.task_id, n.application_id, t.application_id, q.namespace_id, t.namespace_id, q.application_id,"
         " t.application_id, h.namespace_id, t.namespace_id, k.namespace_id,"
@@ -130,10 +130,10 @@ def receipts() -> Iterator[Finding]:
 
 
 def lanes() -> Iterator[Finding]:
-    """Waiters of a key: as many open to claims as it has free permits, the first in order; the others are held.
+    """Checks that only the first waiting tasks of a key are claimable, one for each free permit.
 
-    A free permit without a claimable waiter is a fault, unless a recheck is scheduled. A claimable waiter without a
-    permit is harmless: the claim notices at the key's row and holds the task back.
+    A free permit without a claimable task is an error, unless a recheck is scheduled. A claimable task without a permit
+    is harmless: the claim detects it when it locks the key, and holds the task back.
     """
     groups = walk_resource_keys(
         "SELECT k.resource_ref, t.queue_id, t.handler_ref, n.resource_limit - k.held, k.recheck_at,"

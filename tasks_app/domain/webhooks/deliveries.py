@@ -1,12 +1,11 @@
-"""Delivers the ends of tasks to webhooks: signed, at least once, in the order of the namespace's event feed.
+"""Delivers task outcomes to webhooks: signed, at least once, and in the order of the namespace's event feed.
 
-Each webhook follows the feed (docs/internals/decisions/event-feed.md) with a position of its own, so the transaction
-that ends a
-task writes nothing for it. `next_at` is both the time of the next try and a lease: the delivering node keeps it in the
-future, and stops when it finds a value there that is not its own. What a dead node sent without recording it is sent
-again `HELD_SECONDS` later, by any node.
+Each webhook has its own position in the feed (docs/internals/decisions/event-feed.md), so the transaction that ends a
+task writes nothing for webhooks. `next_at` is both the time of the next attempt and a lease: the delivering node keeps
+it in the future, and stops if it finds a value that it did not write. If a node dies before recording a delivery, any
+node sends it again after `HELD_SECONDS`.
 
-Headers and signature are those of Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
+Headers and signatures follow Standard Webhooks 1.0.0 (https://www.standardwebhooks.com).
 """
 
 import base64
@@ -69,9 +68,9 @@ class Delivery:
 
 
 def may_reach(address: str) -> bool:
-    """Whether a webhook may be at this numeric address: on the Internet, or in `ORBIT_WEBHOOK_NETWORKS`.
+    """Whether a webhook may connect to this IP address: it must be public or in `ORBIT_WEBHOOK_NETWORKS`.
 
-    Whoever can make a webhook could otherwise have a node call what only the node can reach.
+    Otherwise anyone who can create a webhook could make a node call internal services.
     """
     parsed = ip_address(address.partition("%")[0])
     if any(parsed in network for network in settings.ORBIT.webhook_networks):

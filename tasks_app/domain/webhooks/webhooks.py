@@ -94,7 +94,7 @@ def change(operator: Operator, hook: Webhook, wanted: Subscription) -> None:
 
 
 def rotate(operator: Operator, hook: Webhook) -> str:
-    """Returns the new secret. The old one signs beside it for `OVERLAP_SECONDS`."""
+    """Returns the new secret. For `OVERLAP_SECONDS`, messages are signed with both the old and the new one."""
     secret = new_secret()
     until = instants.process_now_us() + OVERLAP_SECONDS * US_PER_SECOND
     _change(operator, hook, "webhook.rotate", {"secret": secret, "old_secret": hook.secret, "old_secret_until": until})
@@ -129,7 +129,7 @@ def new_secret() -> str:
 
 
 def _audited(columns: dict[str, str]) -> dict[str, str]:
-    """For the audit trail: the path of an address may be a secret of the receiver's."""
+    """Returns the values for the audit log. The path of a URL may be a secret of the receiver."""
     return {**columns, "url": "{0.scheme}://{0.hostname}".format(urlsplit(columns["url"]))}
 
 

@@ -1,4 +1,4 @@
-"""`manage.py orbit_application show|set A`: the quotas of an application and what it holds of them."""
+"""`manage.py orbit_application show|set A`: shows or sets the quotas of an application."""
 
 from typing import Any
 

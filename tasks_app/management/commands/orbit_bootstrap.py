@@ -1,4 +1,4 @@
-"""`manage.py orbit_bootstrap`: an application, a namespace, queues and one credential, whatever of it is missing."""
+"""`manage.py orbit_bootstrap`: creates any missing application, namespace and queues, and issues a credential."""
 
 from pathlib import Path
 from typing import Any

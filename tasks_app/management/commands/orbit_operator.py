@@ -1,4 +1,4 @@
-"""`manage.py orbit_operator`: whose rows a user of the operators' site sees, and their second factor."""
+"""`manage.py orbit_operator`: manages the application restrictions and two-factor authentication of admin users."""
 
 import io
 from typing import Any

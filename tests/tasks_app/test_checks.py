@@ -194,8 +194,8 @@ def the_wrong_waiter_is_open(tenant: Tenant) -> None:
     ("check", "break_it", "finding"),
     [
         ("counters", key_is_held_by_more_than_the_limit, "held by 2 tasks, the limit is 1"),
-        ("attempts", an_attempt_lives_on_after_its_task_ended, "its running attempts are"),
-        ("attempts", a_second_attempt_lives, "its running attempts are"),
+        ("attempts", an_attempt_lives_on_after_its_task_ended, "its live attempts are"),
+        ("attempts", a_second_attempt_lives, "its live attempts are"),
         ("ownership", a_task_stands_in_a_foreign_queue, "does not match its namespace in: queue, queue's application"),
         ("ownership", a_task_has_a_foreign_handler, "does not match its namespace in: handler"),
         ("ownership", a_replay_names_another_source, "was replayed as"),

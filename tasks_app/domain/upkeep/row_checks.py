@@ -37,7 +37,7 @@ def _attempt_faults(rows: list[Row]) -> Iterator[str]:
         yield f"has the fencing token {token}, but its attempts have {tokens}"
     live = [one for one, _, _, attempt_state in made if attempt_state == AttemptState.RUNNING]
     if live != ([attempt_id] if state == TaskState.RUNNING else []):
-        yield f"is {state} with attempt {attempt_id}, but its running attempts are {live}"
+        yield f"is {state} with attempt {attempt_id}, but its live attempts are {live}"
 
 
 def leases() -> Iterator[Finding]:

@@ -204,6 +204,6 @@ ORDERS = {name: order_of(name) for name in CASES} | {
 @in_turn("order", sorted(ORDERS))
 def test_the_domain_refuses_an_operator_without_the_right(database: None, order: str):
     nobody = Operator("nobody", frozenset())
-    with pytest.raises(PermissionDenied, match="groups"):
+    with pytest.raises(PermissionDenied, match="do not have permission"):
         ORDERS[order](nobody, World(make_tenant()))
     assert not rows_of("orbit_audit_entry", "actor = 'nobody'")

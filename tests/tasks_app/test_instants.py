@@ -106,7 +106,7 @@ def test_every_instant_comes_back_from_its_text_and_its_datetime(at_us: int):
 def test_a_datetime_of_any_zone_is_an_instant_and_a_naive_one_is_none():
     moment = datetime(2026, 9, 17, 8, tzinfo=timezone(timedelta(hours=8)))
     assert from_datetime(moment) == AT
-    with pytest.raises(ValueError, match="naive"):
+    with pytest.raises(ValueError, match="must have a time zone"):
         from_datetime(datetime(2026, 9, 17))  # noqa: DTZ001
 
 

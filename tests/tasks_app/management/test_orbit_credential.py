@@ -102,7 +102,7 @@ def test_revoke_ends_a_credential_and_can_be_repeated(tenant: Tenant) -> None:
     with pytest.raises(Unauthenticated):
         authenticate(tenant.token)
     assert listed()[tenant.credential_id]["status"] == "revoked"
-    assert "before" in run("revoke", tenant.credential_id)
+    assert "was already revoked" in run("revoke", tenant.credential_id)
     entry = AuditEntry.objects.get(action="credential.revoke")
     assert (entry.object_id, entry.reason, entry.actor) == (tenant.credential_id, "it was in a log", "orbit_credential")
 

@@ -52,10 +52,6 @@ class CommitOutcomeUnknown(Exception):
     """COMMIT was not answered, or not clearly: the transaction may have taken effect or not. Never retried blindly."""
 
 
-class Refused(Exception):
-    """Raise it in `fn` to roll back a transaction that has nothing to commit."""
-
-
 class Tx:
     """A cursor inside a transaction: plain SQL for the hot paths, the database's clock, and what to do after commit."""
 
@@ -65,6 +61,7 @@ class Tx:
         self._now_us: int | None = None
         self._after_commit: list[Callable[[], None]] = []
         self._failure: Error | None = None
+        self._rolls_back = False
         self.is_mysql = dialect.is_mysql(self.connection)
 
     @property
@@ -142,6 +139,10 @@ class Tx:
     def after_commit(self, action: Callable[[], None]) -> None:
         self._after_commit.append(action)
 
+    def set_rollback(self) -> None:
+        """Makes the transaction roll back when `fn` returns. The caller still gets the return value."""
+        self._rolls_back = True
+
     def require_sound(self) -> None:
         """Raises the error of a failed statement that `fn` swallowed."""
         if self._failure is not None:
@@ -184,6 +185,8 @@ def seconds_left() -> float:
 def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None = None) -> T:
     """Runs `fn` in one transaction and returns what it returned, once that transaction is committed.
 
+    If `fn` calls `tx.set_rollback()`, its result is returned after a rollback, and no `after_commit` action runs.
+
     `on_unknown` is called when the outcome of COMMIT is unknown; it checks by key or attempt id whether the commit took
     effect (with a transaction of its own, whose locking read waits for the lost transaction to end) and returns the
     answer.
@@ -200,6 +203,9 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
             with _writer(connection, ends_at), transaction.atomic(using=DATABASE, durable=True):
                 tx = Tx()
                 result = fn(tx)
+                if tx._rolls_back:
+                    transaction.set_rollback(True, using=DATABASE)
+                    return result
                 tx.require_sound()
                 committing = True
         except (OperationalError, InterfaceError) as error:

@@ -9,10 +9,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tasks_app.databases.transactions import give_up_at
-from tasks_app.domain.tasks import batches, submission
+from tasks_app.domain.tasks import batches, duplicates, submission
 from tasks_app.domain.tasks.batches import ItemResult, Verdict
 from tasks_app.domain.tasks.submission import Submission
 from tasks_app.errors import OrbitError
+from tasks_app.models import Operation
 from tasks_app.observability import telemetry
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.runtime.hints import Hint
@@ -154,9 +155,9 @@ def poison(monkeypatch: pytest.MonkeyPatch, key: str) -> None:
     """Every transaction with that key fails after it has written its rows."""
     real = submission._accept_in
 
-    def poisoned(tx: Any, principal: Any, checked: Any) -> Any:
-        outcomes = real(tx, principal, checked)
-        if any(one.key == key for one, _ in checked):
+    def poisoned(tx: Any, principal: Any, candidates: Any) -> Any:
+        outcomes = real(tx, principal, candidates)
+        if any(one.key == key for one, _ in candidates):
             raise ZeroDivisionError("a fault of ours")
         return outcomes
 
@@ -261,7 +262,7 @@ def test_the_keys_are_looked_up_one_by_one_in_their_index(tenant: Tenant, record
     accept_all(tenant, submissions(tenant, *(f"n{number}" for number in range(records))))
     keys = [f"n{number}" for number in range(32)]
     with f.reading() as tx:
-        query = submission._records_query(tx, tenant.namespace_id, submission.Operation.TASK_SUBMIT, keys)
+        query = duplicates.records_query(tx, tenant.namespace_id, Operation.TASK_SUBMIT, keys)
     (line,) = explain(*query)
     assert line["key"] == "idempotency_key_unique"
     rows = min(records, 32) if tx.connection.mysql_is_mariadb else 32  # MySQL estimates one for each key

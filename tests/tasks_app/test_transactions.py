@@ -79,15 +79,29 @@ class Body:
 # -- all or nothing
 
 
-@pytest.mark.parametrize("error", [ValueError("no"), transactions.Refused()])
-def test_a_unit_that_raises_leaves_nothing_and_tells_the_error(tenant: Tenant, error: Exception):
+def test_a_transaction_that_raises_is_rolled_back(tenant: Tenant):
     def run(tx: Tx) -> None:
         add_key(tx, tenant, "a")
-        raise error
+        raise ValueError("no")
 
-    with pytest.raises(type(error)):
+    with pytest.raises(ValueError, match="no"):
         run_transaction(run)
     assert keys() == []
+
+
+def test_set_rollback_discards_the_writes_and_returns_the_result(tenant: Tenant):
+    notified: list[str] = []
+
+    def run(tx: Tx) -> str:
+        add_key(tx, tenant, "a")
+        tx.after_commit(lambda: notified.append("a"))
+        tx.set_rollback()
+        return "refused"
+
+    assert run_transaction(run) == "refused"
+    assert (keys(), notified) == ([], [])
+    run_transaction(lambda tx: add_key(tx, tenant, "b"))
+    assert keys() == ["b"]
 
 
 def test_a_broken_rule_dooms_the_whole_unit_even_if_the_body_swallows_it(tenant: Tenant):
@@ -138,10 +152,9 @@ def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant
 
     def run(tx: Tx) -> None:
         tx.script([(INSERT, [tenant.namespace_id, "a", 0]), ("ROLLBACK", []), (INSERT, [tenant.namespace_id, "b", 0])])
-        raise transactions.Refused
+        tx.set_rollback()
 
-    with pytest.raises(transactions.Refused):
-        run_transaction(run)
+    run_transaction(run)
     assert keys() == []
 
 

@@ -1,21 +1,20 @@
-"""Builds and inserts the rows of the tasks that `submission.py` has accepted."""
+"""Builds and inserts the rows of the tasks that `admission.py` has admitted."""
 
 import json
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from operator import itemgetter
 from typing import Any, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases.columns import AUDIT_COLUMNS, EVENT_COLUMNS, RECORD_COLUMNS, TASK_INSERT_COLUMNS
-from tasks_app.databases.transactions import Tx, insert_statement
+from tasks_app.databases.transactions import Query, Tx, insert_statement
 from tasks_app.domain import audit
-from tasks_app.domain.audit import Actor
 from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks.reads import TaskView
-from tasks_app.domain.tasks.registry import Handler
+from tasks_app.domain.tasks.registry import References
+from tasks_app.domain.tasks.submission_types import NewTask
 from tasks_app.domain.tenants.credentials import Principal
-from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import EventType, Lane, Policy, TaskState
@@ -23,96 +22,158 @@ from tasks_app.states import EventType, Lane, Policy, TaskState
 _Row = Sequence[Any]
 
 
-class NewTask(NamedTuple):
-    """An accepted task, with the other values that its rows need."""
+class _Rows(NamedTuple):
+    """The rows that one new task adds."""
 
-    task: TaskView
-    operation: Operation
-    key: str  # the idempotency key
-    digest: bytes
-    actor: Actor
-    traceparent: str | None
-    replayed_from: str | None
-    handler_ref: int
-    resource_ref: int | None
+    record: _Row
+    task: _Row
+    event: _Row
+    audit_entry: _Row
 
 
-def insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], handlers: Mapping[Handler, int]) -> None:
-    """Inserts the tasks with one statement per table, and updates the quota counters.
-
-    `handlers` are the registered references of the tasks' handlers, under which the tasks are counted in statistics.
-    """
+def insert_tasks(tx: Tx, principal: Principal, new_tasks: Sequence[NewTask], references: References) -> None:
+    """Inserts the tasks with one statement per table, and updates the quota counters. Raises if a quota is exceeded."""
     tasks = [new.task for new in new_tasks]
-    waiting = resource_keys.Changes()
-    hints: list[Hint] = []
-    rows = []
-    for new in new_tasks:
-        task, handler_ref, resource_ref = new.task, new.handler_ref, new.resource_ref
-        rows.append(_rows_of(tx, principal, new))
-        if task.state is TaskState.READY:
-            if resource_ref is not None:
-                waiting.note(resource_ref, held=0, group=(task.queue_id, handler_ref))
-            hints.append(
-                Hint(HintKind.WORK_ADDED, namespace_id=principal.namespace_id, queue_id=task.queue_id,
-                     task_id=task.task_id, handler_ref=handler_ref, priority=task.priority)
-            )  # fmt: skip
-    records, task_rows, events, entries = zip(*rows, strict=True)
+    rows = [_rows_of(tx, principal, new, references) for new in new_tasks]
+    task_inserts = _task_inserts(rows)
+    related_inserts = _related_inserts(rows, tasks)
+    counter_updates, check_quotas = quotas.counter_statements(
+        {queue_id: (count, 0) for queue_id, count in Counter(task.queue_id for task in tasks).items()},
+        {principal.application_id: (len(tasks), 0)},
+    )
+
+    key_changes = _resource_key_changes(new_tasks, references)
+    if key_changes:
+        # A task with a resource key gets its lane while the key is locked, which takes extra round trips.
+        tx.script(task_inserts)
+        resource_keys.settle(tx, key_changes)
+        pending_inserts = related_inserts
+    else:
+        pending_inserts = task_inserts + related_inserts
+    row_counts = tx.script([*pending_inserts, *counter_updates])
+    check_quotas(row_counts[len(pending_inserts) :])
+
+    tx.after_commit(lambda: _notify(principal, new_tasks, references))
+
+
+def _task_inserts(rows: Sequence[_Rows]) -> list[Query]:
+    """Returns the statements that insert the idempotency records and the tasks."""
     # Sorted by key, so that transactions that write the same keys wait at the first of them and do not deadlock.
-    sorted_records = sorted(records, key=itemgetter(RECORD_COLUMNS.index("idempotency_key")))
-    first = [
-        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, sorted_records),
-        insert_statement("orbit_task", TASK_INSERT_COLUMNS, task_rows),
+    records = sorted((row.record for row in rows), key=itemgetter(RECORD_COLUMNS.index("idempotency_key")))
+    return [
+        insert_statement("orbit_idempotency_record", RECORD_COLUMNS, records),
+        insert_statement("orbit_task", TASK_INSERT_COLUMNS, [row.task for row in rows]),
     ]
-    then = [
+
+
+def _related_inserts(rows: Sequence[_Rows], tasks: Sequence[TaskView]) -> list[Query]:
+    """Returns the statements that insert the events, the audit entries and the links to parent tasks."""
+    events = [row.event for row in rows]
+    entries = [row.audit_entry for row in rows]
+    statements: list[Query] = [
         insert_statement("orbit_event", EVENT_COLUMNS, events),
         insert_statement("orbit_audit_entry", AUDIT_COLUMNS, entries),
     ]
-    if children := [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]:
-        then.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
-    by_queue = Counter(task.queue_id for task in tasks)
-    counters, check = quotas.counter_statements(
-        {queue_id: (count, 0) for queue_id, count in by_queue.items()}, {principal.application_id: (len(tasks), 0)}
+    children = [(task.task_id, task.parent_task_id) for task in tasks if task.parent_task_id is not None]
+    if children:
+        statements.append(insert_statement("orbit_child", ("child_id", "parent_id"), children))
+    return statements
+
+
+def _resource_key_changes(new_tasks: Sequence[NewTask], references: References) -> resource_keys.Changes:
+    """Returns the resource keys that the new ready tasks wait for."""
+    changes = resource_keys.Changes()
+    for new in new_tasks:
+        resource_ref = _resource_ref(new.task, references)
+        if new.task.state is TaskState.READY and resource_ref is not None:
+            changes.note(resource_ref, held=0, group=(new.task.queue_id, _handler_ref(new, references)))
+    return changes
+
+
+def _notify(principal: Principal, new_tasks: Sequence[NewTask], references: References) -> None:
+    """Notifies the scheduler of the ready tasks, and counts all tasks in the statistics."""
+    hints = [
+        Hint(
+            HintKind.WORK_ADDED,
+            namespace_id=principal.namespace_id,
+            queue_id=new.task.queue_id,
+            task_id=new.task.task_id,
+            handler_ref=_handler_ref(new, references),
+            priority=new.task.priority,
+        )
+        for new in new_tasks
+        if new.task.state is TaskState.READY
+    ]
+    publish(*hints)
+    for _, task in new_tasks:
+        # Statistics use the registered handler, even if the submission overrides its reference.
+        tallies.count(EventType.ACCEPTED, task.queue_id, references.handlers[task.handler, task.handler_version])
+
+
+def _rows_of(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Rows:
+    submission, task = new
+    now = tx.now_us
+    namespace_id = principal.namespace_id
+    operation = submission.operation.value
+    actor = submission.actor or principal.actor
+    record = (operation, submission.key, submission.digest, task.task_id, task.queue_id, now)
+    event_data = json.dumps({"priority": task.priority})
+    event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, str(task.state), now, event_data)
+    return _Rows(
+        record=(ids.new_id(now), namespace_id, *record),
+        task=_task_row(tx, principal, new, references),
+        event=(ids.new_id(now), namespace_id, *event),
+        audit_entry=audit.entry(
+            tx, actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1
+        ),
     )
-    if waiting:
-        # A task with a resource key gets its lane while the key is locked, which takes extra round trips.
-        tx.script(first)
-        resource_keys.settle(tx, waiting)
-        first = []
-    inserts = [*first, *then]
-    row_counts = tx.script([*inserts, *counters])
-    check(row_counts[len(inserts) :])
-
-    def announce() -> None:
-        publish(*hints)
-        for task in tasks:
-            tallies.count(EventType.ACCEPTED, task.queue_id, handlers[task.handler, task.handler_version])
-
-    tx.after_commit(announce)
 
 
-def _rows_of(tx: Tx, principal: Principal, new: NewTask) -> tuple[_Row, _Row, _Row, _Row]:
-    """Returns the rows to insert: the idempotency record, the task, its event and its audit entry."""
-    task, handler_ref, resource_ref = new.task, new.handler_ref, new.resource_ref
-    now, namespace_id, operation, retry = tx.now_us, principal.namespace_id, new.operation.value, task.retry
+def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References) -> _Row:
+    submission, task = new
+    retry = task.retry
+    resource_ref = _resource_ref(task, references)
+    waits_for_key = resource_ref is not None and task.state is TaskState.READY
     columns = {
-        "task_id": task.task_id, "namespace_id": namespace_id, "application_id": principal.application_id,
-        "queue_id": task.queue_id, "handler_ref": handler_ref, "resource_ref": resource_ref,
-        "payload_version": task.payload_version, "payload": task.payload,
-        "priority": task.priority, "tier": 0 if principal.policy is Policy.AGED else -task.priority,
-        "state": str(task.state), "revision": 1,
-        "lane": (Lane.OPEN if resource_ref is None or task.state is not TaskState.READY else Lane.HELD).value,
-        "attempts": 0, "losses": 0, "fencing_token": 0, "yields": 0, "yieldable": True,
-        "retry_mode": retry.mode, "max_attempts": retry.max_attempts, "multiplier": retry.multiplier,
-        "initial_backoff_ms": retry.initial_backoff_ms, "max_backoff_ms": retry.max_backoff_ms,
-        "available_at": task.available_at, "deadline_at": task.deadline_at, "created_at": now, "updated_at": now,
-        "attempt_timeout_ms": task.attempt_timeout_ms, "traceparent": new.traceparent,
-        "replayed_from": new.replayed_from, "plan_id": task.plan_id, "parent_task_id": task.parent_task_id,
-    }  # fmt: skip
-    data = json.dumps({"priority": task.priority})
-    event = (task.task_id, task.queue_id, EventType.ACCEPTED.value, 1, columns["state"], now, data)
-    return (
-        (ids.new_id(now), namespace_id, operation, new.key, new.digest, task.task_id, task.queue_id, now),
-        [columns[name] for name in TASK_INSERT_COLUMNS],
-        (ids.new_id(now), namespace_id, *event),
-        audit.entry(tx, new.actor, operation, "task", task.task_id, namespace_id=namespace_id, revision_after=1),
-    )
+        "task_id": task.task_id,
+        "namespace_id": principal.namespace_id,
+        "application_id": principal.application_id,
+        "queue_id": task.queue_id,
+        "handler_ref": _handler_ref(new, references),
+        "resource_ref": resource_ref,
+        "payload_version": task.payload_version,
+        "payload": task.payload,
+        "priority": task.priority,
+        "tier": 0 if principal.policy is Policy.AGED else -task.priority,
+        "state": str(task.state),
+        "revision": 1,
+        "lane": (Lane.HELD if waits_for_key else Lane.OPEN).value,
+        "attempts": 0,
+        "losses": 0,
+        "fencing_token": 0,
+        "yields": 0,
+        "yieldable": True,
+        "retry_mode": retry.mode,
+        "max_attempts": retry.max_attempts,
+        "multiplier": retry.multiplier,
+        "initial_backoff_ms": retry.initial_backoff_ms,
+        "max_backoff_ms": retry.max_backoff_ms,
+        "available_at": task.available_at,
+        "deadline_at": task.deadline_at,
+        "created_at": tx.now_us,
+        "updated_at": tx.now_us,
+        "attempt_timeout_ms": task.attempt_timeout_ms,
+        "traceparent": submission.traceparent,
+        "replayed_from": submission.replayed_from,
+        "plan_id": task.plan_id,
+        "parent_task_id": task.parent_task_id,
+    }
+    return [columns[name] for name in TASK_INSERT_COLUMNS]
+
+
+def _handler_ref(new: NewTask, references: References) -> int:
+    return new.submission.handler_ref or references.handlers[new.task.handler, new.task.handler_version]
+
+
+def _resource_ref(task: TaskView, references: References) -> int | None:
+    return None if task.resource_key is None else references.resource_keys[task.resource_key]

@@ -3,17 +3,46 @@
 Their rows are created on first use, in a transaction of their own, never in the transaction that needs them.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, insert_statement, run_transaction
+from tasks_app.domain.tasks.reads import TaskView
 
 Handler = tuple[str, str]  # name, version
 
 _CACHE_SIZE_MAX = 10_000
 # (namespace, name, version) -> reference. A handler's row never changes and is never deleted.
 _cache: dict[tuple[str, str, str], int] = {}
+
+
+class References(NamedTuple):
+    """The integers by which task rows refer to their handlers and resource keys."""
+
+    handlers: Mapping[Handler, int]
+    resource_keys: Mapping[str, int]
+
+
+class Unregistered(NamedTuple):
+    """The handlers and resource keys to pass to `register` before the tasks can be inserted."""
+
+    handlers: Sequence[Handler]
+    resource_keys: Sequence[str]
+
+
+def references_for(
+    namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]
+) -> References | Unregistered:
+    """Returns the references of the tasks, without a query, or what is missing from the cache and `resource_refs`."""
+    handlers = {(task.handler, task.handler_version) for task in tasks}
+    resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}
+    cached = cached_handler_refs(namespace_id, handlers)
+    missing_handlers = handlers - cached.keys()
+    missing_keys = resource_keys - resource_refs.keys()
+    if missing_handlers or missing_keys:
+        return Unregistered(sorted(missing_handlers), sorted(missing_keys))
+    return References(cached, resource_refs)
 
 
 def register(namespace_id: str, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:

@@ -1,0 +1,262 @@
+"""Decides whether each submission is a duplicate, a new task or refused.
+
+`read_snapshot` reads the rows that the decision needs, and `admit` applies the rules to them. To add a rule, add a step
+to `_decide`. If the rule needs more rows, add a query to `read_snapshot`, so that it costs no extra round trip.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from tasks_app import errors, ids
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Query, Tx
+from tasks_app.domain.tasks import duplicates
+from tasks_app.domain.tasks.children import is_flow
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.rows import TaskRow, lock
+from tasks_app.domain.tasks.submission_types import Accepted, Candidate, NewTask, Outcome, Receipt, Submission
+from tasks_app.domain.tenants.credentials import Principal, current_query, principal_of
+from tasks_app.errors import OrbitError
+from tasks_app.rules.submission_request import SubmitRequest, resolve_times, time_fault
+from tasks_app.states import Policy, TaskState
+
+
+class QueueRow(NamedTuple):
+    """A queue's default priority, and its quota and that of its application."""
+
+    default_priority: int | None
+    max_unfinished: int | None
+    unfinished: int
+    application_max_unfinished: int | None
+    application_unfinished: int
+
+    def quota_error(self, added_to_queue: int = 0, added_to_application: int = 0) -> OrbitError | None:
+        """Returns the error if no further task fits. This only avoids writes: the guarded counter updates decide."""
+        if self.max_unfinished is not None and self.unfinished + added_to_queue >= self.max_unfinished:
+            return errors.QueueFull()
+        limit = self.application_max_unfinished
+        if limit is not None and self.application_unfinished + added_to_application >= limit:
+            return errors.ApplicationFull()
+        return None
+
+
+class Snapshot(NamedTuple):
+    """The rows that a transaction has read in order to check its submissions."""
+
+    principal: Principal
+    records: Mapping[str, duplicates.Record]  # by idempotency key
+    queues: Mapping[str, QueueRow]
+    resource_refs: Mapping[str, int]  # by resource key
+    parents: Mapping[str, TaskRow]  # locked
+
+
+class Decisions(NamedTuple):
+    """The result of `admit`."""
+
+    outcomes: list[Outcome]  # for the first candidates, in order
+    new_tasks: list[NewTask]
+    refused_with_unused_key: list[Submission]
+
+
+def admit(tx: Tx, snapshot: Snapshot, candidates: Sequence[Candidate]) -> Decisions:
+    """Decides on the candidates in order, and stops at one whose outcome depends on whether an earlier one commits."""
+    outcomes: list[Outcome] = []
+    new_by_key: dict[str, NewTask] = {}
+    refused_with_unused_key: list[Submission] = []
+    added_by_queue: Counter[str] = Counter()
+    for candidate in candidates:
+        submission = candidate.submission
+        if submission.key in new_by_key:
+            break
+        try:
+            accepted = _decide(tx, snapshot, candidate)
+        except OrbitError as refusal:
+            outcomes.append(refusal)
+            if submission.key not in snapshot.records:
+                refused_with_unused_key.append(submission)
+            continue
+        if accepted.task is not None:
+            queue_id = accepted.task.queue_id
+            if snapshot.queues[queue_id].quota_error(added_by_queue[queue_id], len(new_by_key)) is not None:
+                break
+            added_by_queue[queue_id] += 1
+            new_by_key[submission.key] = NewTask(submission, accepted.task)
+        outcomes.append(accepted)
+    return Decisions(outcomes, list(new_by_key.values()), refused_with_unused_key)
+
+
+def _decide(tx: Tx, snapshot: Snapshot, candidate: Candidate) -> Accepted:
+    """Returns the earlier receipt for a duplicate, or the task to insert. Raises the error that refuses the submission.
+
+    The order of the steps determines which error a client gets if several apply.
+    """
+    submission = candidate.submission
+    request = submission.request
+    snapshot.principal.require(submission.action)
+
+    receipt = _earlier_receipt(snapshot, submission)
+    if receipt is not None:
+        return Accepted(receipt, task=None)
+
+    _raise_if_error(candidate.validation_error)
+    queue = _require_queue(snapshot, request)
+    _require_unused_key(snapshot, submission)
+    _raise_if_error(time_fault(request, tx.now_us))
+    _require_parent_in_scope(snapshot, request)
+    parent = _require_running_parent(tx, snapshot, request)
+
+    task = _build_task(tx, submission, _priority(snapshot, request, parent))
+    if submission.before_rows is not None:
+        submission.before_rows(tx, task)
+    _raise_if_error(queue.quota_error())
+    return Accepted(Receipt(task.task_id, task.queue_id, task.created_at, deduplicated=False), task)
+
+
+def _raise_if_error(error: OrbitError | None) -> None:
+    if error is not None:
+        raise error
+
+
+def _earlier_receipt(snapshot: Snapshot, submission: Submission) -> Receipt | None:
+    record = snapshot.records.get(submission.key)
+    if record is None:
+        return None
+    return duplicates.receipt_of(snapshot.principal, record, submission.digest)
+
+
+def _require_queue(snapshot: Snapshot, request: SubmitRequest) -> QueueRow:
+    """Returns the queue. Raises NotFound, or PermissionDenied if it is outside the credential's scope."""
+    queue = snapshot.queues.get(request.queue_id)
+    if queue is None:
+        raise errors.NotFound.about("queue_id", "no such queue", "no such queue")
+    snapshot.principal.require_queue(request.queue_id)
+    return queue
+
+
+def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
+    """Raises IdempotencyConflict. The error names the existing task only if the credential may see it."""
+    record = snapshot.records.get(submission.key)
+    if record is not None:
+        details = {"task_id": record.task_id} if snapshot.principal.in_scope(record.queue_id) else {}
+        raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", **details)
+
+
+def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None:
+    """A parent waits for its children, so adding one is a change to the parent. Raises PermissionDenied."""
+    parent, principal = snapshot.parents.get(request.parent_task_id or ""), snapshot.principal
+    if parent is not None and parent.namespace_id == principal.namespace_id and not principal.in_scope(parent.queue_id):
+        message = "the parent's queue is outside the credential's scope"
+        raise errors.PermissionDenied.about("parent_task_id", "outside the credential's scope", message)
+
+
+def _require_running_parent(tx: Tx, snapshot: Snapshot, request: SubmitRequest) -> TaskRow | None:
+    """Returns the parent task, or None if the request names none.
+
+    Raises FailedPrecondition if the parent is not running under the given fencing token, or is a flow being canceled.
+    """
+    if request.parent_task_id is None:
+        return None
+    parent = snapshot.parents.get(request.parent_task_id)
+    if (
+        parent is None
+        or parent.namespace_id != snapshot.principal.namespace_id
+        or parent.state is not TaskState.RUNNING
+        or str(parent.fencing_token) != request.parent_fencing_token
+        or not parent.has_lease(tx.now_us)
+    ):
+        reason = "is not the current token of a running parent"
+        message = "the parent is not running under this fencing token"
+        raise errors.FailedPrecondition.about("parent_fencing_token", reason, message)
+    if parent.cancel_requested_at is not None and is_flow(parent.namespace_id, parent.task_id):
+        message = "the parent is a flow that is being canceled"
+        raise errors.FailedPrecondition.about("parent_task_id", "is being canceled", message)
+    return parent
+
+
+def _priority(snapshot: Snapshot, request: SubmitRequest, parent: TaskRow | None) -> int:
+    """Returns the requested priority, or else that of the parent, the queue or the namespace."""
+    if request.priority is not None:
+        return request.priority
+    if parent is not None:
+        return parent.priority
+    if snapshot.principal.policy is Policy.AGED:
+        return 0
+    queue_default = snapshot.queues[request.queue_id].default_priority
+    return snapshot.principal.default_priority if queue_default is None else queue_default
+
+
+def _build_task(tx: Tx, submission: Submission, priority: int) -> TaskView:
+    request = submission.request
+    available_at, deadline_at = resolve_times(request, tx.now_us)
+    return TaskView(
+        task_id=ids.new_id(tx.now_us),
+        queue_id=request.queue_id,
+        handler=request.handler,
+        handler_version=request.handler_version,
+        payload_version=request.payload_version,
+        payload=request.payload,
+        priority=priority,
+        state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED,
+        available_at=available_at,
+        deadline_at=deadline_at,
+        attempt_timeout_ms=request.attempt_timeout_ms,
+        resource_key=request.resource_key,
+        plan_id=submission.plan_id,
+        parent_task_id=request.parent_task_id,
+        created_at=tx.now_us,
+        updated_at=tx.now_us,
+        retry=request.retry,
+    )
+
+
+def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> Snapshot:
+    """Reads in one round trip, plus one to lock the parent tasks if there are any. Raises Unauthenticated."""
+    namespace_id = principal.namespace_id
+    submissions = [candidate.submission for candidate in candidates]
+    keys = [submission.key for submission in submissions]
+    requests = [submission.request for submission in submissions]
+    resource_keys = {request.resource_key for request in requests if request.resource_key is not None}
+    queries = [
+        current_query(tx, principal),
+        duplicates.records_query(tx, namespace_id, submissions[0].operation, keys),
+        _queues_query(namespace_id, {request.queue_id for request in requests}),
+    ]
+    if resource_keys:
+        queries.append(_resource_refs_query(namespace_id, resource_keys))
+    credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*queries)
+    records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
+    return Snapshot(
+        principal=principal_of(tx, credential_rows),
+        records=records,
+        queues={queue_id: QueueRow(*columns) for queue_id, *columns in queue_rows},
+        resource_refs=dict(optional_results[0]) if resource_keys else {},
+        parents=_lock_parents(tx, candidates, used_keys=records.keys()),
+    )
+
+
+def _queues_query(namespace_id: str, queue_ids: Collection[str]) -> Query:
+    return (
+        "SELECT q.queue_id, q.default_priority, q.max_unfinished, q.unfinished, a.max_unfinished, a.unfinished"
+        " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
+        f" WHERE q.queue_id IN ({dialect.placeholders(queue_ids)}) AND q.namespace_id = %s",
+        [*queue_ids, namespace_id],
+    )
+
+
+def _resource_refs_query(namespace_id: str, resource_keys: Collection[str]) -> Query:
+    return (
+        "SELECT resource_key, resource_ref FROM orbit_resource_key"
+        f" WHERE namespace_id = %s AND resource_key IN ({dialect.placeholders(resource_keys)})",
+        [namespace_id, *resource_keys],
+    )
+
+
+def _lock_parents(tx: Tx, candidates: Sequence[Candidate], used_keys: Collection[str]) -> Mapping[str, TaskRow]:
+    """Locks the parent tasks of the candidates that can still become new tasks."""
+    parent_ids = {
+        submission.request.parent_task_id
+        for submission, validation_error in candidates
+        if validation_error is None and submission.key not in used_keys
+    }
+    return lock(tx, [parent_id for parent_id in parent_ids if parent_id is not None])

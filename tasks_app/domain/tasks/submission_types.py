@@ -1,0 +1,72 @@
+"""The values that the steps of `submission.py` take and return."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tasks_app.databases.transactions import Tx
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.errors import OrbitError
+from tasks_app.models import Operation
+from tasks_app.rules.submission_request import SubmitRequest
+from tasks_app.states import Action
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A request to accept one task. `operation` and `key` identify it, and `digest` is the hash of its content."""
+
+    key: str
+    request: SubmitRequest
+    digest: bytes
+    actor: Actor | None = None  # for the audit entry; None: the credential
+    operation: Operation = Operation.TASK_SUBMIT
+    action: Action = Action.TASKS_SUBMIT
+    replayed_from: str | None = None
+    plan_id: str | None = None
+    traceparent: str | None = None
+    # Hooks that run in the same transaction, except for a duplicate. `before_rows` runs while only the key is locked.
+    # An error that it raises refuses the submission.
+    before_rows: Callable[[Tx, TaskView], None] | None = None
+    after_rows: Callable[[Tx, TaskView], None] | None = None
+    handler_ref: int | None = None  # overrides the handler's reference, for a replay that inherits recorded steps
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The response to a submit. It stays the same for as long as the idempotency key is kept."""
+
+    task_id: str
+    queue_id: str
+    created_at: int
+    deduplicated: bool
+    revision: str = "1"
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """An accepted submission. `task` is None for a duplicate, because the task may have changed since."""
+
+    receipt: Receipt
+    task: TaskView | None
+
+
+Outcome = Accepted | OrbitError
+
+
+class Candidate(NamedTuple):
+    """A submission, with the validation error that was found before the transaction began, if any.
+
+    The error is reported later, because a duplicate gets its receipt even if the request is no longer valid.
+    """
+
+    submission: Submission
+    validation_error: OrbitError | None
+
+
+class NewTask(NamedTuple):
+    """A task that has passed admission and is to be inserted."""
+
+    submission: Submission
+    task: TaskView

@@ -40,6 +40,8 @@ Query = tuple[str, Sequence[Any]]  # a statement and its parameters
 DATABASE = "default"
 TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
+# Requests that could share the next transaction wait this long for a running one, and then start alongside it.
+BATCH_WAIT_SECONDS = 0.025
 TRANSACTION_SECONDS_MAX = (
     30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
 )

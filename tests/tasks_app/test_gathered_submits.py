@@ -35,7 +35,7 @@ def no_line_is_left() -> Iterator[None]:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody stops waiting for the transaction that is under way."""
-    monkeypatch.setattr(gathered_submits, "PATIENCE_SECONDS", 60.0)
+    monkeypatch.setattr(gathered_submits, "BATCH_WAIT_SECONDS", 60.0)
 
 
 def while_one_is_under_way(tenant: Tenant, points: Points, others: list[Callable[[], Accepted]]) -> list[Actor]:

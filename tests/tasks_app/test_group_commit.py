@@ -41,7 +41,7 @@ def unit() -> Iterator[Unit]:
 
 def gatherer(unit: Unit, *, threads: int = 2, **options: object) -> Batcher[int, int]:
     pool = BoundedPool("g", threads=threads, waiting_max=100)
-    settings: dict = {"items_max": 10, "requests_max": 100, "patience_seconds": 60.0, **options}
+    settings: dict = {"items_max": 10, "requests_max": 100, "wait_seconds": 60.0, **options}
     return Batcher(in_thread(unit), pools=[pool], **settings)
 
 
@@ -85,8 +85,8 @@ async def test_unit_takes_whole_requests_up_to_its_size(unit: Unit) -> None:
     assert unit.batches == [[1], [2, 2, 2], [3, 3, 3], [4] * 6]
 
 
-async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: Unit) -> None:
-    lane = gatherer(unit, threads=3, patience_seconds=0.02)
+async def test_a_slow_transaction_delays_the_next_by_at_most_the_wait_time(unit: Unit) -> None:
+    lane = gatherer(unit, threads=3, wait_seconds=0.02)
     stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
     assert unit.batches == [[1], [2]]
     unit.gate.set()
@@ -94,7 +94,7 @@ async def test_slow_unit_does_not_hold_the_others_back_past_its_patience(unit: U
 
 
 async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(unit: Unit) -> None:
-    lane = gatherer(unit, threads=3, patience_seconds=0.3, load=Load(is_heavy=True))
+    lane = gatherer(unit, threads=3, wait_seconds=0.3, load=Load(is_heavy=True))
     unit.gate.clear()
     asked = asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a"))
     await asyncio.sleep(0.5)
@@ -105,7 +105,7 @@ async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(u
 
 async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(unit: Unit) -> None:
     own, others = BoundedPool("own", threads=1, waiting_max=10), BoundedPool("others", threads=1, waiting_max=10)
-    lane = Batcher(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, patience_seconds=0.02)
+    lane = Batcher(in_thread(unit), pools=[own, others], items_max=10, requests_max=10, wait_seconds=0.02)
     stuck, second = await begun(lane, unit, [1]), await begun(lane, unit, [2])
     assert (own.figures().running, others.figures().running) == (1, 1)
     unit.gate.set()
@@ -131,7 +131,7 @@ async def test_requests_of_two_keys_share_no_unit_and_one_does_not_wait_for_the_
     unit.gate.clear()
     stuck = [asyncio.create_task(lane.run([number], key="a")) for number in (1, 2, 3)]
     await asyncio.to_thread(unit.held.acquire)
-    other = await begun(lane, unit, [10], key="b")  # it began beside the stuck one, without any patience
+    other = await begun(lane, unit, [10], key="b")  # it started alongside the blocked one, without waiting
     assert unit.batches == [[1], [10]]
     unit.gate.set()
     await asyncio.gather(*stuck, other)

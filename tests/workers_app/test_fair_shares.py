@@ -4,8 +4,8 @@ import time
 
 import pytest
 
+from tasks_app.databases.transactions import BATCH_WAIT_SECONDS
 from tests.workers_app.nodes import ANSWERED_BY, Node, Worker, item, task_id
-from workers_app.connections.group_commit import PATIENCE_SECONDS
 
 pytestmark = pytest.mark.mariadb_only("row locks: SQLite has one writer at a time")
 
@@ -32,7 +32,7 @@ def test_lock_on_the_rows_of_one_application_does_not_delay_another(node: Node, 
     with node.locking(locked, [node.queue_id] if locked == "queue" else list(map(task_id, stuck.values()))):
         for one, offer in stuck.items():
             one.send(verb, seq=77, items=[item(verb, offer)])
-            time.sleep(2 * PATIENCE_SECONDS)  # so that each begins a unit of its own
+            time.sleep(2 * BATCH_WAIT_SECONDS)  # so that each starts its own transaction
         work(neighbour)
     assert {one.expect(ANSWERED_BY[verb], timeout=60)["items"][0]["status"] for one in stuck} == {DONE[verb]}
 

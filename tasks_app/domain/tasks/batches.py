@@ -1,6 +1,6 @@
 """Accepts a batch of submits, with one verdict for each item, as if each had been sent by itself.
 
-The items share transactions. If one of those fails, the items are tried one by one, so that a bad item stops no other.
+The items share transactions. If one fails, the remaining items are retried one by one to find the item that caused it.
 """
 
 import time
@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Final, Self
 
 from tasks_app.databases.transactions import give_up_at, seconds_left
-from tasks_app.domain.tasks.submission import Receipt, Submission, accept_some
+from tasks_app.domain.tasks.submission import Outcome, Receipt, Submission, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError, Unauthenticated, Unavailable
 from tasks_app.observability import telemetry
@@ -20,15 +20,15 @@ STOPPED_MESSAGE: Final = "not tried in this request; send the item again with th
 
 
 class Verdict(Enum):
-    ACCEPTED = "ACCEPTED"  # committed now, or the key had a receipt
-    REJECTED = "REJECTED"  # nothing was added; the batch goes on
-    UNKNOWN = "UNKNOWN"  # the outcome could not be learned; ends the batch
-    NOT_ATTEMPTED = "NOT_ATTEMPTED"  # the batch had ended: an unknown outcome, an invalid credential, or time was up
+    ACCEPTED = "ACCEPTED"  # committed now, or by an earlier request with the same key
+    REJECTED = "REJECTED"  # nothing was added; the batch continues
+    UNKNOWN = "UNKNOWN"  # the task may or may not exist; ends the batch
+    NOT_ATTEMPTED = "NOT_ATTEMPTED"  # the batch had ended: an unknown outcome, an invalid credential, or a timeout
 
 
 @dataclass(frozen=True, slots=True)
 class ItemResult:
-    """`receipt` exactly for ACCEPTED; `error` for REJECTED and UNKNOWN."""
+    """The result of one item. ACCEPTED has a `receipt`, and REJECTED and UNKNOWN have an `error`."""
 
     verdict: Verdict
     receipt: Receipt | None = None
@@ -51,25 +51,32 @@ NOT_ATTEMPTED: Final = ItemResult(Verdict.NOT_ATTEMPTED)
 def accept_all(
     principal: Principal, submissions: Sequence[Submission], *, is_over: Callable[[], bool]
 ) -> list[ItemResult]:
-    """One result per submission, in order. Between transactions, `is_over` says whether to stop early.
+    """Returns one result per submission, in order. Between transactions, `is_over` says whether to stop early.
 
     Never raises, which would hide what was committed before: an internal error ends the batch as UNKNOWN.
     """
     results: list[ItemResult] = []
     one_by_one = False
-    while (left := submissions[len(results) :]) and not any(result.ends_batch for result in results) and not is_over():
+    while len(results) < len(submissions):
+        if any(result.ends_batch for result in results) or is_over():
+            break
+        remaining = submissions[len(results) :]
+        group = remaining[:1] if one_by_one else remaining
         try:
-            if one_by_one or len(left) == 1:
-                outcomes = accept_some(principal, left[:1])
-            else:
-                # A held lock must stop one item, not all: half of the time is kept to find out which.
-                with give_up_at(time.monotonic() + seconds_left() / 2):
-                    outcomes = accept_some(principal, left)
+            outcomes = _accept_group(principal, group)
         except Exception as error:
-            if not one_by_one and len(left) > 1 and not is_over():
+            if len(group) > 1 and not is_over():
                 one_by_one = True
                 continue
             telemetry.batch_item_failed(error)
             outcomes = [Unavailable()]
         results += [ItemResult.of(one if isinstance(one, OrbitError) else one.receipt) for one in outcomes]
-    return results + [NOT_ATTEMPTED] * len(left)
+    return results + [NOT_ATTEMPTED] * (len(submissions) - len(results))
+
+
+def _accept_group(principal: Principal, group: Sequence[Submission]) -> list[Outcome]:
+    if len(group) == 1:
+        return accept_some(principal, group)
+    # If one item waits for a lock, half of the time remains to accept the items before it.
+    with give_up_at(time.monotonic() + seconds_left() / 2):
+        return accept_some(principal, group)

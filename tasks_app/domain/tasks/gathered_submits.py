@@ -1,10 +1,11 @@
-"""Lets single submits that arrive together share a transaction.
+"""Group commit for single submits: those that arrive together share a transaction.
 
-A submit goes to the database at once if its credential has no transaction under way. Those that arrive meanwhile share
-the next one, so an idle node adds no delay and a busy one commits less often. After `PATIENCE_SECONDS` the next
-transaction starts beside a slow one. A submit that a shared transaction did not answer is tried again alone.
+A submit starts a transaction immediately if its credential has none running. Submits that arrive in the meantime share
+the next one, so an idle node adds no delay and a busy one commits less often. After `BATCH_WAIT_SECONDS`, the next
+transaction starts alongside a slow one. A submit that gets no outcome from a shared transaction is retried separately.
 
-Each credential has its own backlog, so what one tenant locks or sends delays no other.
+There is no background thread: one of the waiting request threads, the leader, runs the transaction for the whole batch.
+Each credential has its own backlog, so one tenant's locks and load do not delay another.
 """
 
 import threading
@@ -12,32 +13,31 @@ import time
 from dataclasses import dataclass, field
 from typing import Final
 
-from tasks_app.databases.transactions import give_up_at
+from tasks_app.databases.transactions import BATCH_WAIT_SECONDS, give_up_at
 from tasks_app.domain.tasks.submission import Accepted, Outcome, Submission, accept, accept_some
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
 from tasks_app.observability import telemetry
 
-PATIENCE_SECONDS: Final = 0.025
-SHARED_SECONDS_MAX: Final = 1.0  # a lock that one submit meets holds the others up no longer
+SHARED_SECONDS_MAX: Final = 1.0  # the longest that one submit's lock wait can delay the rest of its batch
 
 
 @dataclass(slots=True, eq=False)
 class _Request:
-    """A submit that is run by its own thread, or by another one that takes it along."""
+    """A submit whose thread waits until it becomes the leader, or until a leader has run it."""
 
     submission: Submission
     outcome: Outcome | None = None
-    turn: threading.Event = field(default_factory=threading.Event)  # set when it can stop waiting
-    answered: threading.Event = field(default_factory=threading.Event)
+    wakeup: threading.Event = field(default_factory=threading.Event)
+    done: threading.Event = field(default_factory=threading.Event)
 
 
 @dataclass(slots=True)
 class _Backlog:
-    """The waiting submits of one credential, and how many of its transactions are under way."""
+    """The waiting submits of one credential, and the number of its running transactions."""
 
     waiting: list[_Request] = field(default_factory=list)
-    in_progress: int = 0
+    running: int = 0
 
 
 _lock = threading.Lock()
@@ -46,55 +46,65 @@ _backlogs: dict[str, _Backlog] = {}  # by credential; removed when idle
 
 def accept_with_others(principal: Principal, submission: Submission) -> Accepted:
     """Like `accept`, in one transaction with the credential's concurrent submits."""
-    mine = _Request(submission)
+    request = _Request(submission)
+    backlog, batch = _enqueue(principal, request)
+    if batch:
+        _lead(principal, backlog, batch)
+    else:
+        request.done.wait()
+    if request.outcome is None:
+        return accept(principal, submission)
+    if isinstance(request.outcome, OrbitError):
+        raise request.outcome
+    return request.outcome
+
+
+def _enqueue(principal: Principal, request: _Request) -> tuple[_Backlog, list[_Request]]:
+    """Returns the backlog and the batch that this thread must run, which is empty if another thread took `request`."""
     with _lock:
         backlog = _backlogs.setdefault(principal.credential_id, _Backlog())
-        backlog.waiting.append(mine)
-        is_first = not backlog.in_progress
-        together = _take(backlog) if is_first else []
-    if not is_first:
-        mine.turn.wait(PATIENCE_SECONDS)
-        with _lock:
-            together = _take(backlog) if mine in backlog.waiting else []
-    if together:
-        _accept_all(principal, backlog, together)
-    else:
-        mine.answered.wait()
-    if mine.outcome is None:
-        return accept(principal, submission)
-    if isinstance(mine.outcome, OrbitError):
-        raise mine.outcome
-    return mine.outcome
+        backlog.waiting.append(request)
+        if not backlog.running:
+            return backlog, _take_batch(backlog)
+    request.wakeup.wait(BATCH_WAIT_SECONDS)
+    with _lock:
+        batch = _take_batch(backlog) if request in backlog.waiting else []
+    return backlog, batch
 
 
-def _take(backlog: _Backlog) -> list[_Request]:
-    together, backlog.waiting = backlog.waiting, []
-    backlog.in_progress += 1
-    return together
+def _take_batch(backlog: _Backlog) -> list[_Request]:
+    batch, backlog.waiting = backlog.waiting, []
+    backlog.running += 1
+    return batch
 
 
-def _accept_all(principal: Principal, backlog: _Backlog, together: list[_Request]) -> None:
-    """Sets the outcomes of the submits that the transaction covers, then wakes the next waiting one."""
+def _lead(principal: Principal, backlog: _Backlog, batch: list[_Request]) -> None:
+    """Runs the batch, wakes the next leader, and passes the outcomes to the threads that wait for them."""
     outcomes: list[Outcome] = []
     try:
-        if len(together) > 1:
-            with give_up_at(time.monotonic() + SHARED_SECONDS_MAX):
-                outcomes = accept_some(principal, [one.submission for one in together])
-        else:
-            outcomes = accept_some(principal, [together[0].submission])
-    except Exception as error:
-        if len(together) == 1:
-            raise
-        # Which of them caused it shows when each is tried alone.
-        telemetry.database_failed("submits that share a transaction", error)
+        outcomes = _accept_batch(principal, [request.submission for request in batch])
     finally:
         with _lock:
-            backlog.in_progress -= 1
+            backlog.running -= 1
             if backlog.waiting:
-                backlog.waiting[0].turn.set()
-            elif not backlog.in_progress:
+                backlog.waiting[0].wakeup.set()
+            elif not backlog.running:
                 _backlogs.pop(principal.credential_id, None)
-        for place, one in enumerate(together):
-            one.outcome = outcomes[place] if place < len(outcomes) else None
-            one.turn.set()
-            one.answered.set()
+        for request, outcome in zip(batch, outcomes, strict=False):
+            request.outcome = outcome
+        for request in batch:
+            request.wakeup.set()
+            request.done.set()
+
+
+def _accept_batch(principal: Principal, submissions: list[Submission]) -> list[Outcome]:
+    """Returns the outcomes of the first submissions, or none if a shared transaction fails."""
+    if len(submissions) == 1:
+        return accept_some(principal, submissions)
+    try:
+        with give_up_at(time.monotonic() + SHARED_SECONDS_MAX):
+            return accept_some(principal, submissions)
+    except Exception as error:
+        # Each thread now retries its own submit, so only the one that caused the error gets it.
+        telemetry.database_failed("submits that share a transaction", error)
+        return []

@@ -1,16 +1,17 @@
-"""`run_transaction(fn)` commits what `fn` did, retries where that is safe, and resolves lost commits.
+"""Runs database transactions, retries them where that is safe, and resolves commits with an unknown outcome.
 
-    error inside                         what happens
-    1213 deadlock, 1205 lock wait,       the transaction is rolled back and retried, a bounded number of times, with
-    1020 record changed, locked (SQLite) jitter; 1213 at COMMIT is a definite rollback too
-    connection lost before COMMIT, or    rolled back by the server: run again once, on a new connection
-    a server that refuses writes
-    any other answer to COMMIT, or none  `CommitOutcomeUnknown`; with `on_unknown` the identity is looked up first
-    any other error                      rolled back, raised
+`run_transaction(fn)` handles errors as follows:
 
-`fn` must have no effect outside the database except through `tx.after_commit`. A failed statement dooms the transaction
-even if `fn` continues. A lock wait timeout, for example, rolls back only that statement, and half a transaction must
-never commit.
+- Deadlock (1213), lock wait timeout (1205), changed record (1020) or locked database (SQLite): rolls back and retries a
+  limited number of times, with jitter. A deadlock at COMMIT is also a definite rollback.
+- Connection lost before COMMIT, or a server that refuses writes: the server has rolled back, so the transaction is
+  retried once on a new connection.
+- Any other error at COMMIT, or no response: calls `on_unknown` if given, otherwise raises `CommitOutcomeUnknown`.
+- Any other error: rolls back and raises it.
+
+`fn` must have no effect outside the database except through `tx.after_commit`. After a failed statement, the
+transaction is rolled back even if `fn` catches the error. A lock wait timeout, for example, rolls back only that
+statement, and a partial transaction must never commit.
 """
 
 import logging
@@ -42,20 +43,18 @@ TRIES_MAX = 8
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.005, 0.5
 # Requests that could share the next transaction wait this long for a running one, and then start alongside it.
 BATCH_WAIT_SECONDS = 0.025
-TRANSACTION_SECONDS_MAX = (
-    30.0  # no lock is awaited, and no try begins, later than this: callers and threads are waiting
-)
+TRANSACTION_SECONDS_MAX = 30.0  # no lock wait or retry goes beyond this time, because callers and threads are blocked
 assert time_limits.NEXT_STATEMENT_SECONDS + time_limits.MYSQL_LOCK_SECONDS < TRANSACTION_SECONDS_MAX, (
     "must exceed the time until the server frees a dead client's locks"
 )
 
 
 class CommitOutcomeUnknown(Exception):
-    """COMMIT was not answered, or not clearly: the transaction may have taken effect or not. Never retried blindly."""
+    """COMMIT got no clear response, so the transaction may or may not have taken effect. Never retry it blindly."""
 
 
 class Tx:
-    """A cursor inside a transaction: plain SQL for the hot paths, the database's clock, and what to do after commit."""
+    """A cursor inside a transaction. Provides raw SQL for hot paths, the database clock and after-commit callbacks."""
 
     def __init__(self) -> None:
         self.connection: Any = connections[DATABASE]
@@ -75,11 +74,11 @@ class Tx:
 
     @property
     def now_sql(self) -> str:
-        """An expression for `now_us`, to be selected along with something else; hand the value to `saw_now`."""
+        """Returns an SQL expression for `now_us` to add to another SELECT. Pass the value to `saw_now`."""
         return dialect.MYSQL_NOW_US if self.is_mysql else str(self.now_us)
 
     def now_query(self) -> Query:
-        """A SELECT of the clock, to be sent along with others; hand its value to `saw_now`."""
+        """Returns a SELECT of the clock to send with other queries. Pass the value to `saw_now`."""
         return f"SELECT {self.now_sql}", ()
 
     def saw_now(self, now_us: Any, *, again: bool = False) -> None:
@@ -88,7 +87,7 @@ class Tx:
             self._now_us = max(int(now_us), self._now_us or 0)
 
     def execute(self, sql: str, params: Sequence[Any] = ()) -> int:
-        """The number of rows matched."""
+        """Executes a statement and returns the number of rows matched."""
         return self._one(sql, params, lambda: self._cursor.rowcount)
 
     def rows(self, sql: str, params: Sequence[Any] = ()) -> list[tuple[Any, ...]]:
@@ -106,15 +105,15 @@ class Tx:
             raise
 
     def queries(self, *queries: Query) -> list[list[tuple[Any, ...]]]:
-        """The rows of several SELECTs, in one round trip where the driver allows it."""
+        """Returns the rows of several SELECTs, in one round trip if the driver supports it."""
         if not self.is_mysql:
             return [self.rows(sql, params) for sql, params in queries]
         return self._send(queries, lambda: list(self._cursor.fetchall()))
 
     def script(self, statements: Sequence[Query]) -> list[int]:
-        """Several statements, one round trip where the driver allows it. Returns the rows matched by each.
+        """Executes several statements, in one round trip if the driver supports it. Returns the rows matched by each.
 
-        The first statement that fails ends the script with its error.
+        Stops at the first statement that fails, and raises its error.
         """
         if not self.is_mysql or len(statements) <= 1:
             return [self.execute(sql, params) for sql, params in statements]
@@ -134,7 +133,7 @@ class Tx:
         return answers
 
     def insert(self, table: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """All rows in one statement."""
+        """Inserts all rows with one statement."""
         if rows:
             self.execute(*insert_statement(table, columns, rows))
 
@@ -161,8 +160,8 @@ def insert_statement(
     return sql, [value for row in rows for value in row]
 
 
-# SQLite lets one writer in and makes the others poll for it; a lock of our own serializes this process's threads.
-# Reentrant, so that a transaction inside a transaction is refused by `durable` and does not wait for itself.
+# SQLite allows one writer and makes the others poll, so this lock serializes the threads of this process. It is
+# reentrant, so that a nested transaction is rejected by `durable` instead of deadlocking.
 _sqlite_writer = threading.RLock()
 
 _deadline = threading.local()
@@ -170,7 +169,7 @@ _deadline = threading.local()
 
 @contextmanager
 def give_up_at(moment: float) -> Iterator[None]:
-    """Transactions of this thread wait for no lock and are not tried again past `moment` (of `time.monotonic()`)."""
+    """Sets a deadline (in `time.monotonic()` seconds) for the lock waits and retries of this thread's transactions."""
     before = getattr(_deadline, "ends_at", math.inf)
     _deadline.ends_at = min(moment, before)
     try:
@@ -180,7 +179,7 @@ def give_up_at(moment: float) -> Iterator[None]:
 
 
 def seconds_left() -> float:
-    """How long a transaction that this thread begins now may take."""
+    """Returns the time available to a transaction that this thread starts now."""
     return min(TRANSACTION_SECONDS_MAX, getattr(_deadline, "ends_at", math.inf) - time.monotonic())
 
 
@@ -219,18 +218,19 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
             elif committing or is_lost(error):
                 _drop(connection)
                 if committing:
-                    # Also after 1180 and 3100, from a server that lost its cluster: the others may have committed.
+                    # This includes errors 1180 and 3100 from a server that lost its cluster: other members may have
+                    # committed.
                     telemetry.commit_outcome_unknown()
                     return _resolve(on_unknown, error)
                 telemetry.database_retried(code)
-                # A database that is down is not worth waiting for here: the caller has a bound of its own.
+                # Do not wait here for a database that is down: the caller has its own timeout.
                 if attempt >= 2:
                     raise
             else:
                 raise
             time.sleep(_backoff_seconds(attempt))
         else:
-            # Outside the `try`: whatever goes wrong now, the commit has happened and must not be run again.
+            # Outside the `try`: the commit has happened, so a failure from here on must not cause a retry.
             for action in tx._after_commit:
                 action()
             return result
@@ -238,8 +238,7 @@ def run_transaction(fn: Callable[[Tx], T], *, on_unknown: Callable[[], T] | None
 
 
 def run_idempotent_transaction(fn: Callable[[Tx], T]) -> T:
-    """`run_transaction` for an `fn` that recognises its own committed work, and so can run again if COMMIT was not
-    answered."""
+    """Like `run_transaction`, but runs `fn` again after an unknown commit. `fn` must detect its own committed work."""
     return run_transaction(fn, on_unknown=lambda: run_transaction(fn))
 
 
@@ -253,7 +252,7 @@ def _resolve(on_unknown: Callable[[], T] | None, cause: Exception) -> T:
 
 
 def error_code(error: Exception) -> int:
-    """The server's or client library's number, 0 when there is none."""
+    """Returns the error number from the server or client library, or 0 if there is none."""
     return error.args[0] if error.args and isinstance(error.args[0], int) else 0
 
 
@@ -268,8 +267,10 @@ _BROKEN = re.compile(
 
 
 def run_insert_transaction(fn: Callable[[Tx], T], *, unique: str, on_unknown: Callable[[], T] | None = None) -> T:
-    """`run_transaction` for an `fn` that looks for a row and inserts it if there is none. If another transaction
-    inserts it in between, which breaks the constraint `unique`, `fn` runs again and finds it."""
+    """Like `run_transaction`, for an `fn` that inserts a row if it does not exist.
+
+    If a concurrent insert violates the constraint `unique`, `fn` runs again and finds the row.
+    """
     while True:
         try:
             return run_transaction(fn, on_unknown=on_unknown)
@@ -314,7 +315,7 @@ def is_lost(error: Exception) -> bool:
     return isinstance(error, InterfaceError) or error_code(error) in LOST_CODES
 
 
-# What transactions and reads raise while the database cannot answer. (InterfaceError is no DatabaseError.)
+# The errors raised while the database is unavailable. InterfaceError is not a subclass of DatabaseError.
 AWAY: Final = (OperationalError, InterfaceError, CommitOutcomeUnknown)
 
 
@@ -325,7 +326,7 @@ def is_away(error: BaseException) -> bool:
 
 @contextmanager
 def _writer(connection: Any, ends_at: float) -> Iterator[None]:
-    """Holds this process's write lock on SQLite, and tells the connection how long to wait for locks of others."""
+    """Holds this process's write lock on SQLite, and sets the connection's lock wait timeout."""
     if connection.vendor != "sqlite":
         connection.wait_for_locks(ends_at - time.monotonic())
         yield

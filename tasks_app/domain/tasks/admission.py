@@ -139,7 +139,7 @@ def _require_unused_key(snapshot: Snapshot, submission: Submission) -> None:
     record = snapshot.records.get(submission.key)
     if record is not None:
         details = {"task_id": record.task_id} if snapshot.principal.in_scope(record.queue_id) else {}
-        raise errors.IdempotencyConflict.about("idempotency_key", "was used with other content", **details)
+        raise errors.IdempotencyConflict.about("idempotency_key", "was already used with different content", **details)
 
 
 def _require_parent_in_scope(snapshot: Snapshot, request: SubmitRequest) -> None:

@@ -61,7 +61,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a delay is forgotten",
                 "before its time",
-                f"{TASKS}/submission.py",
+                f"{TASKS}/admission.py",
                 "state=TaskState.READY if available_at <= tx.now_us else TaskState.SCHEDULED",
                 "state=TaskState.READY",
             ),
@@ -287,7 +287,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 f"{TASKS}/batches.py",
                 "Verdict.UNKNOWN if isinstance(outcome, Unavailable) else Verdict.REJECTED",
                 "Verdict.REJECTED",
-                (f"{TASKS}/submission.py", "checked), on_unknown=on_unknown)", "checked))"),
+                (f"{TASKS}/submission.py", "on_unknown=partial(_resolve_unknown_commit, principal, candidates),", ""),
             ),
         ],
     ),
@@ -297,7 +297,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
             Bug(
                 "a known key is a conflict",
                 "told REJECTED, but a task exists|other content was answered with",
-                f"{TASKS}/submission.py",
+                f"{TASKS}/duplicates.py",
                 "if bytes(record.digest) != digest:",
                 "if bytes(record.digest) == digest:",
             ),

@@ -99,6 +99,7 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
 
         locked = claim_reservation.lock_tasks(tx, order, chosen)
         permits.lock(locked.offers)
+        # Each assigned task is subtracted from `capacity`.
         offers += claim_reservation.assign_tasks(ledger, order, locked, capacity, permits)
 
         # If every candidate was taken, the queues are empty. A skipped candidate may have hidden others.

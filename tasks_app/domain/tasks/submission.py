@@ -96,33 +96,26 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
 def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Repeats the transaction until at least the first candidate has an outcome."""
     while True:
-        match _try_accept(principal, candidates):
+        try:
+            result = run_insert_transaction(
+                partial(_accept_or_roll_back, principal, candidates),
+                unique="idempotency_key_unique",
+                on_unknown=partial(_resolve_unknown_commit, principal, candidates),
+            )
+        except OrbitError as refusal:  # of the whole transaction: the credential is invalid, or a quota ran out
+            if len(candidates) == 1:
+                return [refusal]
+            candidates = candidates[:1]  # It may not apply to every candidate. The caller submits the others again.
+            continue
+        if _any_accepted(result):
+            crash_points.point("accept.committed")
+        match result:
             case list() as outcomes:
                 return outcomes
-            case _KeyTaken():
-                continue
             case Unregistered(handlers, resource_keys):
                 registry.register(principal.namespace_id, handlers, resource_keys)
-            case OrbitError() as refusal if len(candidates) == 1:
-                return [refusal]
-            case OrbitError():
-                # The refusal may not apply to every candidate. The caller submits the others again.
-                candidates = candidates[:1]
-
-
-def _try_accept(principal: Principal, candidates: Sequence[Candidate]) -> _Result | OrbitError:
-    """Runs the transaction. Returns an error if all of it was refused: the credential is invalid or a quota ran out."""
-    try:
-        result = run_insert_transaction(
-            partial(_accept_or_roll_back, principal, candidates),
-            unique="idempotency_key_unique",
-            on_unknown=partial(_resolve_unknown_commit, principal, candidates),
-        )
-    except OrbitError as refusal:
-        return refusal
-    if _any_accepted(result):
-        crash_points.point("accept.committed")
-    return result
+            case _KeyTaken():
+                continue
 
 
 def _accept_or_roll_back(principal: Principal, candidates: Sequence[Candidate], tx: Tx) -> _Result:

@@ -1,0 +1,133 @@
+"""Selects the tasks that a sweep processes next.
+
+An index on the generated column `wake_at` lists the due rows by application. The applications share each batch equally,
+so that no task waits behind another tenant's backlog. Rows that failed or were locked recently are skipped.
+"""
+
+import time
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.tasks.rows import due_by_application
+from tasks_app.instants import US_PER_SECOND
+from tasks_app.runtime.hints import Hint, HintKind, publish
+from tasks_app.runtime.overload import Load
+from tasks_app.runtime.set_aside import SetAside
+
+BATCH = 200
+OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
+FLOODING_SHARE_MAX = 10  # rows of an application that is flooding the node
+APPLICATIONS_PER_BATCH = 50
+AHEAD_US = US_PER_SECOND  # longer than the interval between two sweeps
+LOCKED_SECONDS = 2.0  # how long a locked row is skipped, so that the rows behind it are swept
+
+
+class DueTask(NamedTuple):
+    application_id: str
+    task_id: str
+
+
+class Batch(NamedTuple):
+    due: list[DueTask]
+    more: bool  # more tasks may be due than fit into this batch
+
+
+class BatchSelector:
+    """Reads batches, and remembers the round-robin position and the rows to skip."""
+
+    def __init__(self) -> None:
+        self.failing_tasks: SetAside[DueTask] = SetAside("task")
+        self.failing_applications: SetAside[str] = SetAside("application")
+        self.locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
+        self.last = ""  # the application that was served last
+        self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
+
+    def next_batch(self, load: Load) -> Batch:
+        """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first."""
+        skipped = self._tasks_to_skip()
+        skipped_applications = self.failing_applications.resting()
+        with reading() as tx:
+            waiting = sorted(self._applications_with_due_tasks(tx) - skipped_applications)
+            turn = self._turn(waiting)
+            if not turn:
+                return Batch([], more=False)
+            equal_share = max(1, BATCH // len(turn))
+            shares = {application_id: min(equal_share, _share_max(application_id, load)) for application_id in turn}
+            # Read extra rows, so that skipped tasks do not use up an application's share.
+            skipped_counts = Counter(task.application_id for task in skipped)
+            limits = {
+                application_id: shares[application_id] + skipped_counts[application_id] for application_id in turn
+            }
+            rows = _read_due(tx, limits)
+        read_counts = Counter(row.application_id for row in rows)
+        reached_a_limit = any(read_counts[application_id] == limit for application_id, limit in limits.items())
+        due = _within_shares([row for row in rows if row not in skipped], shares)
+        return Batch(due, more=reached_a_limit or len(turn) < len(waiting))
+
+    def parts(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
+        """Splits a batch so that rows that failed before are tried separately, after the others."""
+        found: dict[str, list[DueTask]] = defaultdict(list)
+        for one in due:
+            has_failed = one in self.failing_tasks or one.application_id in self.failing_applications
+            found[one.application_id if has_failed else ""].append(one)
+        return [found[name] for name in sorted(found)]
+
+    def skip_locked(self, tasks: Iterable[DueTask]) -> None:
+        """Leaves these tasks out of the next batches, because another transaction has locked them."""
+        self.locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
+
+    def _tasks_to_skip(self) -> set[DueTask]:
+        """Returns the tasks that failed or were found locked recently."""
+        # Entries expire by time, because one tenant's backlog could keep the sweep from ever reaching its end.
+        self.locked = {task: until for task, until in self.locked.items() if until > time.monotonic()}
+        return self.failing_tasks.resting() | self.locked.keys()
+
+    def _turn(self, waiting: Sequence[str]) -> list[str]:
+        """Returns the next applications to serve, round robin in the order of their ids."""
+        if len(waiting) <= APPLICATIONS_PER_BATCH:
+            return list(waiting)
+        start = bisect_right(waiting, self.last)
+        chosen = [*waiting[start:], *waiting[:start]][:APPLICATIONS_PER_BATCH]
+        self.last = chosen[-1]
+        return chosen
+
+    def _applications_with_due_tasks(self, tx: Tx) -> set[str]:
+        """Returns the applications that have due tasks, and wakes the workers of those that were expected to."""
+        now_us = tx.now_us
+        # A task that becomes due writes no event. If another node sweeps it, only this hint wakes our workers.
+        came_due = [application_id for application_id, wake_at in self.expected if wake_at <= now_us]
+        publish(*(Hint(HintKind.CAME_DUE, application_id=application_id) for application_id in came_due))
+        self.expected = due_by_application(tx, now_us + AHEAD_US)
+        return {application_id for application_id, wake_at in self.expected if wake_at <= now_us}
+
+
+def _read_due(tx: Tx, limits: Mapping[str, int]) -> list[DueTask]:
+    """Reads the oldest due tasks of each application, up to its limit, in one query and without locks."""
+    select_one = (
+        f"SELECT application_id, task_id FROM orbit_task{dialect.force_index(tx.connection, 'task_to_wake')}"
+        " WHERE application_id = %s AND wake_at <= %s ORDER BY wake_at LIMIT %s"
+    )
+    params = [value for application_id, limit in limits.items() for value in (application_id, tx.now_us, limit)]
+    rows = tx.rows(dialect.union_all(tx.connection, [select_one] * len(limits)), params)
+    return [DueTask._make(row) for row in rows]
+
+
+def _within_shares(tasks: Sequence[DueTask], shares: Mapping[str, int]) -> list[DueTask]:
+    """Keeps the first tasks of each application, up to its share."""
+    left = Counter(shares)
+    kept = []
+    for task in tasks:
+        if left[task.application_id]:
+            left[task.application_id] -= 1
+            kept.append(task)
+    return kept
+
+
+def _share_max(application_id: str, load: Load) -> int:
+    if application_id in load.flooding:
+        return FLOODING_SHARE_MAX
+    return OVERLOAD_SHARE_MAX if load.is_heavy else BATCH

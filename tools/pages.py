@@ -22,7 +22,7 @@ def _with(page: Path, name: str, written: str) -> str:
 
 def _settings() -> str:
     rows = "".join(_row(variable) for variable in VARIABLES)
-    relations = "".join(f"- `{relation.name}`: {relation.expected}.\n" for relation in RELATIONS)
+    relations = "".join(f"- `{relation.name}` must be {relation.expected}.\n" for relation in RELATIONS)
     others = ", ".join(f"`{name}`" for name in [*sorted(FOREIGN_NAMES), *(f"{prefix}…" for prefix in FOREIGN_PREFIXES)])
     return (
         f"\n| Variable | Default | Unit | Values | Meaning |\n|---|---|---|---|---|\n{rows}\n"

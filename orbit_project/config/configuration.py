@@ -103,21 +103,23 @@ class Configuration:
     database_url: DatabaseUrl = _setting(
         values.DATABASE_URL,
         None,
-        "The database. A relative SQLite path is relative to the project directory",
-        default_note=f"`{DEFAULT_DATABASE_URL}` if that file exists or in debug, else required",
+        "The database in which Orbit stores its data",
+        default_note=f"required; `{DEFAULT_DATABASE_URL}` if that file exists or ORBIT_DEBUG is 1",
     )
     accept_relaxed_durability: bool = _setting(
-        values.BOOLEAN, "0", "Allows a MySQL or MariaDB server that can lose recent commits in a crash"
+        values.BOOLEAN,
+        "0",
+        "Lets Orbit start even if innodb_flush_log_at_trx_commit is not 1. A database crash can then lose tasks",
     )
     secret_key: str = _setting(
         values.text(32, 512),
         None,
-        "Signs cursors, sessions and login links. Must be the same on every node",
+        "Signs pagination cursors, admin sessions and login links. Must be the same on every node",
         secret=True,
-        default_note="none; a fixed one in debug",
+        default_note="required; a fixed, insecure key if ORBIT_DEBUG is 1",
     )
     debug: bool = _setting(
-        values.BOOLEAN, "0", "Development mode. Needs a loopback address. Never use it in production"
+        values.BOOLEAN, "0", "Turns on debug mode, for development on your own machine. Never use it in production"
     )
     http_addr: Address = _setting(
         values.ADDRESS, "127.0.0.1:8080", "The address on which the node serves HTTP and WebSockets"
@@ -126,81 +128,129 @@ class Configuration:
         values.HOST_LIST,
         None,
         "The accepted values of the Host header, like Django's ALLOWED_HOSTS",
-        default_note="loopback names when bound to loopback, else required",
+        default_note="required; 127.0.0.1, localhost and [::1] if ORBIT_HTTP_ADDR is a loopback address",
     )
     trusted_proxies: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "Proxies whose X-Forwarded-For and X-Forwarded-Proto headers are trusted"
     )
-    ws_origins: tuple[str, ...] = _setting(values.ORIGIN_LIST, None, "Browser origins that may open WebSockets")
+    ws_origins: tuple[str, ...] = _setting(
+        values.ORIGIN_LIST, None, "Origins from which a browser may connect as a worker or storage node"
+    )
     node_id: str = _setting(
         values.printable(NODE_ID_LENGTH_MAX),
         None,
         "The node's name in worker sessions, operation intents and logs. Must be unique and stable across restarts",
-        default_note="host name + bind address",
+        default_note="the host name, a slash and ORBIT_HTTP_ADDR",
     )
-    node_addr: Address | None = _setting(values.ADDRESS, None, "The TCP address on which storage nodes connect")
-    upstream_url: str | None = _setting(values.WEB_URL, None, "The service that operations are submitted to")
+    node_addr: Address | None = _setting(
+        values.ADDRESS, None, "Lifecycle app only. The address on which the node accepts storage nodes over TCP"
+    )
+    upstream_url: str | None = _setting(
+        values.WEB_URL,
+        None,
+        "Lifecycle app only. The base URL of the upstream, the external service that Orbit asks to prepare downloads",
+    )
     upstream_token: str | None = _setting(
-        values.text(1, 4096), None, "Bearer token for ORBIT_UPSTREAM_URL", secret=True
+        values.text(1, 4096), None, "Lifecycle app only. The bearer token that Orbit sends to the upstream", secret=True
     )
-    upstream_timeout_ms: int = _ms(10_000, 100, 300_000, "Timeout of one request to ORBIT_UPSTREAM_URL")
+    upstream_timeout_ms: int = _ms(
+        10_000, 100, 300_000, "Lifecycle app only. The timeout of one request to the upstream"
+    )
     notify_url: str | None = _setting(
-        values.WEBHOOK_URL, None, "The webhook that is notified when an operation changes"
+        values.WEBHOOK_URL,
+        None,
+        "Lifecycle app only. Orbit sends a POST request to this URL when the status of a download changes",
     )
     webhook_networks: tuple[Network, ...] = _setting(
         values.NETWORK_LIST, None, "Private networks that task webhooks may call. Public addresses are always allowed"
     )
     outboxes: tuple[OutboxPlace, ...] = _setting(
-        values.OUTBOX_LIST, None, "Django project databases whose outboxes this node relays (maintenance role)"
+        values.OUTBOX_LIST,
+        None,
+        "Databases of Django projects from which the node collects enqueued tasks. Needs the maintenance role",
     )
     channel_layer_url: str | None = _setting(values.IGNORED, None, "Ignored. Orbit does not use a channel layer")
     reservation_ms: int = _ms(
-        10_000, 100, HOUR_MS, "Time for a worker to start a reserved task before it is queued again"
+        10_000,
+        100,
+        HOUR_MS,
+        "How long a worker has to start a task that is reserved for it. After that, the task is queued again",
     )
     lease_ms: int = _ms(30_000, 300, 24 * HOUR_MS, "How long a running task's lease lasts unless its worker renews it")
-    scan_cycle_ms: int = _ms(1_000, 10, 60_000, "Interval at which the node polls for tasks for its idle workers")
-    finish_grace_ms: int = _ms(5_000, 0, 600_000, "Time to report a result after the deadline or attempt timeout")
-    max_losses: int = _count(3, 1, 100, "Number of expired leases after which a retryable task fails with WORKER_LOST")
-    claim_pool: int = _count(4, 1, 64, "Maximum concurrent claims (transactions that reserve tasks) per node")
+    scan_cycle_ms: int = _ms(
+        1_000, 10, 60_000, "The scan cycle: how often the node polls the database for tasks to give to idle workers"
+    )
+    finish_grace_ms: int = _ms(
+        5_000, 0, 600_000, "How long a worker can still report a result after the task's deadline or attempt timeout"
+    )
+    max_losses: int = _count(
+        3, 1, 100, "A task with retries fails with WORKER_LOST when it has lost its worker this many times"
+    )
+    claim_pool: int = _count(
+        4, 1, 64, "Threads per node for claims. A claim is a database transaction that reserves tasks for a worker"
+    )
     claims_per_cycle: int = _count(
-        4, 1, 1_000, "Maximum claims per worker connection and scan cycle (see ORBIT_CLAIM_PACING)"
+        4, 1, 1_000, "Maximum number of claims for one worker in each scan cycle. See ORBIT_CLAIM_PACING"
     )
     claim_batch: int = _count(32, 1, 1_000, "Maximum number of tasks that one claim reserves")
-    claim_pending: int = _count(128, 1, 10_000, "Maximum number of waiting and running claim requests per node")
+    claim_pending: int = _count(128, 1, 10_000, "Maximum number of claims that are waiting or running, per node")
     claim_pacing: str = _setting(
         values.choice("work", "literal"),
         "work",
-        "Which claims count toward ORBIT_CLAIMS_PER_CYCLE. work: only speculative claims, made with no sign of a "
-        "ready task. literal: all claims",
+        "With `literal`, ORBIT_CLAIMS_PER_CYCLE limits all claims. With `work`, it limits only those that the node "
+        "makes without knowing that a task is ready",
     )
     max_connections: int = _count(128, 1, 10_000, "Maximum number of worker connections per node")
-    hello_timeout_ms: int = _ms(5_000, 100, 60_000, "Time for a new worker connection to send its hello message")
+    hello_timeout_ms: int = _ms(5_000, 100, 60_000, "How long a worker has to send its hello message after it connects")
     silence_timeout_ms: int = _ms(
-        30_000, 1_000, HOUR_MS, "Time without incoming data after which a worker connection is closed"
+        30_000, 1_000, HOUR_MS, "The node disconnects a worker that has sent nothing for this long"
     )
-    yield_min_delta: int = _count(1, 1, 18, "Priority difference at which a reserved task yields to a more urgent one")
-    yield_delay_ms: int = _ms(100, 0, 60_000, "Delay before a task that yielded can be reserved again")
-    max_yields: int = _count(100, 1, 1_000_000, "Maximum number of times that one task yields")
+    yield_min_delta: int = _count(
+        1,
+        1,
+        18,
+        "STRICT namespaces only. A reserved task yields (gives up its worker) to a task whose priority is higher by "
+        "at least this much",
+    )
+    yield_delay_ms: int = _ms(
+        100, 0, 60_000, "STRICT namespaces only. The delay before a task that yielded can be reserved again"
+    )
+    max_yields: int = _count(100, 1, 1_000_000, "STRICT namespaces only. Maximum number of times that one task yields")
     starvation_alert_ms: int = _ms(
-        600_000, 1_000, 31 * 24 * HOUR_MS, "Queue wait above which a priority is reported as starving"
+        600_000,
+        1_000,
+        31 * 24 * HOUR_MS,
+        "The admin site and the metrics report starvation when a due task has waited longer than this",
     )
-    api_pool: int = _count(8, 1, 256, "Threads for HTTP requests. Each has a database connection")
+    api_pool: int = _count(8, 1, 256, "Threads for HTTP API requests, per node. Each has a database connection")
     control_pool: int = _count(
-        4, 1, 64, "Threads for workers' start, renew and finish messages. Each has a database connection"
+        4, 1, 64, "Threads that record task starts and results, per node. Each has a database connection"
     )
-    batch_budget_ms: int = _ms(8_000, 100, 25_000, "Time limit for processing one batch submission")
+    batch_budget_ms: int = _ms(
+        8_000, 100, 25_000, "Time limit for one batch of tasks. The items that remain get the status NOT_ATTEMPTED"
+    )
     auth_failures_per_minute: int = _count(
-        20, 1, 100_000, "Failed authentications per address and minute before 429 responses"
+        20,
+        1,
+        100_000,
+        "Failed authentications allowed per minute from one IP address. Further failures get a 429 response",
     )
     retain_tasks_days: int = _days(30, 1, "How long finished tasks and their attempts are kept")
-    retain_dead_letters_days: int = _days(90, 1, "How long failed tasks are kept unless replayed or dismissed")
-    retain_events_days: int = _days(30, 1, "How long events are kept")
+    retain_dead_letters_days: int = _days(
+        90, 1, "How long dead letters (failed tasks that were neither replayed nor dismissed) are kept"
+    )
+    retain_events_days: int = _days(30, 1, "How long task events are kept for the event feed and webhooks")
     retain_task_logs_days: int = _days(7, 0, "How long task logs are kept. With 0, workers send no logs")
     retain_receipts_days: int = _days(90, limits.IDEMPOTENCY_DAYS, "How long idempotency keys are kept")
     retain_audit_days: int = _days(400, 1, "How long audit log entries are kept")
-    retain_reports_days: int = _days(30, 1, "How long receipts for storage node reports are kept")
+    retain_reports_days: int = _days(
+        30, 1, "Lifecycle app only. How long delivered notifications and the ids of storage node reports are kept"
+    )
     log_format: str = _setting(
-        values.choice("console", "json"), None, "The format of log lines", default_note="console in debug, else json"
+        values.choice("console", "json"),
+        None,
+        "The format of log lines",
+        default_note="json; console if ORBIT_DEBUG is 1",
     )
     log_level: str = _setting(
         values.choice("DEBUG", "INFO", "WARNING", "ERROR", aliases={"warn": "WARNING"}),
@@ -210,7 +260,7 @@ class Configuration:
     metrics_token: str | None = _setting(
         values.text(16, 512),
         None,
-        "Bearer token for /metrics, required except for direct loopback requests",
+        "The bearer token that Prometheus must send to read /metrics from another machine or through a proxy",
         secret=True,
     )
     # What the environment set, by attribute.
@@ -236,7 +286,7 @@ BY_NAME: Final = {variable.name: variable for variable in VARIABLES}
 
 @dataclass(frozen=True, slots=True)
 class Relation:
-    """A rule between settings: the variable to blame, and what must hold, in words and as a test."""
+    """A constraint between settings. `expected` completes the sentence "`name` must be …"."""
 
     name: str
     expected: str
@@ -246,10 +296,13 @@ class Relation:
 
 def _less(name: str, than: str) -> Relation:
     lower, upper = attrgetter(BY_NAME[name].attribute), attrgetter(BY_NAME[than].attribute)
-    return Relation(name, f"less than {than}", lambda c: lower(c) < upper(c), lambda c: f"{lower(c)} and {upper(c)}")
+    return Relation(
+        name, f"less than {than}", lambda c: lower(c) < upper(c), lambda c: f"{lower(c)}, and {than} is {upper(c)}"
+    )
 
 
 SILENT_PINGS_MIN: Final = 3
+SILENCE_TIMEOUT_MS_MIN: Final = SILENT_PINGS_MIN * limits.PING_SECONDS * 1000
 
 RELATIONS: Final[tuple[Relation, ...]] = (
     _less("ORBIT_SCAN_CYCLE_MS", than="ORBIT_RESERVATION_MS"),
@@ -257,8 +310,9 @@ RELATIONS: Final[tuple[Relation, ...]] = (
     _less("ORBIT_FINISH_GRACE_MS", than="ORBIT_LEASE_MS"),
     Relation(
         "ORBIT_SILENCE_TIMEOUT_MS",
-        f"at least {SILENT_PINGS_MIN} pings of {limits.PING_SECONDS} s",
-        lambda c: c.silence_timeout_ms >= SILENT_PINGS_MIN * limits.PING_SECONDS * 1000,
+        f"at least {SILENCE_TIMEOUT_MS_MIN}, because an idle worker may only answer the ping that the node sends "
+        f"every {limits.PING_SECONDS} seconds",
+        lambda c: c.silence_timeout_ms >= SILENCE_TIMEOUT_MS_MIN,
         lambda c: str(c.silence_timeout_ms),
     ),
     _less("ORBIT_HELLO_TIMEOUT_MS", than="ORBIT_SILENCE_TIMEOUT_MS"),
@@ -266,19 +320,19 @@ RELATIONS: Final[tuple[Relation, ...]] = (
         "ORBIT_CLAIM_POOL",
         "at most ORBIT_CLAIM_PENDING",
         lambda c: c.claim_pool <= c.claim_pending,
-        lambda c: f"{c.claim_pool} and {c.claim_pending}",
+        lambda c: f"{c.claim_pool}, and ORBIT_CLAIM_PENDING is {c.claim_pending}",
     ),
     Relation(
         "ORBIT_DEBUG",
-        "0 where ORBIT_HTTP_ADDR is not a loopback address",
+        "0 unless the node listens on a loopback address, such as 127.0.0.1",
         lambda c: not c.debug or c.http_addr.is_loopback,
-        lambda c: f"1 and {c.http_addr}",
+        lambda c: f"1, and the node listens on {c.http_addr}",
     ),
     Relation(
         "ORBIT_UPSTREAM_TOKEN",
-        "ORBIT_UPSTREAM_URL set beside it",
+        "empty unless ORBIT_UPSTREAM_URL is set",
         lambda c: c.upstream_token is None or c.upstream_url is not None,
-        lambda c: "no ORBIT_UPSTREAM_URL",
+        lambda c: "a token, and ORBIT_UPSTREAM_URL is not set",
     ),
 )
 
@@ -321,9 +375,9 @@ def _complete(given: Mapping[str, Any], **overrides: Any) -> Configuration:
     }
     configuration = Configuration(**{**known, **derived, **given, **overrides}, given=given)
     required = {
-        "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected}, because ORBIT_DEBUG is not 1",
-        "ORBIT_SECRET_KEY": "at least 32 characters, because ORBIT_DEBUG is not 1",
-        "ORBIT_ALLOWED_HOSTS": f"{values.HOST_LIST.expected}, because {address} is not a loopback address",
+        "ORBIT_DATABASE_URL": f"{values.DATABASE_URL.expected} (required unless ORBIT_DEBUG is 1)",
+        "ORBIT_SECRET_KEY": "a random string of at least 32 characters (required unless ORBIT_DEBUG is 1)",
+        "ORBIT_ALLOWED_HOSTS": f"{values.HOST_LIST.expected} (required because {address} is not a loopback address)",
     }
     missing = [name for name in required if getattr(configuration, BY_NAME[name].attribute) is None]
     if missing:
@@ -346,7 +400,8 @@ def _unknown_names(environ: Mapping[str, str]) -> Iterator[str]:
             continue
         if name.startswith(PREFIX) and not name.startswith(FOREIGN_PREFIXES):
             near = difflib.get_close_matches(name, BY_NAME, n=1)
-            yield _problem(name, f"a known name (perhaps {near[0]}?)" if near else "a known name", "an unknown setting")
+            advice = f"Did you mean {near[0]}?" if near else "Check its spelling, or remove it from the environment."
+            yield f"{name}: unknown setting. {advice}"
 
 
 def _described(variable: Variable, configuration: Configuration) -> dict[str, Any]:

@@ -73,7 +73,7 @@ def choice(*words: str, aliases: Mapping[str, str] | None = None) -> Kind:
 
 def text(shortest: int, longest: int) -> Kind:
     """Printable ASCII without blanks: secrets and tokens. Quotes are part of the value."""
-    expected = f"{shortest} to {longest} printable ASCII characters without blanks"
+    expected = f"{shortest} to {longest} printable ASCII characters without spaces"
     return replace(_kind(expected, re.compile(rf"[\x21-\x7e]{{{shortest},{longest}}}").fullmatch), clean=trimmed)
 
 
@@ -155,7 +155,9 @@ def _parse_network(value: str) -> Network:
     try:
         return ipaddress.ip_network(value)
     except ValueError:
-        raise InvalidValue("Use no host names, and write a network with its first address, not 10.0.0.1/8.") from None
+        raise InvalidValue(
+            "Host names are not allowed. Write a network with its first address: 10.0.0.0/8, not 10.0.0.1/8."
+        ) from None
 
 
 def _parse_origin(value: str) -> str:
@@ -168,7 +170,7 @@ def _parse_origin(value: str) -> str:
 
 
 HOST_LIST: Final = _list_of("host names", _parse_host)
-NETWORK_LIST: Final = _list_of("addresses or networks (10.0.0.0/8)", _parse_network)
+NETWORK_LIST: Final = _list_of("IP addresses or networks such as 10.0.0.0/8", _parse_network)
 ORIGIN_LIST: Final = _list_of("origins (https://host[:port])", _parse_origin, separator=r"(?i),|\s(?=https?://)")
 
 

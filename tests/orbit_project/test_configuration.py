@@ -103,7 +103,7 @@ def test_a_switch_refuses_other_words(text):
 def test_an_unknown_name_is_refused_with_a_near_one():
     problem = problems_of({**PRODUCTION, "ORBIT_LEESE_MS": "1"})["ORBIT_LEESE_MS"]
 
-    assert problem == "expected a known name (perhaps ORBIT_LEASE_MS?); found an unknown setting"
+    assert problem == "unknown setting. Did you mean ORBIT_LEASE_MS?"
 
 
 @pytest.mark.parametrize(
@@ -136,6 +136,18 @@ def test_everything_that_is_wrong_is_told_at_once():
 )
 def test_relations_between_settings_are_checked(environ, blamed):
     assert set(problems_of({**PRODUCTION, **environ})) == {blamed}
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("ORBIT_RESERVATION_MS", "40000", "less than ORBIT_LEASE_MS; found 40000, and ORBIT_LEASE_MS is 30000"),
+        ("ORBIT_SILENCE_TIMEOUT_MS", "29999", "at least 30000, because"),
+        ("ORBIT_UPSTREAM_TOKEN", "hunter2", "empty unless ORBIT_UPSTREAM_URL is set; found a token,"),
+    ],
+)
+def test_a_conflict_between_settings_states_the_rule(name, text, message):
+    assert problems_of({**PRODUCTION, name: text})[name].startswith(f"expected {message}")
 
 
 @pytest.mark.parametrize("name", PRODUCTION)

@@ -89,5 +89,5 @@ def test_wrong_settings_stop_every_command_with_exit_2(command):
 
     assert done.returncode == 2
     assert "ORBIT_LEASE_MS: expected an integer from 300 to 86400000 (ms); found 'soon'" in done.stderr
-    assert "ORBIT_COLOUR: expected a known name" in done.stderr
+    assert "ORBIT_COLOUR: unknown setting." in done.stderr
     assert "Traceback" not in done.stderr

@@ -22,9 +22,8 @@ from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import Task, TaskSummary
 from orbit_sdk.states import TaskState
-from orbit_sdk.worker.announcing import announce
+from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.handling.flows import built_in_handler
-from orbit_sdk.worker.worker import Worker
 
 _log = logging.getLogger("orbit_sdk.tasks")
 CHECK_SECONDS = 10.0
@@ -43,7 +42,7 @@ _Kind = tuple[str, str, str]  # handler, version, queue id
 class UnservedTasks:
     """Extends `worker` by the Django tasks and queues that the project's own outbox names."""
 
-    def __init__(self, client: OrbitClient, worker: Worker, alias: str) -> None:
+    def __init__(self, client: OrbitClient, worker: ExtensibleWorker, alias: str) -> None:
         self._client = client
         self._worker = worker
         self._alias = alias
@@ -115,7 +114,7 @@ class UnservedTasks:
             raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
         if self._worker.handlers.get(row.handler, VERSION) is None:
             self._worker.handlers.add(handler_for(task, self._alias), name=row.handler, version=VERSION)
-        announce(self._worker, row.queue_id)
+        self._worker.announce(row.queue_id)
         message = (
             "This worker started without %s in queue %s, and is reconnecting to run it. To avoid the delay, "
             "import its module in the `tasks` module of an installed app, and list the queue in QUEUES of TASKS."

@@ -29,6 +29,7 @@ from orbit_sdk.contrib.django.unserved import UnservedTasks
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
 from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, Worker
 
@@ -115,13 +116,13 @@ class Command(BaseCommand):
             # A worker must announce at least one handler, and every worker has this one.
             worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
 
-    def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> Worker:
+    def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> ExtensibleWorker:
         """Create the worker. This waits until Orbit is reachable, because a worker needs the ids of its queues."""
         chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
         has_warned = False
         while True:
             try:
-                return Worker.from_credentials(client.credentials, queues=queues, **chosen)
+                return ExtensibleWorker.from_credentials(client.credentials, queues=queues, **chosen)
             except OrbitError as error:
                 if not error.outcome_unknown:
                     raise

@@ -20,8 +20,3 @@ class ExtensibleWorker(Worker):
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")
             self.queue_ids = [*self.queue_ids, queue_id]
         self._call_soon(Runtime.announce, self._profile())
-
-
-def announce(worker: Worker, queue_id: str) -> None:
-    """Like `ExtensibleWorker.announce`, for any worker."""
-    ExtensibleWorker.announce(worker, queue_id)  # type: ignore[arg-type]

@@ -82,7 +82,7 @@ class TestTheConfirmation:
         found = together([lambda: confirm(BulkVerb.REPLAY, seen)] * 4)
         assert found == [str(BulkOperation.objects.get().bulk_id)] * 4
 
-    def test_what_is_wrong_is_told_and_keeps_nothing(self, world: World, operator):
+    def test_what_is_wrong_is_reported_and_keeps_nothing(self, world: World, operator):
         world.failed()
         form = drawn(operator, confirmation())
         for wrong in ({"reason": " "}, {"reason": "x" * 1001}, {"priority": "10"}):
@@ -115,7 +115,7 @@ class TestTheConfirmation:
         page = text(operator.get(confirmation()))
         assert "More are listed" in page and first.task_id in page and second.task_id not in page
 
-    def test_an_unknown_verb_is_not_found(self, administrator):
+    def test_an_unknown_action_is_not_found(self, administrator):
         assert administrator.get(confirmation("cancel")).status_code == 404
 
     def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, viewer, operator):
@@ -140,7 +140,7 @@ class TestTheRun:
             assert "2 of 2 replayed" in text(operator.post(address))
         assert len(rows_of("orbit_task")) == 4
 
-    def test_stopped_half_way_it_goes_on_later(self, world: World, operator, monkeypatch):
+    def test_stopped_half_way_it_continues_later(self, world: World, operator, monkeypatch):
         world.failed(), world.failed(), world.failed()
         address = kept(operator, confirmation())
         monkeypatch.setattr(dead_letters, "STEP_SECONDS", -1.0)

@@ -68,7 +68,7 @@ class TestPages:
         submit(world.tenant)
         assert found(viewer, second) == before
 
-    def test_a_page_of_a_filter_keeps_the_filter_and_a_filter_begins_anew(self, world: World, viewer):
+    def test_paging_keeps_the_filter_and_a_new_filter_starts_at_the_first_page(self, world: World, viewer):
         for number in range(5):
             submit(world.tenant, priority=number % 2)
         page = listed(viewer, "?urgency=0&_oldest=1")

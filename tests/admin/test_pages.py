@@ -249,7 +249,7 @@ class TestStartPage:
         target = Credential.objects.get(credential_id=session.credential_id)
         assert session.worker_name in administrator.get(address("credential.revoke", target)).context["connected"]
 
-    def test_who_may_not_look_is_not_told(self, world: World, client_of):
+    def test_a_user_without_view_permission_gets_no_notice(self, world: World, client_of):
         world.unknown()
         assert self.tiles(client_of(rights=("view_queue",))).keys() == {"starving", "full", "paused", "stranded"}
 
@@ -293,7 +293,7 @@ class TestTaskPage:
         assert task(left.task_id).state == "UNKNOWN"
         assert "The task goes on" in text(operator.get(send(operator, "task.decide", left, result="null")["Location"]))
 
-    def test_a_wrong_answer_is_corrected_and_a_replay_goes_on_behind_it(self, world: World, operator):
+    def test_a_wrong_answer_is_corrected_and_a_replay_resumes_after_it(self, world: World, operator):
         left = world.misinformed()
         send(operator, "task.correct", left)
         send(operator, "task.replay", left)
@@ -301,7 +301,7 @@ class TestTaskPage:
         assert again.result == '{"id": 7}'
         assert "/do/correct/" not in text(operator.get(detail(left))), "the new task is what counts now"
 
-    def test_who_reported_a_step_is_told_apart_from_who_decided(self, world: World, operator):
+    def test_the_reporter_of_a_step_is_distinguished_from_the_operator_who_decided(self, world: World, operator):
         left = world.half_done()
         reconcile(world.tenant, left.task_id, Decision.RETRY)
         offer = world.resumed()
@@ -357,7 +357,7 @@ class TestDeadLetters:
         ((group, *_ages),) = viewer.get(url("dead_letters")).context["groups"]
         assert (group.count, group.handler, group.error_code) == (2, "h", "BROKEN")
 
-    def test_a_group_is_replayed_or_dismissed_from_its_line_by_who_may(self, world: World, viewer, operator):
+    def test_a_permitted_user_replays_or_dismisses_a_group_from_its_row(self, world: World, viewer, operator):
         seen = world.failed()
         page = text(operator.get(url("dead_letters")))
         for name in ("replay", "dismiss"):
@@ -424,7 +424,7 @@ class TestJsonViewer:
             ("  null ", "null"),
         ],
     )
-    def test_only_white_space_between_tokens_is_chosen_anew(self, raw: str, shown: str):
+    def test_only_white_space_between_tokens_is_chosen_again(self, raw: str, shown: str):
         assert json_viewer.laid_out(raw) == shown
 
 
@@ -440,7 +440,7 @@ class TestTimeLine:
     def test_what_nobody_knows_is_not_drawn_as_waiting(self):
         assert [one.kind for one in self.phases(100, 25, 50, last="undecided")] == ["waiting", "running", "undecided"]
 
-    def test_a_running_attempt_goes_on_to_the_end_and_nothing_leaves_the_drawing(self):
+    def test_a_running_attempt_continues_to_the_end_and_nothing_leaves_the_drawing(self):
         assert all(phase.x + phase.width <= time_line.WIDTH for phase in self.phases(10_000_000, 9_999_999, None))
         begin, end, *moments = map(to_datetime, (0, 10_000_000, -5, 20_000_000))
         assert time_line.places(begin, end, moments) == [0, time_line.WIDTH]

@@ -51,7 +51,7 @@ def test_lists_and_rows_of_others_are_not_there(world: World, other: World, admi
 
 
 @in_turn("name", sorted(CASES))
-def test_no_verb_reaches_another_tenant(world: World, administrator, name: str):
+def test_no_action_reaches_another_tenant(world: World, administrator, name: str):
     target, (page, verb) = CASES[name].make(World(make_tenant())), verbs()[name]
     form = {"seen": verb.seen(target), "key": new_id(now()), **CASES[name].entered}
     client, before = tied(administrator, world), everything()

@@ -33,7 +33,7 @@ def everything() -> dict[str, list[Any]]:
 
 
 class TestTheWalk:
-    def test_every_verb_has_a_case_here(self):
+    def test_every_action_has_a_case_here(self):
         """Those of operation intents are walked in tests/lifecycle_app/test_admin.py."""
         assert {name for name in verbs() if not name.startswith("operationintent.")} == set(CASES)
 
@@ -54,7 +54,7 @@ class TestTheWalk:
         boss = User(username="boss", is_superuser=True, is_active=True)
         assert BOSS.rights <= boss.get_all_permissions()
 
-    def test_every_verb_has_words_and_a_dangerous_one_asks_for_a_reason(self):
+    def test_every_action_has_a_label_and_a_dangerous_one_asks_for_a_reason(self):
         for name, (_, verb) in verbs().items():
             assert str(verb.title) and len(str(verb.effect)) > 20, name
             assert not verb.is_dangerous or issubclass(verb.form, ReasonForm), name
@@ -96,7 +96,9 @@ class TestEveryVerb:
         assert everything() == before
 
 
-def test_a_verb_needs_a_post_its_csrf_token_its_right_and_a_real_reason(world: World, administrator, viewer, client_of):
+def test_an_action_needs_a_post_its_csrf_token_its_right_and_a_real_reason(
+    world: World, administrator, viewer, client_of
+):
     """One view serves every verb."""
     target = world.ready()
     page, form = address("task.cancel", target), form_of(administrator, "task.cancel", target)
@@ -130,7 +132,7 @@ class TestReconcile:
         send(operator, "task.reconcile", seen, decision="SUCCEEDED", result=result)
         assert task(seen.task_id).state == "UNKNOWN"
 
-    def test_the_evidence_stands_beside_the_form(self, world: World, operator):
+    def test_the_evidence_is_shown_next_to_the_form(self, world: World, operator):
         page = operator.get(address("task.reconcile", world.unknown())).content.decode()
         assert "Attempts" in page and "Lost" in page and "LOST" not in page
 

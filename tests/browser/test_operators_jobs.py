@@ -53,7 +53,7 @@ def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_
     assert page.locator("[data-orbit-live=ended]").count() == 1
 
 
-def test_a_group_of_dead_letters_is_stopped_and_goes_on(world: World, log_in, monkeypatch: pytest.MonkeyPatch):
+def test_a_group_of_dead_letters_is_stopped_and_continues(world: World, log_in, monkeypatch: pytest.MonkeyPatch):
     for _ in range(3):
         world.failed()
     page = log_in("operator")
@@ -85,7 +85,7 @@ def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in):
     assert task(one.task_id).replayed_as and not task(other.task_id).replayed_as
 
 
-def test_the_keyboard_alone_reaches_a_verb(world: World, log_in):
+def test_the_keyboard_alone_reaches_an_action(world: World, log_in):
     seen = world.failed()
     page = log_in("operator", detail(seen))
     page.focus("a.orbit-button:has-text('Dismiss')")

@@ -102,7 +102,7 @@ def is_stopped(server: ServerProcess) -> bool:
     return Path(f"/proc/{server.process.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_a_commit_lost_in_silence_blocks_its_tenant_for_seconds_and_its_caller_hears_the_truth(
+def test_a_commit_lost_in_silence_blocks_its_tenant_for_seconds_and_its_caller_gets_the_real_outcome(
     site: Site, proxy: MysqlProxy, distant: ServerProcess, tenant: Api, neighbour: Api, callers: ThreadPoolExecutor
 ) -> None:
     queue_id = queue_of(tenant)
@@ -136,7 +136,7 @@ def test_a_claim_whose_commit_is_never_answered_delays_its_application_for_secon
         worker.release(*offers)
 
 
-def test_a_node_that_stops_during_an_accept_blocks_no_other_and_does_no_harm_when_it_goes_on(
+def test_a_node_that_stops_during_an_accept_blocks_no_other_and_does_no_harm_when_it_continues(
     site: Site, healthy: ServerProcess, tenant: Api, neighbour: Api, callers: ThreadPoolExecutor
 ) -> None:
     mine, theirs = queue_of(tenant), queue_of(neighbour)

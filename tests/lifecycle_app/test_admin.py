@@ -239,7 +239,7 @@ class TestDeciding:
         late = client.post(decide_address(intent, Decision.NOT_SUBMITTED), form, follow=True)
         assert "not there any more" in text(late)
 
-    def test_a_look_up_shows_what_the_upstream_said_and_warns_before_forgetting(self, site: Site, client: Client):
+    def test_a_lookup_shows_what_the_upstream_said_and_warns_before_forgetting(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_after_effect")
         page = text(client.post(decide_address(intent, Decision.LOOKUP), form_of(intent, checked=None), follow=True))
         assert "The upstream knows this gid." in page
@@ -252,13 +252,13 @@ class TestDeciding:
             assert "Nobody has asked the upstream yet" in text(client.get(decide_address(intent, decision)))
         assert "Nobody has asked" not in text(client.get(decide_address(intent, Decision.LOOKUP)))
 
-    def test_a_look_up_that_finds_nothing_warns_before_submitted(self, site: Site, client: Client):
+    def test_a_lookup_that_finds_nothing_warns_before_submitted(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_before_effect")
         site.reconcile(GID, Decision.LOOKUP)
         assert "does not know this gid" in text(client.get(decide_address(intent, Decision.SUBMITTED)))
         assert "does not know this gid" not in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
 
-    def test_a_look_up_that_finds_another_generation_says_so(self, site: Site, client: Client):
+    def test_a_lookup_that_finds_another_generation_says_so(self, site: Site, client: Client):
         """The upstream remembers the one that was deleted."""
         site.deleted(GID)
         intent = site.unknown(GID, "drop_before_effect")
@@ -314,7 +314,7 @@ class TestDeciding:
 
 
 class TestRights:
-    def test_who_may_only_look_decides_nothing(self, site: Site, intent):
+    def test_a_user_with_only_view_permission_cannot_decide(self, site: Site, intent):
         viewer = client_of(user("view_operationintent"))
         page = text(viewer.get(detail_address(intent)))
         assert "POST /submissions" in page and "/do/" not in page
@@ -322,7 +322,7 @@ class TestRights:
             assert method(decide_address(intent, Decision.NOT_SUBMITTED), form_of(intent)).status_code == 403
         assert site.state(GID) == "UNKNOWN"
 
-    def test_who_may_not_look_sees_nothing(self, site: Site, intent):
+    def test_a_user_without_view_permission_sees_nothing(self, site: Site, intent):
         stranger = client_of(user())
         assert stranger.get(reverse(LIST)).status_code == 403
         assert stranger.get(detail_address(intent)).status_code in (302, 403)
@@ -346,7 +346,9 @@ class TestTenants:
         assert "operation.reconcile" not in site.audited(GID)
 
     @in_turn("decision", [Decision.SUBMITTED, Decision.NOT_SUBMITTED, Decision.LOOKUP])
-    def test_a_page_that_forgot_to_look_can_do_no_harm(self, site: Site, client, intent, monkeypatch, decision):
+    def test_a_page_that_omits_its_permission_check_can_do_no_harm(
+        self, site: Site, client, intent, monkeypatch, decision
+    ):
         monkeypatch.setattr(OperationIntentAdmin, "tenant_path", NOBODYS)
         asked = site.play.asked()
         page = client.post(decide_address(intent, decision), form_of(intent))

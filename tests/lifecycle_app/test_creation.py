@@ -65,7 +65,9 @@ class TestWeeklyLimit:
 
 
 class TestBounds:
-    def test_a_slow_upstream_holds_only_so_many_threads_and_the_others_are_told_at_once(self, site: Site, monkeypatch):
+    def test_a_slow_upstream_holds_a_bounded_number_of_threads_and_other_callers_are_refused_at_once(
+        self, site: Site, monkeypatch
+    ):
         turns = UpstreamTurns(1, slow_seconds=0.05)
         monkeypatch.setattr(creation, "upstream_turns", lambda: turns)
 
@@ -135,7 +137,7 @@ class TestLateAnswers:
         assert not site.has_intent(GID)
 
     @in_turn("word", ["drop_after_effect", "error", "cut"])
-    def test_a_lost_outcome_after_an_operator_said_not_submitted_is_told_as_what_it_is(self, site: Site, word):
+    def test_a_lost_outcome_after_an_operator_said_not_submitted_is_reported_as_such(self, site: Site, word):
         with pytest.raises(FailedPrecondition, match="resolved by another"):
             create_while_an_operator_decides(site, Decision.NOT_SUBMITTED, word)
         assert not site.has_intent(GID)

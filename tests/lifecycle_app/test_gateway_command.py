@@ -21,7 +21,7 @@ def test_an_address_that_is_none_is_refused(world_database):
     assert "--bind" in done.stderr
 
 
-def test_an_address_that_is_taken_is_told(world_database):
+def test_an_address_that_is_taken_is_reported(world_database):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         done = manage(world_database[0], "orbit_node_gateway", "--bind", address, check=False)

@@ -55,7 +55,7 @@ class TestCreate:
         assert len(site.usage(GID)) == (1 if expected is S.SUBMITTED else 0)
 
     @pytest.mark.parametrize(("step", "at"), [("prepare", 2), ("submit", 3)])
-    def test_a_refusal_leaves_nothing_and_is_told_as_one(self, site: Site, step, at, took_effect):
+    def test_a_refusal_leaves_nothing_and_is_reported_as_one(self, site: Site, step, at, took_effect):
         site.play.will(step, GID, "refuse")
         with pytest.raises(UpstreamFailed), losing_the_answer_of_commit(at=at, took_effect=took_effect):
             site.create(GID)

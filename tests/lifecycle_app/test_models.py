@@ -115,7 +115,7 @@ def test_every_constraint_has_its_test():
     assert named == tested
 
 
-def test_a_delete_id_stands_for_one_generation(database: None):
+def test_a_delete_id_identifies_one_generation(database: None):
     deleting = {"state": "DELETE_PENDING", "delete_operation_id": OTHER}
     intent(**deleting)
     with pytest.raises(IntegrityError):

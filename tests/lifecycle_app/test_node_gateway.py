@@ -211,7 +211,7 @@ HOSTILE = {
 
 class TestMaliciousFrames:
     @pytest.mark.parametrize("data", HOSTILE.values(), ids=HOSTILE.keys())
-    def test_it_closes_with_one_line_that_quotes_nothing_and_the_others_go_on(
+    def test_it_closes_with_one_line_that_quotes_nothing_and_the_others_continue(
         self, running: RunningPart, caplog: pytest.LogCaptureFixture, data
     ):
         good = running.negotiated("good")
@@ -309,7 +309,7 @@ class TestFuzz:
 class TestRoom:
     """What strangers and half frames can take from the others: nothing."""
 
-    def test_strangers_give_way_to_who_comes_later(self, running: RunningPart):
+    def test_unauthenticated_peers_yield_to_later_connections(self, running: RunningPart):
         running.gateway.connections_max = 5
         first = running.negotiated("first")
         with contextlib.ExitStack() as strangers:
@@ -412,7 +412,9 @@ class TestRoomOverBothTransports:
         last = await WebSocketPeer(site.tenant.token).join("last")
         await last.disconnect()
 
-    async def test_a_stranger_over_one_gives_way_to_who_comes_over_the_other(self, site: Site, running: RunningPart):
+    async def test_an_unauthenticated_peer_on_one_transport_yields_to_a_new_one_on_the_other(
+        self, site: Site, running: RunningPart
+    ):
         running.gateway.connections_max = 1
         silent = WebSocketPeer(site.tenant.token)
         assert (await silent.connect(10))[0]

@@ -24,7 +24,7 @@ def time_passes(seconds: int) -> None:
         cursor.execute("UPDATE orbit_notification SET next_attempt_at = next_attempt_at - %s", [seconds * 1_000_000])
 
 
-def test_the_receiver_hears_what_happened_after_the_commit(site: Site, receiver: Receiver):
+def test_the_receiver_is_notified_after_the_commit(site: Site, receiver: Receiver):
     intent = site.submitted(7)
     assert receiver.bodies == []
     notifications.send_due()
@@ -40,7 +40,7 @@ def test_the_receiver_hears_what_happened_after_the_commit(site: Site, receiver:
     assert len(receiver.bodies) == 1
 
 
-def test_a_receiver_that_fails_hears_it_again_under_the_same_id_later_and_later(site: Site, receiver: Receiver):
+def test_a_failing_receiver_gets_retries_with_the_same_id_and_growing_delays(site: Site, receiver: Receiver):
     receiver.answers = [500, 503, 302, 200]
     site.submitted(7)
     for attempt in range(1, 5):

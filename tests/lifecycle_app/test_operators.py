@@ -67,7 +67,7 @@ def test_an_intent_of_another_tenant_is_not_there(site: Site, decision: Decision
     ("decision", "reason"),
     [(D.SUBMITTED, "stale"), (D.REASSIGN, "does not fit"), (D.LOOKUP, "no upstream"), (D.SUBMITTED, "")],
 )
-def test_no_wrong_decision_tells_whether_another_tenant_has_the_gid(site: Site, decision: Decision, reason: str):
+def test_no_wrong_decision_reports_whether_another_tenant_has_the_gid(site: Site, decision: Decision, reason: str):
     if not site.has_intent(GID):
         site.unknown(GID)
     stranger = of(make_tenant())

@@ -64,7 +64,7 @@ class TestUnknown:
 
 class TestReassign:
     @pytest.mark.parametrize("status", [1, 4], ids=["half downloaded", "complete"])
-    def test_another_node_takes_the_row_over_and_delivery_begins_anew(self, site: Site, status: int):
+    def test_another_node_takes_the_row_over_and_delivery_restarts(self, site: Site, status: int):
         operation_id, first = site.delivered(GID, "first")
         site.report(first, progress(GID, operation_id, status, 60), revision=8)
         second = site.connect("second")

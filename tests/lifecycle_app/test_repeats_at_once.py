@@ -18,7 +18,7 @@ ROW_LOCKS = pytest.mark.mariadb_only("SQLite has one writer at a time")
 
 
 @ROW_LOCKS
-def test_a_create_that_lost_a_race_is_told_the_state_of_the_winner(site: Site, monkeypatch: pytest.MonkeyPatch):
+def test_a_create_that_lost_a_race_returns_the_state_of_the_winner(site: Site, monkeypatch: pytest.MonkeyPatch):
     lock_intent = transitions.lock_intent
 
     def let_another_create_commit_afterwards(*key: Any) -> Any:

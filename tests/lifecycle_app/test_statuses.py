@@ -38,7 +38,7 @@ def test_node_codes_are_the_old_ones(code, shown):
     assert SHOWN[NodeStatus(code)] == shown
 
 
-def test_the_texts_stand_in_one_place_only():
+def test_the_texts_are_defined_in_one_place_only():
     """状态码到中文文案只在一处映射."""
     package = Path(__file__).parents[2] / "lifecycle_app"
     holders = {

@@ -18,7 +18,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return now
 
 
-def test_the_same_failure_of_a_loop_is_told_now_and_then(clock: list[float], caplog: pytest.LogCaptureFixture):
+def test_the_same_failure_of_a_loop_is_reported_now_and_then(clock: list[float], caplog: pytest.LogCaptureFixture):
     """An outage of an hour must not fill the disk with one traceback."""
     with caplog.at_level(logging.ERROR, logger="orbit.lifecycle"):
         for _ in range(120):
@@ -27,7 +27,7 @@ def test_the_same_failure_of_a_loop_is_told_now_and_then(clock: list[float], cap
     assert len(caplog.records) == 2
 
 
-def test_another_loop_or_another_failure_is_told_at_once(clock: list[float], caplog: pytest.LogCaptureFixture):
+def test_another_loop_or_another_failure_is_reported_at_once(clock: list[float], caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.ERROR, logger="orbit.lifecycle"):
         telemetry.loop_failed("deliver", ConnectionError("away"))
         telemetry.loop_failed("recovery", ConnectionError("away"))
@@ -37,14 +37,14 @@ def test_another_loop_or_another_failure_is_told_at_once(clock: list[float], cap
     ]  # fmt: skip
 
 
-def test_a_database_that_is_away_is_a_line_and_no_traceback(clock: list[float], caplog: pytest.LogCaptureFixture):
+def test_an_unreachable_database_prints_one_line_and_no_traceback(clock: list[float], caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.ERROR, logger="orbit.lifecycle"):
         telemetry.loop_failed("deliver", OperationalError(2002, "cannot connect"))
     (record,) = caplog.records
     assert (record.exc_info, record.error) == (None, "(2002, 'cannot connect')")  # type: ignore[attr-defined]
 
 
-def test_what_the_database_refuses_is_told_with_its_number_and_now_and_then(
+def test_what_the_database_refuses_is_reported_with_its_number_and_now_and_then(
     clock: list[float], caplog: pytest.LogCaptureFixture
 ):
     """1114 is a full disk and 1290 a read-only server: neither is to be taken for a server that is gone."""

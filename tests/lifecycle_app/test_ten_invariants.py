@@ -338,7 +338,7 @@ class TestAcknowledgedOnlyAfterTheCommit:
         assert len(rows_of("orbit_report_receipt")) == 0
         assert site.report(node, entry, report_id="r1") is AckResult.APPLIED  # the node sends its snapshot again
 
-    def test_a_repeat_is_acknowledged_and_tells_nobody_twice(self, site: Site):
+    def test_a_repeat_is_acknowledged_and_notifies_nobody_twice(self, site: Site):
         """重复上报不重复通知."""
         operation_id, node = site.delivered(GID)
         entry = progress(GID, operation_id, 1)
@@ -372,7 +372,7 @@ class TestNotificationsAfterTheCommit:
         assert site.notified(GID) == told
         assert [due.status for due in notifications.take_due()] == ["SUBMITTED"]
 
-    def test_the_life_of_a_gid_is_told_once_per_status(self, site: Site):
+    def test_the_life_of_a_gid_is_reported_once_per_status(self, site: Site):
         operation_id, node = site.delivered(GID)
         for revision, status in ((1, 1), (2, 4), (3, 1), (4, 4)):
             site.report(node, progress(GID, operation_id, status), revision=revision)

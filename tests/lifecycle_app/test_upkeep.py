@@ -65,7 +65,7 @@ def test_notifications_go_with_the_receipts_but_not_before_they_were_received() 
     assert {found.notification_id for found in Notification.objects.all()} == {young, waiting}
 
 
-def test_orbit_check_looks_at_the_lifecycle_too() -> None:
+def test_orbit_check_covers_the_lifecycle_too() -> None:
     assert list(checks.run_check("lifecycle")) == []
     WeeklyUsage.objects.create(namespace_id=make_tenant().namespace_id, requester="ada", week="2026-W48", quantity=5)
     (finding,) = checks.run_check("lifecycle")

@@ -144,7 +144,7 @@ class TestSubmit:
 
 
 class TestLookup:
-    def test_it_tells_what_the_upstream_knows(self, play):
+    def test_it_reports_what_the_upstream_knows(self, play):
         assert play.adapter.lookup(7).found is False
         submit(play, "drop_after_effect")
         looked_up = play.adapter.lookup(7)
@@ -274,7 +274,7 @@ class TestAnotherSubject:
         ("named", "another"),
         [(f'"{OPERATION_ID}"', False), (f'"{"b" * 32}"', True), ('"x"', False), ("null", False), ("1", False)],
     )
-    def test_a_look_up_tells_which_generation_the_upstream_knows(self, named, another):
+    def test_a_lookup_reports_which_generation_the_upstream_knows(self, named, another):
         with serving(f'{{"gid": 7, "operation_id": {named}}}'.encode()) as upstream:
             looked_up = upstream.adapter.lookup(7)
         assert looked_up.found

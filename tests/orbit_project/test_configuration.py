@@ -114,7 +114,7 @@ def test_variables_of_clients_tests_and_others_are_ignored(name):
     assert load({**PRODUCTION, name: "anything"}) == load(PRODUCTION)
 
 
-def test_everything_that_is_wrong_is_told_at_once():
+def test_everything_that_is_wrong_is_reported_at_once():
     problems = problems_of({"ORBIT_LEASE_MS": "x", "ORBIT_WHAT": "1", "ORBIT_CLAIM_PACING": "fast"})
 
     assert set(problems) == {"ORBIT_LEASE_MS", "ORBIT_WHAT", "ORBIT_CLAIM_PACING"}

@@ -44,7 +44,7 @@ def test_a_line_that_finds_no_room_on_the_disk_stops_nobody(write: str):
     assert lines_of(f"os.dup2(os.open('/dev/full', os.O_WRONLY), 2)\n{write}('request')") == []
 
 
-def test_ids_bound_to_a_request_stand_on_lines_of_libraries_too():
+def test_ids_bound_to_a_request_appear_in_log_lines_of_libraries_too():
     (line,) = lines_of(
         "structlog.contextvars.bind_contextvars(request_id='0123')\nlogging.getLogger('django').error('no %s', 'luck')"
     )

@@ -40,7 +40,7 @@ def test_a_database_that_cannot_be_reached_is_one_sentence():
 
 @pytest.mark.mariadb_only("SQLite knows Unicode alone")
 @pytest.mark.database
-def test_a_database_that_cannot_keep_every_language_is_refused_with_what_mends_it():
+def test_a_database_without_full_unicode_is_refused_with_the_fix():
     with migrated_database("latin") as url, contextlib.closing(connect(url)) as connection:
         cursor = connection.cursor()
         cursor.execute("ALTER TABLE orbit_audit_entry MODIFY reason varchar(1000) CHARACTER SET latin1 COMMENT 'it''s'")

@@ -32,7 +32,7 @@ def test_the_operators_site_has_the_exceptions_that_its_theme_needs_and_no_more(
 
 
 @pytest.mark.parametrize("path", ["/admin/login/", "/v1/anything", "/no-such-page"])
-def test_other_headers_stand_on_every_answer(path):
+def test_other_headers_are_set_on_every_response(path):
     answer = Client().get(path)
 
     assert answer["X-Content-Type-Options"] == "nosniff"

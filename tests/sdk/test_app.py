@@ -147,7 +147,7 @@ def test_a_queues_priority_has_two_names(orbit: InMemoryOrbit) -> None:
         QueueConfig(priority=3, default_priority=0)
 
 
-def test_slots_for_normal_work_may_stand_in_the_configuration(orbit: InMemoryOrbit) -> None:
+def test_slots_for_normal_work_can_be_set_in_the_configuration(orbit: InMemoryOrbit) -> None:
     app = make_app(orbit, normal_reserved_slots=2)
     app.task(lambda: None)
 

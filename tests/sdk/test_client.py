@@ -456,7 +456,7 @@ INTENT = {"gid": 7, "name": "n", "requester": "r"}
         (lambda c: c.reconcile_operation(7, OTHER, "UNKNOWN", "LOOKUP", "look"), 200, f"POST {OP}:reconcile", LOOKUP),
     ],
 )
-def test_each_verb_sends_its_request_in_both_clients(
+def test_each_action_sends_its_request_in_both_clients(
     api: FakeApi, client: OrbitClient, act: Any, status: int, request_line: str, body: Any
 ) -> None:
     async def act_async() -> Any:

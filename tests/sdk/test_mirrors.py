@@ -52,7 +52,7 @@ def test_ends_are_the_servers() -> None:
     assert {str(state) for state in states.ENDS} == {state.value for state in server_states.ENDS}
 
 
-def test_the_coroutine_client_has_every_verb_and_awaits_all_but_the_lists() -> None:
+def test_the_coroutine_client_has_every_action_and_awaits_all_but_the_lists() -> None:
     verbs = {name: verb for name, verb in vars(OrbitClient).items() if not name.startswith("_")}
 
     assert verbs.keys() == {name for name in vars(AsyncOrbitClient) if not name.startswith("_")}

@@ -72,7 +72,7 @@ def test_what_an_exception_out_of_a_step_means(error: BaseException, once: bool,
     assert ending(handler) == (outcome, code)
 
 
-def test_a_name_stands_for_one_step_of_an_attempt() -> None:
+def test_a_name_identifies_one_step_of_an_attempt() -> None:
     run = run_handler(lambda ctx, payload: [ctx.step("a", int), ctx.step("a", int)], None)
     assert (run.error and run.error.code, run.retryable) == ("DUPLICATE_STEP", False)
 
@@ -265,7 +265,7 @@ def test_a_worker_dies_in_a_branch_and_time_passes_for_each_sleep() -> None:
     assert orbit.get_task(task_id).result == [1, 1]
 
 
-def test_a_child_that_fails_is_told_with_all_outcomes() -> None:
+def test_a_child_that_fails_is_reported_with_all_outcomes() -> None:
     orbit, worker, _ = in_memory()
     seen: list[Any] = []
 

@@ -60,7 +60,9 @@ def test_payloads_go_through_json() -> None:
         (KeyError("k"), "KeyError", True, None),
     ],
 )
-def test_how_a_handler_failed_is_told(error: Exception, code: str, retryable: bool, retry_after: float | None) -> None:
+def test_how_a_handler_failed_is_reported(
+    error: Exception, code: str, retryable: bool, retry_after: float | None
+) -> None:
     def handle(ctx: Context, payload: Any) -> None:
         raise error
 

@@ -125,7 +125,7 @@ ITEM = st.fixed_dictionaries(
     policy=st.sampled_from(["AGED", "STRICT"]),
     rounds=st.lists(st.lists(ITEM, min_size=6, max_size=12), min_size=2, max_size=3),
 )
-def test_a_batch_writes_and_tells_what_single_submits_write_and_tell(
+def test_a_batch_writes_and_announces_the_same_as_single_submits(
     database: None, policy: str, rounds: list[list[dict[str, Any]]]
 ):
     """Repeats and conflicts, within a batch too, quotas at their edge, faults, keys, delays, parents."""
@@ -181,7 +181,7 @@ def test_a_key_that_somebody_holds_stops_its_item_and_none_before_it(tenant: Ten
 
 
 @pytest.mark.mariadb_only("SQLite admits one writer")
-def test_places_that_another_takes_meanwhile_are_told_exactly(tenant: Tenant, points: Points):
+def test_places_that_another_takes_meanwhile_are_reported_exactly(tenant: Tenant, points: Points):
     """The batch has read that there is room; a submit takes a place before the batch comes to the counter."""
     f.submit(tenant)
     f.change_queue(tenant, max_unfinished=4)
@@ -242,7 +242,7 @@ def test_where_nothing_can_be_learned_every_item_of_the_transaction_is_unknown(
 
 @SERVER
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_credential_that_ends_before_the_look_up_is_not_told_that_nothing_was_accepted(
+def test_a_credential_that_ends_before_the_lookup_gets_no_claim_that_nothing_was_accepted(
     tenant: Tenant, proxy: MysqlProxy, count: int, monkeypatch: pytest.MonkeyPatch
 ):
     f.submit(tenant)

@@ -73,7 +73,7 @@ def test_a_start_that_is_not_of_this_very_reservation_is_refused_and_changes_not
     assert f.start(tenant, reserved).answer is Answer.STARTED
 
 
-def test_a_reservation_that_ended_tells_how(tenant: Tenant):
+def test_a_reservation_that_ended_reports_how(tenant: Tenant):
     canceled, expired, released = f.submit_many(tenant, 3)
     offers = f.claim(tenant, limit=3).offers
     f.cancel(tenant, canceled)
@@ -257,7 +257,7 @@ def test_a_renewal_never_shortens_a_lease(running: Offer):
     assert f.renew(running).lease_until == far
 
 
-def test_a_renewal_tells_of_a_cancel(tenant: Tenant, running: Offer):
+def test_a_renewal_reports_a_cancel(tenant: Tenant, running: Offer):
     f.cancel(tenant, running)
     assert f.renew(running).cancel_requested is True
 
@@ -268,7 +268,7 @@ def test_a_lease_that_ran_out_is_not_renewed_even_before_a_sweep_noticed(running
     assert f.finish(running).answer is Answer.LOST
 
 
-def test_progress_is_kept_on_the_attempt_and_told_as_an_event(running: Offer):
+def test_progress_is_kept_on_the_attempt_and_reported_as_an_event(running: Offer):
     f.renew(running, percent=10, message="a")
     f.renew(running, percent=90)
     (attempt,) = f.attempts_of(running)
@@ -284,9 +284,7 @@ def test_several_renewals_of_one_attempt_in_one_message_are_all_answered(tenant:
     assert [result.answer for result in attempts.renew(items)] == [Answer.RENEWED] * 4
 
 
-def test_whoever_does_not_hold_this_very_attempt_is_refused_and_changes_nothing(
-    tenant: Tenant, running: Offer, reserved: Offer
-):
+def test_only_the_holder_of_the_attempt_can_change_it(tenant: Tenant, running: Offer, reserved: Offer):
     with f.nothing_changes():
         for stale in STALE:
             results = attempts.renew([RenewItem(f.held(running, **stale))])
@@ -300,7 +298,7 @@ def test_an_offer_is_not_a_right_to_run(reserved: Offer):
         assert (f.renew(reserved).answer, f.finish(reserved).answer) == (Answer.LOST, Answer.LOST)
 
 
-def test_progress_told_all_the_time_is_kept_but_leaves_few_events(tenant: Tenant):
+def test_progress_reported_all_the_time_is_kept_but_leaves_few_events(tenant: Tenant):
     """A handler that told it in a loop wrote hundreds of events a second."""
     offer = f.running(tenant, retry=SAFE_AT_ONCE)
     for percent in range(10):
@@ -406,7 +404,7 @@ def test_several_attempts_finish_in_one_transaction_each_in_its_own_way(tenant: 
 # -- release
 
 
-def test_a_release_gives_the_place_in_line_back_and_counts_no_attempt(tenant: Tenant):
+def test_a_release_keeps_the_position_in_the_queue_and_counts_no_attempt(tenant: Tenant):
     first, _ = f.submit(tenant), f.submit(tenant)
     available_at = f.row(first).available_at
     offer = f.claim_one(tenant)
@@ -454,7 +452,7 @@ def test_a_start_whose_answer_was_lost_starts_once(tenant: Tenant, proxy: MysqlP
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_finish_whose_answer_was_lost_is_told_as_it_is(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_finish_whose_answer_was_lost_reports_the_stored_outcome(tenant: Tenant, proxy: MysqlProxy, when: When):
     offer = f.running(tenant)
     proxy.lose(Loss(when))
     result = f.finish(offer)
@@ -465,7 +463,7 @@ def test_a_finish_whose_answer_was_lost_is_told_as_it_is(tenant: Tenant, proxy: 
 
 @SERVER
 @pytest.mark.parametrize("when", When)
-def test_a_release_whose_answer_was_lost_gives_back_once(tenant: Tenant, proxy: MysqlProxy, when: When):
+def test_a_release_whose_answer_was_lost_takes_effect_once(tenant: Tenant, proxy: MysqlProxy, when: When):
     offer = f.reserved(tenant, resource_key="k")
     proxy.lose(Loss(when))
     (result,) = f.release(offer)

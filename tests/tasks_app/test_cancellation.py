@@ -15,7 +15,7 @@ from tests.tasks_app.factories import Tenant
 S = TaskState
 
 
-def test_the_one_who_holds_it_is_told(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
+def test_the_holder_is_notified(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
     for offer, kind, reason in (
         (reserved, HintKind.ATTEMPT_REVOKED, "CANCELED"),
         (running, HintKind.CANCEL_REQUESTED, "REQUESTED"),

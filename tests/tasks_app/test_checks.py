@@ -266,7 +266,7 @@ def test_progress_and_yields_have_events_without_a_revision(tenant: Tenant) -> N
     assert list(checks.run_check("revisions")) == []
 
 
-def test_a_forgotten_waiter_that_maintenance_will_look_at_is_no_fault(tenant: Tenant) -> None:
+def test_a_forgotten_waiter_that_maintenance_will_check_is_no_fault(tenant: Tenant) -> None:
     submit(tenant)
     a_waiter_is_forgotten(tenant)
     execute("UPDATE orbit_resource_key SET recheck_at = 1")

@@ -84,7 +84,7 @@ def test_children_that_ended_before_the_wait_count(tenant: Tenant):
     assert f.wait(parent, children=True).state is TaskState.READY
 
 
-def test_a_sweep_finds_the_parent_when_nobody_was_told(tenant: Tenant):
+def test_a_sweep_finds_the_parent_after_a_missed_notification(tenant: Tenant):
     parent_id, running = family(tenant, 2)
     for offer in running:
         f.finish(offer)

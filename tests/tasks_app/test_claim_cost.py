@@ -102,7 +102,7 @@ def claim_of(order: Any, expected: str | None) -> None:
     assert [offer.task.task_id for offer in claims.claim(order).offers] == ([] if expected is None else [expected])
 
 
-def test_a_long_line_costs_a_claim_no_more_than_a_short_one(tenant: Tenant):
+def test_a_long_backlog_costs_a_claim_no_more_than_a_short_one(tenant: Tenant):
     template = f.submit(tenant)
     f.submit(tenant)
     order = f.order(tenant, limit=4)
@@ -176,7 +176,7 @@ def test_a_freed_permit_finds_the_best_of_many_waiters_by_a_seek(tenant: Tenant)
 
 
 @pytest.mark.parametrize("resource_key", [None, "k"], ids=["plain", "keyed"])
-def test_a_submit_beside_many_waiters_looks_at_none_of_them(tenant: Tenant, resource_key: str | None):
+def test_a_submit_reads_none_of_the_waiters_of_its_key(tenant: Tenant, resource_key: str | None):
     f.running(tenant, resource_key="k")
     template = f.submit(tenant, resource_key="k")
     f.submit(tenant)

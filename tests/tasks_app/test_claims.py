@@ -235,7 +235,7 @@ def test_the_budget_of_an_application_counts_the_reservations_of_all_its_queues(
     assert f.claim(tenant, queue_ids=[other]).reason is EmptyReason.START_RATE
 
 
-def test_an_empty_budget_tells_when_it_frees(tenant: Tenant):
+def test_an_empty_budget_reports_when_it_frees(tenant: Tenant):
     f.change_queue(tenant, start_rate=(2, 60_000))
     f.submit_many(tenant, 3)
     f.run_one(tenant), f.run_one(tenant)
@@ -244,7 +244,7 @@ def test_an_empty_budget_tells_when_it_frees(tenant: Tenant):
     assert 0 < retry_at - f.now() <= 30 * SECOND
 
 
-def test_a_task_that_waits_for_a_budget_holds_no_permit_and_goes_on_when_it_refills(tenant: Tenant):
+def test_a_task_that_waits_for_a_budget_holds_no_permit_and_continues_when_it_refills(tenant: Tenant):
     """Hatchet PR 4804."""
     f.change_queue(tenant, start_rate=(1, 60_000))
     first = f.submit(tenant, resource_key="k", retry=f.SAFE_AT_ONCE)
@@ -256,7 +256,7 @@ def test_a_task_that_waits_for_a_budget_holds_no_permit_and_goes_on_when_it_refi
 
 
 @pytest.mark.parametrize("close", [f.pause, close_queue_limit, close_queue_budget])
-def test_a_strict_claim_goes_on_with_the_queues_that_are_open(strict_tenant: Tenant, close: Any):
+def test_a_strict_claim_continues_with_the_queues_that_are_open(strict_tenant: Tenant, close: Any):
     other = strict_tenant.queue()
     f.submit(strict_tenant, priority=9)
     low = f.submit(strict_tenant, queue_id=other)
@@ -330,7 +330,7 @@ def test_simultaneous_claimers_never_pass_a_limit(tenant: Tenant):
 
 
 @SERVER
-def test_a_permit_that_another_node_took_since_the_look_is_not_taken_twice(tenant: Tenant, monkeypatch):
+def test_a_permit_that_another_node_took_since_the_read_is_not_taken_twice(tenant: Tenant, monkeypatch):
     """Both have seen one free permit; the guarded counter lets one of them have it, the other looks again."""
     f.change_queue(tenant, max_running=1)
     first, second = f.submit_many(tenant, 2)
@@ -372,7 +372,7 @@ def test_a_claim_starts_what_is_safe_to_repeat_and_reserves_the_rest(tenant: Ten
 
 
 @SERVER
-def test_a_start_is_dated_when_its_task_was_locked_and_not_when_the_line_was_looked_at(tenant: Tenant):
+def test_a_start_is_dated_when_its_task_was_locked_and_not_when_the_queue_was_read(tenant: Tenant):
     """Else an attempt could begin before the one ahead of it had ended, or after its deadline."""
     looked_at: list[int] = []
 

@@ -75,7 +75,7 @@ def test_a_credential_ends_at_its_very_instant(tenant: Tenant):
         credentials.authenticate(tenant.token)
 
 
-def test_a_revoked_credential_is_nobody_and_who_listens_is_told(tenant: Tenant, told: list[Hint]):
+def test_a_revoked_credential_is_refused_and_listeners_are_notified(tenant: Tenant, told: list[Hint]):
     f.revoke(tenant)
     with pytest.raises(Unauthenticated):
         credentials.authenticate(tenant.token)

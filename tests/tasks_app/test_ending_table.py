@@ -62,7 +62,7 @@ def test_every_cell_of_the_table(tenant: Tenant, asked: Asked, report: Report, s
 
 
 @pytest.mark.parametrize("retry", [SAFE, NEVER], ids=["SAFE", "NEVER"])
-def test_canceled_where_nothing_was_asked_is_invalid_and_the_attempt_goes_on(tenant: Tenant, retry: RetryPolicy):
+def test_canceled_where_nothing_was_asked_is_invalid_and_the_attempt_continues(tenant: Tenant, retry: RetryPolicy):
     offer = f.running(tenant, retry=retry, expires_in_ms=3_600_000, attempt_timeout_ms=60_000)
     with f.nothing_changes():
         result = f.finish(offer, Report.CANCELED)
@@ -70,7 +70,7 @@ def test_canceled_where_nothing_was_asked_is_invalid_and_the_attempt_goes_on(ten
     assert f.finish(offer).answer is Answer.COMMITTED
 
 
-def test_a_task_that_kills_every_worker_is_a_dead_letter_after_three_losses_and_others_go_on(tenant: Tenant):
+def test_a_task_that_kills_every_worker_is_a_dead_letter_after_three_losses_and_others_continue(tenant: Tenant):
     """Sidekiq 4633: losses are counted apart from retries."""
     poison = f.submit(tenant, retry=RetryPolicy.safe(max_attempts=100, initial_backoff_ms=0, max_backoff_ms=0))
     for losses, state in enumerate([S.READY, S.READY, S.FAILED], start=1):

@@ -68,7 +68,7 @@ def test_pages_join_without_gap_or_repeat(tenant: Tenant) -> None:
         assert end == 23
 
 
-def test_end_of_the_feed_is_where_to_go_on(tenant: Tenant) -> None:
+def test_end_of_the_feed_is_where_to_continue(tenant: Tenant) -> None:
     empty = read_feed(tenant.principal, after=0, limit=10)
     assert (list(empty.events), empty.next_position) == ([], 0)
     write_events(tenant, 3)

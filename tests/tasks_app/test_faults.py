@@ -42,7 +42,7 @@ def test_a_point_may_raise_once():
     assert run("here:raise:2").stdout.split() == ["0", "fault", "here", "2", "3"]
 
 
-def test_a_process_may_stop_itself_and_go_on():
+def test_a_process_may_stop_itself_and_continue():
     environ = {**os.environ, "ORBIT_TEST_FAULT_POINT": "here:stop:1"}
     process = subprocess.Popen([sys.executable, "-c", PROGRAM], env=environ, stdout=subprocess.PIPE, text=True)
     try:

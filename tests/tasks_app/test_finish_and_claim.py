@@ -38,14 +38,14 @@ def test_the_next_task_takes_the_slot_the_place_and_the_permit_of_the_one_that_e
     assert_sound()
 
 
-def test_without_work_in_line_the_reason_is_told(tenant: Tenant):
+def test_an_empty_claim_reports_its_reason(tenant: Tenant):
     f.submit(tenant)
     results, outcome = finish_and_claim([f.report_of(f.run_one(tenant))], f.order(tenant))
     assert results[0].answer is Answer.COMMITTED
     assert outcome is not None and outcome.reason is EmptyReason.NO_WORK
 
 
-def test_an_attempt_that_goes_on_keeps_its_slot(tenant: Tenant):
+def test_an_attempt_that_continues_keeps_its_slot(tenant: Tenant):
     """Its report is refused, and the worker still has it to run."""
     f.submit_many(tenant, 2)
     running = f.run_one(tenant)

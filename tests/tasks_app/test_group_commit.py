@@ -70,12 +70,12 @@ async def test_idle_lane_serves_a_request_at_once_and_alone(unit: Unit) -> None:
     assert unit.batches == [[1, 2], [3]]
 
 
-async def test_what_queues_while_a_unit_runs_is_served_together(unit: Unit) -> None:
+async def test_what_queues_while_a_transaction_runs_is_served_together(unit: Unit) -> None:
     assert await queued_behind_one(gatherer(unit), unit, [10, 11], [20, 21], [30, 31]) == [[20, 22], [40, 42], [60, 62]]
     assert unit.batches == [[1], [10, 11, 20, 21, 30, 31]]
 
 
-async def test_unit_takes_whole_requests_up_to_its_size(unit: Unit) -> None:
+async def test_transaction_takes_whole_requests_up_to_its_size(unit: Unit) -> None:
     """A request that is larger than a unit is still one."""
     assert await queued_behind_one(gatherer(unit, items_max=4), unit, [2] * 3, [3] * 3, [4] * 6) == [
         [4] * 3,
@@ -93,7 +93,7 @@ async def test_a_slow_transaction_delays_the_next_by_at_most_the_wait_time(unit:
     assert [await stuck, await second] == [[2], [4]]
 
 
-async def test_on_an_overloaded_node_a_slow_unit_gets_no_second_thread_so_soon(unit: Unit) -> None:
+async def test_on_an_overloaded_node_a_slow_transaction_gets_no_second_thread_so_soon(unit: Unit) -> None:
     lane = gatherer(unit, threads=3, wait_seconds=0.3, load=Load(is_heavy=True))
     unit.gate.clear()
     asked = asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a"))
@@ -112,7 +112,7 @@ async def test_lane_borrows_from_its_second_pool_when_its_own_thread_is_stuck(un
     await asyncio.gather(stuck, second)
 
 
-async def test_failed_unit_is_taken_apart_so_that_one_request_fails_alone(unit: Unit) -> None:
+async def test_failed_transaction_is_taken_apart_so_that_one_request_fails_alone(unit: Unit) -> None:
     unit.poison = 4
     lane = gatherer(unit, splits=lambda error: isinstance(error, ValueError))
     results = await queued_behind_one(lane, unit, [2], [3], [4], [5])
@@ -120,13 +120,13 @@ async def test_failed_unit_is_taken_apart_so_that_one_request_fails_alone(unit: 
     assert results == [[4], [6], [10]]
 
 
-async def test_error_that_concerns_everybody_is_told_to_everybody_at_once(unit: Unit) -> None:
+async def test_an_error_that_affects_the_whole_group_reaches_every_caller_at_once(unit: Unit) -> None:
     unit.poison = 2
     assert list(map(type, await queued_behind_one(gatherer(unit), unit, [2], [3]))) == [ValueError, ValueError]
     assert unit.batches == [[1], [2, 3]]
 
 
-async def test_requests_of_two_keys_share_no_unit_and_one_does_not_wait_for_the_other(unit: Unit) -> None:
+async def test_requests_of_two_keys_share_no_transaction_and_one_does_not_wait_for_the_other(unit: Unit) -> None:
     lane = gatherer(unit)
     unit.gate.clear()
     stuck = [asyncio.create_task(lane.run([number], key="a")) for number in (1, 2, 3)]

@@ -17,7 +17,7 @@ def nobody_listens(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hints, "_listeners", [])
 
 
-def test_every_listener_hears_every_hint_in_order_until_it_stops():
+def test_every_listener_receives_every_hint_in_order_until_it_stops():
     first: list[Hint] = []
     second: list[Hint] = []
     stop = subscribe(first.append)
@@ -28,7 +28,7 @@ def test_every_listener_hears_every_hint_in_order_until_it_stops():
     assert (len(first), len(second)) == (1, 2)
 
 
-def test_a_listener_that_fails_is_logged_and_the_others_hear(caplog: pytest.LogCaptureFixture):
+def test_a_listener_that_fails_is_logged_and_the_others_are_notified(caplog: pytest.LogCaptureFixture):
     def broken(hint: Hint) -> None:
         raise RuntimeError("not my day")
 
@@ -40,7 +40,7 @@ def test_a_listener_that_fails_is_logged_and_the_others_hear(caplog: pytest.LogC
     assert "not my day" in caplog.text
 
 
-def test_a_listener_may_stop_listening_while_it_hears():
+def test_a_listener_may_unsubscribe_during_a_notification():
     heard: list[Hint] = []
 
     def once(hint: Hint) -> None:
@@ -53,7 +53,7 @@ def test_a_listener_may_stop_listening_while_it_hears():
     assert heard == [HINT, HINT]
 
 
-def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant, running: Offer, told: list[Hint]):
+def test_what_frees_a_permit_is_reported_for_its_queue(tenant: Tenant, running: Offer, told: list[Hint]):
     f.finish(running)
     freed = [(hint.queue_id, hint.namespace_id) for hint in told if hint.kind is HintKind.PERMIT_FREED]
     assert freed == [(tenant.queue_id, tenant.namespace_id)]
@@ -61,7 +61,9 @@ def test_what_frees_a_permit_is_told_for_its_queue(tenant: Tenant, running: Offe
 
 
 @pytest.mark.parametrize("next_key", ["k", "another", None])
-def test_a_permit_that_the_same_transaction_takes_again_is_not_told(tenant: Tenant, told: list[Hint], next_key: str):
+def test_a_permit_that_the_same_transaction_takes_again_is_not_announced(
+    tenant: Tenant, told: list[Hint], next_key: str
+):
     report = f.report_of(f.running(tenant, resource_key="k"))
     f.submit(tenant, resource_key=next_key)
     _, outcome = finish_and_claim([report], f.order(tenant))

@@ -133,7 +133,7 @@ def test_an_id_field_is_always_32_long():
 # -- the clock that decides
 
 
-def test_the_clock_of_a_unit_is_close_to_the_processes_and_has_its_resolution(database: None):
+def test_the_clock_of_a_transaction_is_close_to_the_processes_and_has_its_resolution(database: None):
     before = instants.process_now_us()
     read = [run_transaction(lambda tx: tx.now_us) for _ in range(20)]
     assert before - 10_000 <= read[0] <= read[-1] <= instants.process_now_us() + 10_000

@@ -97,7 +97,7 @@ def test_whom_the_resolver_leaves_waiting_was_sent_nothing(slow: Resolver):
         assert adapter.submit(Prepared("{}", 1), gid=7, operation_id="a" * 32).result is SubmitResult.ACCEPTED
 
 
-def test_look_ups_that_wait_are_bounded_and_numeric_addresses_are_not_among_them(slow: Resolver):
+def test_lookups_that_wait_are_bounded_and_numeric_addresses_are_not_among_them(slow: Resolver):
     callers = [
         threading.Thread(target=call, args=(f"http://{NAME}/", 100), daemon=True) for _ in range(NAME_LOOKUPS_MAX)
     ]
@@ -137,6 +137,6 @@ def test_a_name_without_an_address_was_sent_nothing(name: str):
     assert call(f"http://{name}/", 20_000).fault is CallFault.NOT_CONNECTED
 
 
-def test_the_time_before_a_look_up_counts(slow: Resolver):
+def test_the_time_before_a_lookup_counts(slow: Resolver):
     with pytest.raises(TimeoutError):
         name_lookup.addresses_of(NAME, 80, deadline=time.monotonic() - 1)

@@ -71,7 +71,7 @@ def starving_lines(records: list[logging.LogRecord]) -> list[tuple[str, int]]:
     return [(one.getMessage(), one.priority) for one in records if "starving" in one.getMessage()]
 
 
-def test_a_look_is_taken_once_however_many_nodes_ask():
+def test_one_observation_is_taken_however_many_nodes_ask():
     assert observation.latest() is None
     assert observation.observe_if_due()
     first = observation.latest()
@@ -92,7 +92,7 @@ def test_a_node_that_was_overtaken_keeps_nothing(monkeypatch):
     assert not observation.observe_if_due()
 
 
-def test_a_long_look_is_followed_by_a_long_rest(monkeypatch):
+def test_a_long_scan_is_followed_by_a_long_pause(monkeypatch):
     real = observation._observe
     monkeypatch.setattr(observation, "_observe", lambda before: replace(real(before), seconds=7.0))
     observation.observe_if_due()
@@ -101,7 +101,7 @@ def test_a_long_look_is_followed_by_a_long_rest(monkeypatch):
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
-def test_the_backlog_stands_at_metrics_by_queue_and_priority(policy: str):
+def test_metrics_report_the_backlog_by_queue_and_priority(policy: str):
     tenant = factories.make_tenant(policy=policy, application="shop")
     for priority, seconds_ago in ((9, 700), (9, 5), (1, 3)):
         due(submit(tenant, priority=priority), seconds_ago=seconds_ago)
@@ -124,7 +124,7 @@ def test_the_backlog_stands_at_metrics_by_queue_and_priority(policy: str):
 
 
 @pytest.mark.parametrize("policy", ["AGED", "STRICT"])
-def test_a_starving_priority_is_told_when_it_begins_and_when_it_ends(policy: str, lines):
+def test_a_starving_priority_is_reported_when_it_begins_and_when_it_ends(policy: str, lines):
     tenant = factories.make_tenant(policy=policy)
     due(submit(tenant, priority=3), seconds_ago=660)
     due(submit(tenant, priority=9), seconds_ago=10)
@@ -176,7 +176,7 @@ def test_a_queue_that_is_itself_called_other_is_in_the_sum_and_no_series_is_ther
     assert by("application", found["orbit_application_unfinished"]) == {"other": 6}
 
 
-def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(lines, monkeypatch):
+def test_a_priority_beyond_a_truncated_scan_is_not_reported_as_recovered(lines, monkeypatch):
     tenant = factories.make_tenant(policy="STRICT")  # its claim index has the urgent ones first
     urgent, starving = submit(tenant, priority=9), submit(tenant, priority=1)
     due(starving, seconds_ago=5000)
@@ -190,7 +190,7 @@ def test_a_priority_that_a_cut_look_did_not_reach_is_not_said_to_be_over(lines, 
     assert [what for what, _ in starving_lines(lines)] == ["priority is starving", "priority is no longer starving"]
 
 
-def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(tenant: Tenant, monkeypatch):
+def test_an_observation_reads_a_bounded_number_of_rows_and_reports_what_it_left_out(tenant: Tenant, monkeypatch):
     monkeypatch.setattr(observation, "ROWS_MAX", 4)
     short, long = queue_with(tenant, 2), queue_with(tenant, 10)
     found = look_again()
@@ -200,7 +200,7 @@ def test_a_look_reads_no_more_rows_than_it_may_and_says_what_it_left_out(tenant:
     assert look_again().left_out == 1
 
 
-def test_tasks_in_back_off_are_told_from_those_delayed_on_purpose(tenant: Tenant):
+def test_tasks_in_backoff_are_distinguished_from_delayed_ones(tenant: Tenant):
     submit(tenant, retry=factories.SAFE)
     factories.finish(run_one(tenant), Report.FAILED, retry_after_ms=3_600_000)
     again = submit(tenant, retry=factories.SAFE)
@@ -214,7 +214,7 @@ def test_tasks_in_back_off_are_told_from_those_delayed_on_purpose(tenant: Tenant
     assert shown == {"delayed": 1, "back_off": 1}
 
 
-def test_counters_that_drifted_are_seen_until_they_are_mended(tenant: Tenant, lines):
+def test_counters_that_drifted_are_seen_until_they_are_fixed(tenant: Tenant, lines):
     submit(tenant)
     run_one(tenant)
     execute("UPDATE orbit_queue SET unfinished = unfinished + 2, running = running + 1")
@@ -242,7 +242,7 @@ def test_every_queue_is_compared_in_its_turn(tenant: Tenant, monkeypatch):
 
 
 @pytest.mark.parametrize("what", ["task", "lease", "plan"])
-def test_what_should_have_happened_is_told_until_it_happens(tenant: Tenant, lines, what: str):
+def test_what_should_have_happened_is_reported_until_it_happens(tenant: Tenant, lines, what: str):
     """Nothing sweeps and nothing fires here."""
     task_id = submit(tenant, delay_ms=60_000 if what == "task" else None)
     if what == "lease":

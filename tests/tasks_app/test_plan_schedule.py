@@ -191,7 +191,7 @@ def test_first_interval_firing_is_one_interval_after_activation_then_evenly() ->
 
 
 @given(interval_ms=st.integers(1000, 10**8), anchor=st.integers(0, 10**15), ahead=st.integers(-(10**12), 10**14))
-def test_intervals_are_even_from_wherever_one_looks(interval_ms: int, anchor: int, ahead: int) -> None:
+def test_intervals_are_even_from_any_starting_time(interval_ms: int, anchor: int, ahead: int) -> None:
     schedule, after = Interval(interval_ms), anchor + ahead
     first, second = next_fire_times(schedule, after=after, anchor=anchor, count=2)
     step = interval_ms * 1000
@@ -270,7 +270,7 @@ def test_default_limit_of_catching_up_is_100() -> None:
 
 @pytest.mark.parametrize("misfire", list(Misfire))
 @pytest.mark.parametrize("extra", [0, 1, 3])
-def test_a_long_outage_is_worked_through_in_looks_and_ends_as_one_would(
+def test_a_long_outage_is_processed_in_several_passes_with_the_same_result(
     misfire: Misfire, extra: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rule = Timing(Interval(1000), misfire, Overlap.ALLOW, catch_up_limit=4)

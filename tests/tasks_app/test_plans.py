@@ -131,7 +131,7 @@ def test_activating_a_version_of_a_paused_plan_does_not_resume_it(tenant: Tenant
     assert active.plan.paused and active.next_fire_times == ()
 
 
-def test_rights_are_looked_at_in_the_unit(tenant: Tenant, plan: Plan):
+def test_permissions_are_checked_in_the_transaction(tenant: Tenant, plan: Plan):
     reader = make_credential(tenant, actions=["plans:read", "tasks:submit"])
     for act in (
         lambda: make(tenant, "other", principal=reader),
@@ -322,7 +322,7 @@ def test_overlap_skip_leaves_a_firing_out_while_a_task_is_unfinished(tenant: Ten
     assert statuses(tenant, plan) == ["ACCEPTED", "SKIPPED", "ACCEPTED"]
 
 
-def test_overlap_looks_at_the_tasks_of_this_plan_alone(tenant: Tenant):
+def test_overlap_considers_the_tasks_of_this_plan_alone(tenant: Tenant):
     first, second = make(tenant, "one", overlap="SKIP"), make(tenant, "two", overlap="SKIP")
     factories.submit(tenant)
     for plan in (first, second):

@@ -65,7 +65,9 @@ rates = st.tuples(
 
 
 @given(rates, st.floats(0, 1), st.integers(0, 10**13))
-def test_the_moment_told_is_the_first_at_which_a_start_is_possible(rate: tuple[int, int], fill: float, wait_us: int):
+def test_the_moment_reported_is_the_first_at_which_a_start_is_possible(
+    rate: tuple[int, int], fill: float, wait_us: int
+):
     starts, per_ms = rate
     budget = bucket(starts=starts, per_ms=per_ms, level=int(fill * starts * per_ms * 1000))
     now = NOW + wait_us
@@ -132,7 +134,9 @@ def count(tenant: Tenant, *, queue: tuple[int, int] = (0, 0), application: tuple
 
 
 @pytest.mark.parametrize(("whose", "full"), [("queue", QueueFull), ("application", ApplicationFull)])
-def test_a_counter_may_reach_its_limit_exactly_and_refuses_the_unit_beyond_it(tenant: Tenant, whose: str, full: Any):
+def test_a_counter_may_reach_its_limit_exactly_and_refuses_the_transaction_beyond_it(
+    tenant: Tenant, whose: str, full: Any
+):
     set_limits = f.change_queue if whose == "queue" else f.set_quotas
     set_limits(tenant, max_unfinished=5, max_running=5)
     for delta, error in (((6, 0), full), ((0, 6), RunningLimit)):

@@ -33,7 +33,7 @@ def test_a_waiter_of_the_key_waits_until_the_unknown_one_is_settled(tenant: Tena
     ("decision", "state", "unfinished"),
     [(Decision.SUCCEEDED, S.SUCCEEDED, 0), (Decision.FAILED, S.FAILED, 0), (Decision.RETRY, S.READY, 1)],
 )
-def test_a_decision_settles_the_task_and_tells_who_and_why(
+def test_a_decision_settles_the_task_and_records_who_and_why(
     tenant: Tenant, decision: Decision, state: TaskState, unfinished: int
 ):
     offer = unknown(tenant)
@@ -69,7 +69,7 @@ def test_a_retry_goes_through_its_key_like_any_other_waiter(tenant: Tenant):
     assert f.row(offer).lane == Lane.HELD
 
 
-def test_a_retry_stands_above_a_deadline_that_passed_meanwhile_and_a_cancel(tenant: Tenant):
+def test_a_retry_takes_precedence_over_a_passed_deadline_and_a_cancel(tenant: Tenant):
     offer = f.running(tenant, expires_in_ms=3_600_000)
     f.cancel(tenant, offer)
     f.pass_deadline(offer)
@@ -92,7 +92,7 @@ def test_of_two_simultaneous_decisions_one_counts(tenant: Tenant):
 @pytest.mark.mariadb_only("answers of COMMIT are lost between a client and a server")
 @pytest.mark.parametrize("when", When)
 @pytest.mark.parametrize("decision", list(Decision))
-def test_a_decision_whose_answer_was_lost_is_made_once_and_told(
+def test_a_decision_whose_answer_was_lost_is_made_once_and_reported(
     tenant: Tenant, proxy: MysqlProxy, when: When, decision: Decision
 ):
     offer = f.running(tenant)

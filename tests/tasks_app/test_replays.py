@@ -142,7 +142,7 @@ def test_other_states_cannot_be_replayed(tenant: Tenant, state: TaskState) -> No
     assert refusal(lambda: replay(tenant, task_id), FailedPrecondition).details[0]["state"] == state
 
 
-def test_rights_are_looked_at_in_the_unit(tenant: Tenant) -> None:
+def test_permissions_are_checked_in_the_transaction(tenant: Tenant) -> None:
     source_id = failed(tenant)
     reader = f.make_credential(tenant, actions=["tasks:submit", "tasks:read"])
     refusal(lambda: replay(tenant, source_id, principal=reader), PermissionDenied)
@@ -221,7 +221,7 @@ def test_replayed_and_dismissed_ones_are_not_selected(tenant: Tenant) -> None:
     assert replay_many(tenant, key="both", states=both) == []
 
 
-def test_time_up_leaves_the_rest_not_attempted_and_the_same_key_goes_on(tenant: Tenant) -> None:
+def test_time_up_leaves_the_rest_not_attempted_and_the_same_key_continues(tenant: Tenant) -> None:
     dead = [failed(tenant) for _ in range(3)]
     first = replay_many(tenant, stop_after=1)
     assert verdicts(first) == ["ACCEPTED", "NOT_ATTEMPTED", "NOT_ATTEMPTED"]

@@ -81,7 +81,7 @@ def test_every_way_to_give_a_permit_back_opens_the_first_waiter(tenant: Tenant, 
     [f.cancel, lambda tenant, task: f.expire(task), lambda tenant, task: (f.pass_deadline(task), f.claim(tenant))],
     ids=["canceled", "expired by a sweep", "expired by a claim"],
 )
-def test_when_the_open_waiter_leaves_the_line_the_next_one_opens(tenant: Tenant, leave: Any):
+def test_when_the_open_waiter_leaves_the_next_one_opens(tenant: Tenant, leave: Any):
     first, second = waiting(tenant, 2)
     assert (lane(first), lane(second)) == (Lane.KEYED, Lane.HELD)
     leave(tenant, first)
@@ -147,7 +147,7 @@ def test_queues_and_handlers_share_the_permits_of_a_key(database: None):
     assert {lane(task_id) for task_id in lines[2:]} == {Lane.HELD}
 
 
-def test_a_freed_permit_is_open_to_every_line_that_waits_and_one_of_them_gets_it(tenant: Tenant):
+def test_a_freed_permit_goes_to_one_of_the_waiting_lines(tenant: Tenant):
     other = tenant.queue()
     holder = f.submit(tenant, resource_key="k")
     here = f.submit(tenant, resource_key="k", handler="b")
@@ -175,7 +175,7 @@ def test_a_scheduled_task_holds_and_opens_nothing_until_it_is_due(tenant: Tenant
     assert (lane(later), lane(plain)) == (Lane.KEYED, Lane.HELD)
 
 
-def test_too_few_permits_refuse_the_unit(tenant: Tenant):
+def test_too_few_permits_refuse_the_transaction(tenant: Tenant):
     waiting(tenant, 1)
     changes = resource_keys.Changes()
     changes.note(f.key_row(tenant).resource_ref, held=2, group=None)
@@ -331,7 +331,7 @@ def test_limits_that_break_a_rule_are_refused(limits: dict[str, Any], tenant: Te
         set_namespace_limits("f" * 32, {"resource_limit": 2}, actor=SYSTEM)
 
 
-def test_a_raise_beside_acceptances_and_finishes_forgets_no_waiter(database: None):
+def test_a_raise_alongside_acceptances_and_finishes_forgets_no_waiter(database: None):
     """Acceptances that read the old limit, and releases, come in between: every task is claimable in the end."""
     tenant = make_tenant(resource_limit=1)
     waiting(tenant, 3)

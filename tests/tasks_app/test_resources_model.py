@@ -168,6 +168,6 @@ class ResourceKeys(RuleBasedStateMachine):
         books.assert_balanced()
 
 
-def test_claims_take_what_a_walk_along_the_line_would_take(database: None):
+def test_claims_take_what_a_scan_of_the_queue_would_take(database: None):
     patient = settings(max_examples=12, stateful_step_count=30, suppress_health_check=list(HealthCheck))
     run_state_machine_as_test(ResourceKeys, settings=patient)

@@ -200,7 +200,7 @@ def test_firings_go_with_the_tasks_period(tenant: Tenant, in_days) -> None:
     assert len(rows_of("orbit_plan_firing")) == 2, "one is new, and the task of the other has not ended"
 
 
-def test_the_feed_goes_on_over_pruned_events(tenant: Tenant, in_days) -> None:
+def test_the_feed_continues_over_pruned_events(tenant: Tenant, in_days) -> None:
     finished(tenant)
     page = read_feed(tenant.principal, after=0, limit=2)
     in_days(31, prune)
@@ -300,7 +300,7 @@ def test_what_may_not_go_is_walked_over(tenant: Tenant, in_days, monkeypatch) ->
     assert [task.task_id for task in rows_of("orbit_task", "1 = 1 ORDER BY task_id")] == kept
 
 
-def test_stopped_at_any_batch_it_goes_on_at_the_next_run(tenant: Tenant, monkeypatch) -> None:
+def test_stopped_at_any_batch_it_continues_at_the_next_run(tenant: Tenant, monkeypatch) -> None:
     batch_size(monkeypatch, 20)
     monkeypatch.setattr(retention, "BATCH_SECONDS_MAX", 3600.0)
     old_tasks(tenant, 100)
@@ -377,7 +377,7 @@ def test_a_batch_ends_in_time_however_slow_the_disk_is(tenant: Tenant, monkeypat
     assert rows_of("orbit_task", "finished_at IS NOT NULL") == []
 
 
-def test_a_batch_that_was_cut_goes_on_behind_its_last_row(tenant: Tenant, monkeypatch) -> None:
+def test_a_batch_that_was_cut_resumes_after_its_last_row(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 60)
     slow = Slow(monkeypatch, seconds_a_row=0.002)
     assert [batch.rows for batch in retention.run(slow.kind)] == [15, 15, 15, 15]
@@ -409,7 +409,7 @@ def test_the_loop_does_one_batch_at_a_time_and_rests_after_each(tenant: Tenant) 
     assert loop.step(), "the next round begins"
 
 
-def test_the_loop_begins_anew_after_a_failure(tenant: Tenant, monkeypatch) -> None:
+def test_the_loop_restarts_after_a_failure(tenant: Tenant, monkeypatch) -> None:
     old_tasks(tenant, 3)
     loop = Retention(rest=lambda seconds: None)
     with monkeypatch.context() as patch:

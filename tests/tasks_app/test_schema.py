@@ -164,7 +164,7 @@ D, L, V = AT + 7, AT + 5, AT + 3  # deadline, lease, visible
         *(({**STATES[state], "deadline_at": D}, None) for state in ("UNKNOWN", *sorted(ENDS))),
     ],
 )  # fmt: skip
-def test_wake_at_is_when_maintenance_must_look(database: None, changes: dict[str, Any], wake_at: int | None):
+def test_wake_at_is_when_maintenance_must_check_the_task(database: None, changes: dict[str, Any], wake_at: int | None):
     assert stored(**changes).wake_at == wake_at
 
 

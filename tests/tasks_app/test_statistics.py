@@ -11,7 +11,7 @@ from tests.tasks_app.factories import Tenant
 
 
 @pytest.mark.mariadb_only("EXPLAIN names the index of each step")
-def test_every_look_at_the_tasks_of_a_queue_is_answered_from_an_index_alone(tenant: Tenant):
+def test_every_read_of_a_queues_tasks_is_answered_from_an_index_alone(tenant: Tenant):
     factories.submit_together(tenant, *({"priority": number} for number in range(10)))
     with CaptureQueriesContext(connection) as asked:
         statistics.of_queue(tenant.principal, tenant.queue_id)

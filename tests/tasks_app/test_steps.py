@@ -32,7 +32,7 @@ def code(result: Result) -> str:
     return result.code
 
 
-def test_the_next_attempt_is_told_what_is_recorded_digit_for_digit_and_in_order(tenant: Tenant):
+def test_the_next_attempt_receives_the_recorded_steps_digit_for_digit_and_in_order(tenant: Tenant):
     first = f.running(tenant, retry=SAFE_AT_ONCE)
     assert f.step(first, "price", DONE, "1.10").answer is RECORDED
     assert f.step(first, "charge", BEGUN).answer is RECORDED
@@ -123,7 +123,7 @@ def test_a_step_is_refused_if_the_names_would_not_fit_into_one_answer(running: O
     assert (first.answer, second.answer, code(third)) == (RECORDED, RECORDED, "STEP_LIMIT")
 
 
-def test_steps_that_do_not_fit_beside_others_into_one_answer_wait_for_another(tenant: Tenant):
+def test_steps_that_do_not_fit_alongside_others_into_one_answer_wait_for_another(tenant: Tenant):
     text = json.dumps("x" * (512 * KIB - 2))
     for _ in range(2):
         offer = f.running(tenant, retry=SAFE_AT_ONCE)
@@ -189,7 +189,7 @@ def left_open(tenant: Tenant, *, canceled: bool = False) -> str:
     return offer.task.task_id
 
 
-def test_continue_records_the_open_step_and_the_task_goes_on_behind_it(tenant: Tenant):
+def test_continue_records_the_open_step_and_the_task_resumes_after_it(tenant: Tenant):
     task_id = left_open(tenant)
     before = f.row(task_id)
     f.reconcile(tenant, task_id, Decision.CONTINUE, step="charge", result='{"id": 1.0}')
@@ -223,7 +223,7 @@ def test_continue_needs_the_name_of_the_open_step(tenant: Tenant):
 
 
 @pytest.mark.parametrize("taken", [True, False])
-def test_a_replay_takes_over_what_is_done_unless_told_otherwise(tenant: Tenant, taken: bool):
+def test_a_replay_inherits_the_completed_steps_by_default(tenant: Tenant, taken: bool):
     task_id = left_open(tenant)
     f.reconcile(tenant, task_id, Decision.FAILED)
     replayed = replays.replay(tenant.principal, task_id, key="again", steps=taken)

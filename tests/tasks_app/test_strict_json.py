@@ -108,7 +108,7 @@ def test_broken_syntax_is_refused(body: bytes):
     ("template", "place"),
     [("%s", ""), ("[1, %s]", "[1]"), ('{"a": %s}', "a"), ('{"payload": {"x": [{"y": %s}]}}', "payload.x[0].y")],
 )
-def test_numbers_that_json_does_not_have_are_refused_where_they_stand(word: str, template: str, place: str):
+def test_non_json_numbers_are_refused_with_their_position(word: str, template: str, place: str):
     detail = refusal_of(template % word)
     assert detail == {"field": place, "reason": f"{word} is not a JSON value"}
 

@@ -55,7 +55,9 @@ def test_a_receipt_means_task_record_event_audit_entry_and_counters(tenant: Tena
     assert (f.queue_row(tenant.queue_id).unfinished, f.application_row(tenant).unfinished) == (1, 1)
 
 
-def test_a_unit_that_does_not_commit_leaves_nothing_and_tells_nobody(tenant: Tenant, points: Points, told: list[Hint]):
+def test_a_transaction_that_does_not_commit_leaves_nothing_and_notifies_nobody(
+    tenant: Tenant, points: Points, told: list[Hint]
+):
     f.submit(tenant)  # the handler's row exists
     told.clear()
     seen = f.snapshot()
@@ -217,7 +219,7 @@ def test_the_limit_of_an_application_counts_all_its_queues_and_no_others(tenant:
     f.submit(other_tenant)
 
 
-def test_a_full_queue_is_told_before_a_full_application(tenant: Tenant):
+def test_a_full_queue_is_reported_before_a_full_application(tenant: Tenant):
     f.change_queue(tenant, max_unfinished=0)
     f.set_quotas(tenant, max_unfinished=0)
     with pytest.raises(QueueFull):

@@ -149,7 +149,7 @@ def test_an_unknown_commit_is_resolved_to_the_truth(
 
 
 @SERVER
-def test_a_look_up_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, proxy: MysqlProxy):
+def test_a_lookup_whose_own_commit_is_lost_is_unavailable_too(tenant: Tenant, proxy: MysqlProxy):
     f.submit(tenant)
     proxy.lose(Loss(When.AFTER), times=2)
     with pytest.raises(Unavailable) as unknown:

@@ -44,7 +44,7 @@ def test_what_is_not_due_is_left_alone(tenant: Tenant):
         assert sweeps.sweep_due() == sweeps.Swept(0, 0)
 
 
-def test_workers_here_hear_of_a_task_that_another_node_made_ready(
+def test_local_workers_get_a_task_that_another_node_made_ready(
     tenant: Tenant, told: list[Hint], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(sweep_batches, "AHEAD_US", 60 * f.SECOND)
@@ -127,7 +127,7 @@ def between_reading_and_writing(points: Points, act: object) -> None:
 
 @ROWS_ARE_LOCKED
 @pytest.mark.parametrize("state", [S.SUCCEEDED, S.FAILED, S.RUNNING])
-def test_a_finish_or_renewal_between_the_sweeps_read_and_its_write_stands(running: Offer, points: Points, state):
+def test_a_finish_or_renewal_between_the_sweeps_read_and_its_write_is_kept(running: Offer, points: Points, state):
     """The sweep has seen the lease as expired."""
     f.expire_lease(running)
 
@@ -144,7 +144,7 @@ def test_a_finish_or_renewal_between_the_sweeps_read_and_its_write_stands(runnin
 
 
 @ROWS_ARE_LOCKED
-def test_a_cancel_that_commits_in_between_stands(tenant: Tenant, points: Points):
+def test_a_cancel_that_commits_in_between_is_kept(tenant: Tenant, points: Points):
     task_id = f.submit(tenant, expires_in_ms=60_000)
     f.pass_deadline(task_id)
     between_reading_and_writing(points, lambda: f.cancel(tenant, task_id))
@@ -192,7 +192,9 @@ def test_rows_that_a_dead_session_holds_do_not_hide_those_behind_them(tenant: Te
 
 
 @ROWS_ARE_LOCKED
-def test_a_row_whose_lock_is_gone_comes_due_although_the_backlog_of_another_tenant_goes_on(tenant: Tenant, monkeypatch):
+def test_a_row_whose_lock_is_gone_comes_due_although_the_backlog_of_another_tenant_continues(
+    tenant: Tenant, monkeypatch
+):
     monkeypatch.setattr(sweep_batches, "BATCH", 4)
     monkeypatch.setattr(sweep_batches, "LOCKED_SECONDS", 0)
     due(tenant, 12)
@@ -219,7 +221,7 @@ def break_row(task_id: str) -> None:
         cursor.execute(on)
 
 
-def test_a_row_that_fails_is_set_aside_and_reported_and_everything_else_goes_on(tenant: Tenant, monkeypatch):
+def test_a_row_that_fails_is_set_aside_and_reported_and_everything_else_continues(tenant: Tenant, monkeypatch):
     told: list[dict[str, object]] = []
     monkeypatch.setattr(telemetry, "set_aside", lambda kind, error, **facts: told.append({"kind": kind, **facts}))
     broken, *sound = due(tenant, 3) + due(make_tenant())
@@ -258,7 +260,7 @@ def test_a_sweep_of_an_idle_system_is_two_reads(tenant: Tenant):
 # -- who is told
 
 
-def test_the_holder_of_what_was_swept_is_told(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
+def test_the_holder_of_a_swept_attempt_is_notified(tenant: Tenant, reserved: Offer, running: Offer, told: list[Hint]):
     f.execute("UPDATE orbit_task SET lease_until = %s", [f.now()])
     f.sweep()
     revoked = {(one.task_id, one.session_id, one.detail) for one in told if one.kind is HintKind.ATTEMPT_REVOKED}

@@ -21,20 +21,20 @@ def gate() -> Iterator[threading.Event]:
     opened.set()
 
 
-def test_unit_runs_in_a_thread_and_gives_its_result() -> None:
+def test_transaction_runs_in_a_thread_and_gives_its_result() -> None:
     pool = BoundedPool("p", threads=2, waiting_max=1)
     names = [pool.submit(lambda: threading.current_thread().name).result(5) for _ in range(3)]
     assert set(names) <= {"p-0", "p-1"}
 
 
-def test_error_of_the_unit_reaches_whoever_waits_and_the_thread_goes_on() -> None:
+def test_a_transaction_error_reaches_the_caller_and_the_thread_continues() -> None:
     pool = BoundedPool("p", threads=1, waiting_max=1)
     with pytest.raises(ZeroDivisionError):
         pool.submit(lambda: 1 // 0).result(5)
     assert pool.submit(lambda: "still here").result(5) == "still here"
 
 
-def test_no_more_units_run_at_once_than_there_are_threads(gate: threading.Event) -> None:
+def test_no_more_transactions_run_at_once_than_there_are_threads(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=2, waiting_max=10)
     running: list[int] = []
     for number in range(6):
@@ -65,7 +65,7 @@ def test_saturation_grows_from_0_over_1_to_2(gate: threading.Event) -> None:
     assert seen == [0.5, 1.0, 1.5, 2.0]
 
 
-def test_cancelled_unit_that_waits_gives_its_place_to_another(gate: threading.Event) -> None:
+def test_cancelled_transaction_that_waits_gives_its_place_to_another(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=1, waiting_max=1)
     pool.submit(lambda: gate.wait(10))
     ran: list[str] = []
@@ -77,7 +77,7 @@ def test_cancelled_unit_that_waits_gives_its_place_to_another(gate: threading.Ev
     assert ran == ["second"]
 
 
-async def test_cancelled_await_does_not_interrupt_a_unit_that_runs(gate: threading.Event) -> None:
+async def test_cancelled_await_does_not_interrupt_a_transaction_that_runs(gate: threading.Event) -> None:
     """A unit that runs ends whole; only its result is dropped."""
     pool = BoundedPool("p", threads=1, waiting_max=1)
     began, ended = threading.Event(), threading.Event()
@@ -106,7 +106,7 @@ def test_closed_pool_ends_what_it_took_and_takes_nothing_more(gate: threading.Ev
         pool.submit(lambda: None)
 
 
-def test_closing_does_not_wait_for_a_unit_that_hangs(gate: threading.Event) -> None:
+def test_closing_does_not_wait_for_a_transaction_that_hangs(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=1, waiting_max=5)
     pool.submit(lambda: gate.wait(30))
     assert not pool.close(wait_seconds=0.05)
@@ -123,7 +123,7 @@ def test_a_throttled_caller_has_fewer_threads_for_requests_only(gate: threading.
     eventually(lambda: ("a", use) in [one[:2] for one in list(load.processor_times)])
 
 
-def test_units_of_one_key_that_hang_leave_a_thread_to_others(gate: threading.Event) -> None:
+def test_transactions_of_one_key_that_hang_leave_a_thread_to_others(gate: threading.Event) -> None:
     pool = BoundedPool("p", threads=4, waiting_max=20)
     for _ in range(10):
         pool.submit(lambda: gate.wait(30), key="a")

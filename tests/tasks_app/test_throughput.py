@@ -87,7 +87,7 @@ def test_old_spans_are_deleted_and_a_week_stays_comparable(tenant: Tenant):
         assert {row.span_seconds for row in rows_of("orbit_throughput")} == kept
 
 
-def test_waits_are_told_from_their_classes():
+def test_waits_are_distinguished_by_their_classes():
     numbers = [0] * tallies.NUMBERS
     numbers[5 + 2] = 90  # of 100 to 300 ms
     numbers[5 + 5] = 10  # of 3 to 10 s

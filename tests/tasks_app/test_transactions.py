@@ -104,7 +104,7 @@ def test_set_rollback_discards_the_writes_and_returns_the_result(tenant: Tenant)
     assert keys() == ["b"]
 
 
-def test_a_broken_rule_dooms_the_whole_unit_even_if_the_body_swallows_it(tenant: Tenant):
+def test_a_broken_rule_dooms_the_whole_transaction_even_if_the_body_swallows_it(tenant: Tenant):
     """No half transaction ever commits: a statement that failed may have been one of several."""
 
     def run(tx: Tx) -> None:
@@ -119,7 +119,7 @@ def test_a_broken_rule_dooms_the_whole_unit_even_if_the_body_swallows_it(tenant:
     assert keys() == []
 
 
-def test_a_unit_inside_a_unit_is_refused(tenant: Tenant):
+def test_a_transaction_inside_a_transaction_is_refused(tenant: Tenant):
     def run(tx: Tx) -> None:
         add_key(tx, tenant, "a")
         run_transaction(lambda inner: add_key(inner, tenant, "b"))
@@ -159,7 +159,7 @@ def test_what_follows_an_abort_inside_a_script_does_not_take_effect_alone(tenant
 
 
 @SERVER
-def test_what_is_read_after_a_unit_opens_no_transaction(tenant: Tenant):
+def test_what_is_read_after_a_transaction_opens_no_transaction(tenant: Tenant):
     """An open one would keep old rows and locks on tables for as long as the thread idles."""
     assert run_transaction(lambda tx: tx.row("SELECT @@autocommit")) == (0,)
     with reading() as tx:
@@ -197,7 +197,7 @@ def test_what_is_to_happen_after_commit_happens_after_it_and_in_order(tenant: Te
     assert seen == [["a"], "second"]
 
 
-def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
+def test_an_error_after_the_commit_never_runs_the_transaction_again(tenant: Tenant):
     """What follows the commit may fail in any way; the commit has happened."""
 
     def run(tx: Tx) -> None:
@@ -217,14 +217,14 @@ def test_an_error_after_the_commit_never_runs_the_unit_again(tenant: Tenant):
 
 
 @pytest.mark.parametrize("code", [1213, 1205, 1020])
-def test_what_the_server_rolled_back_is_run_again_as_a_whole_and_tells_once(tenant: Tenant, code: int):
+def test_what_the_server_rolled_back_is_run_again_as_a_whole_and_reports_once(tenant: Tenant, code: int):
     body, before = Body(tenant, code, code), retries(code)
     assert run_transaction(body) == 3
     assert (keys(), body.after_commit, retries(code) - before) == (["run 3"], [3], 2)
 
 
 @pytest.mark.parametrize(("seconds", "runs"), [(30, transactions.TRIES_MAX), (0, 1)])
-def test_the_tries_are_bounded_in_number_and_time_and_the_cause_is_told(tenant: Tenant, monkeypatch, seconds, runs):
+def test_the_tries_are_bounded_in_number_and_time_and_the_cause_is_reported(tenant: Tenant, monkeypatch, seconds, runs):
     monkeypatch.setattr(transactions, "_backoff_seconds", lambda attempt: 0.0)
     monkeypatch.setattr(transactions, "TRANSACTION_SECONDS_MAX", seconds)
     body = Body(tenant, *[1213] * 100)
@@ -284,7 +284,9 @@ def test_a_deadlock_is_resolved_by_running_the_victim_again(tenant: Tenant):
 
 
 @SERVER
-def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_unit_back_and_runs_it_again(tenant: Tenant, outside: Any):
+def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_transaction_back_and_runs_it_again(
+    tenant: Tenant, outside: Any
+):
     """1205 rolls back only the statement in the server; a half unit must not be committed."""
     run_transaction(lambda tx: add_key(tx, tenant, "locked"))
     holder = hold(outside, "locked")
@@ -306,7 +308,9 @@ def test_a_lock_that_is_waited_for_too_long_rolls_the_whole_unit_back_and_runs_i
 
 @SERVER
 @pytest.mark.parametrize("pending", [False, True], ids=["between statements", "during a statement"])
-def test_a_connection_killed_inside_the_unit_leaves_nothing_half_done(tenant: Tenant, outside: Any, pending: bool):
+def test_a_connection_killed_inside_the_transaction_leaves_nothing_half_done(
+    tenant: Tenant, outside: Any, pending: bool
+):
     """What follows a reconnect must not commit without what came before it."""
     run_transaction(lambda tx: add_key(tx, tenant, "locked"))
     runs: list[int] = []
@@ -393,7 +397,7 @@ def test_a_change_outside_a_transaction_is_never_sent_again(tenant: Tenant, prox
 
 
 @SERVER
-def test_a_database_that_stays_away_is_told_at_once(tenant: Tenant, proxy: MysqlProxy):
+def test_a_database_that_stays_away_is_reported_at_once(tenant: Tenant, proxy: MysqlProxy):
     runs: list[int] = []
 
     def run(tx: Tx) -> None:
@@ -415,7 +419,7 @@ def test_a_database_that_stays_away_is_told_at_once(tenant: Tenant, proxy: Mysql
 
 @SERVER
 @pytest.mark.parametrize("code", [1047, 1290, 1836, 1792, 1015, 1036, 3989, 3796])
-def test_a_server_that_takes_no_changes_is_left_at_once_by_units_reads_and_the_orm(
+def test_a_server_that_takes_no_changes_is_left_at_once_by_transactions_reads_and_the_orm(
     tenant: Tenant, proxy: MysqlProxy, code: int
 ):
     """It answers pings: a connection that was kept would stay with it for as long as it lives."""
@@ -450,7 +454,7 @@ def test_a_commit_whose_answer_was_lost_is_never_run_again_blindly(
 
 
 @SERVER
-def test_a_command_that_would_wait_for_a_day_hears_of_a_network_that_fell_silent(tenant, proxy, monkeypatch):
+def test_a_long_running_command_detects_a_silent_network(tenant, proxy, monkeypatch):
     monkeypatch.setattr("tasks_app.databases.time_limits.PEER_SILENCE_SECONDS", 2)
     with long_statements(connection):
         proxy.lose(Loss(When.AFTER, How.SILENCE))
@@ -507,7 +511,7 @@ def test_a_commit_that_a_server_without_its_cluster_refused_is_looked_up(
 
 
 @SERVER
-def test_a_connection_that_idled_too_long_serves_the_next_unit(tenant: Tenant, outside: Any, monkeypatch):
+def test_a_connection_that_idled_too_long_serves_the_next_transaction(tenant: Tenant, outside: Any, monkeypatch):
     """The server closes idle connections."""
     monkeypatch.setattr("tasks_app.databases.mysql.base.IDLE_SECONDS_BEFORE_PING", 0.0)
     (number,) = run_transaction(lambda tx: tx.row("SELECT CONNECTION_ID()"))
@@ -517,7 +521,7 @@ def test_a_connection_that_idled_too_long_serves_the_next_unit(tenant: Tenant, o
 
 
 @SERVER
-def test_what_django_looks_at_around_every_request_needs_no_database(
+def test_djangos_per_request_checks_need_no_database(
     tenant: Tenant, proxy: MysqlProxy, monkeypatch: pytest.MonkeyPatch
 ):
     """Where it failed, every answer during an outage was 500, that of an unknown path too."""

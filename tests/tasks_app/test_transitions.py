@@ -91,14 +91,16 @@ CASES = [
 ]
 
 
-def test_every_legal_move_has_a_verb():
+def test_every_legal_move_has_an_action():
     with_steps = {(S.UNKNOWN, S.CANCELED)}  # in test_steps.py
     legal = {(before, after) for before, moves in MOVES.items() for after in moves}
     assert {(before, after) for before, _, after, _ in CASES} | with_steps == legal
 
 
 @pytest.mark.parametrize(("before", "verb", "after", "event"), CASES)
-def test_a_verb_moves_the_task_and_leaves_its_event(tenant: Tenant, before: S, verb: str, after: S, event: str | None):
+def test_an_action_moves_the_task_and_leaves_its_event(
+    tenant: Tenant, before: S, verb: str, after: S, event: str | None
+):
     """Counters, permits, revisions and attempts are counted again by the fixture."""
     task = f.in_state(tenant, before, resource_key="k", retry=NEVER if S.UNKNOWN in (before, after) else SAFE)
     events = f.events_of(task)
@@ -118,7 +120,7 @@ def test_an_illegal_move_raises_and_changes_nothing(tenant: Tenant, before: Task
 
 
 @pytest.mark.parametrize("lane", [Lane.OPEN, Lane.KEYED, Lane.HELD])
-def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: Lane):
+def test_only_a_yielded_task_can_return_to_the_queue(tenant: Tenant, lane: Lane):
     key = None if lane is Lane.OPEN else "k"
     if lane is Lane.HELD:
         f.submit(tenant, resource_key=key)
@@ -132,7 +134,7 @@ def test_only_a_yielded_task_can_come_back_into_the_line(tenant: Tenant, lane: L
 
 
 @pytest.mark.parametrize("stale", [{"state": S.SCHEDULED}, {"fencing_token": 1}])
-def test_a_row_that_is_not_what_was_locked_refuses_the_whole_unit(tenant: Tenant, stale: dict[str, Any]):
+def test_a_row_that_is_not_what_was_locked_refuses_the_whole_transaction(tenant: Tenant, stale: dict[str, Any]):
     """It cannot happen while rows are locked; if it does, nothing of the unit may be kept."""
     first, second = f.submit_many(tenant, 2)
 
@@ -174,7 +176,7 @@ def test_revision_grows_with_each_event_that_has_one_and_with_nothing_else(tenan
     assert f.row(task_id).revision == 6
 
 
-def test_events_of_one_unit_stand_in_the_order_in_which_they_happened(tenant: Tenant):
+def test_events_of_one_transaction_are_stored_in_order(tenant: Tenant):
     ids = f.submit_many(tenant, 3)
     f.run_all(tenant, 3)
     events = f.rows_of("orbit_event", "type = 'STARTED' ORDER BY event_id")

@@ -143,7 +143,7 @@ def test_what_is_ahead_is_counted_up_to_a_bound(tenant: Tenant, workers: Workers
     assert why(tasks[3]).detail == {"ahead": 2, "more": True}
 
 
-def test_the_first_gate_that_holds_is_told_in_the_order_of_the_contract(tenant: Tenant, workers: Workers):
+def test_the_first_gate_that_holds_is_reported_in_the_order_of_the_contract(tenant: Tenant, workers: Workers):
     """Everything holds at once; gate after gate is opened."""
     f.running(tenant, resource_key="k")
     task_id = f.submit(tenant, resource_key="k")

@@ -49,7 +49,7 @@ def test_a_report_of_a_wait_that_comes_again_is_known(running: Offer):
     assert f.wait(running, "other").answer is Answer.LOST
 
 
-def test_a_signal_ends_the_wait_for_it_and_is_told_to_the_next_attempt(tenant: Tenant, running: Offer):
+def test_a_signal_ends_the_wait_and_reaches_the_next_attempt(tenant: Tenant, running: Offer):
     task_id = running.task.task_id
     f.signal(tenant, task_id, "noted", "1.10")  # before anybody waits
     f.wait(running, "approved", "rejected")
@@ -97,7 +97,7 @@ def test_a_wait_with_an_open_step_or_too_far_ahead_is_refused(running: Offer):
     assert f.wait(running, "approved").answer is Answer.COMMITTED
 
 
-def test_a_name_is_signaled_once_and_a_key_stands_for_one_signal(tenant: Tenant, running: Offer):
+def test_a_name_is_signaled_once_and_a_key_identifies_one_signal(tenant: Tenant, running: Offer):
     f.signal(tenant, running, "approved", "1", key="a")
     with f.nothing_changes():
         f.signal(tenant, running, "approved", " 1 ", key="a")

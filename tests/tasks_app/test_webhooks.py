@@ -67,7 +67,7 @@ def time_passes(seconds: int) -> None:
     run_transaction(lambda tx: tx.execute("UPDATE orbit_webhook SET next_at = next_at - %s", [seconds * SECOND]))
 
 
-def test_an_end_is_told_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):
+def test_an_ending_is_delivered_once_signed_and_without_payload_or_result(tenant: Tenant, receiver: Receiver):
     hook = make(tenant, receiver.url)
     task_id = end(tenant, payload='{"secret": 1}')
     deliver_due()
@@ -93,7 +93,7 @@ def test_the_signature_is_that_of_the_specification():
     assert signature(secret, "msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, body) == expected
 
 
-def test_only_what_is_asked_for_is_told(tenant: Tenant, receiver: Receiver):
+def test_only_subscribed_events_are_delivered(tenant: Tenant, receiver: Receiver):
     end(tenant, Report.FAILED)  # before the webhook was made
     other = tenant.queue("other")
     make(tenant, receiver.url, states=("FAILED", "UNKNOWN"), queue_ids=[other])
@@ -106,7 +106,7 @@ def test_only_what_is_asked_for_is_told(tenant: Tenant, receiver: Receiver):
     assert due() == []  # what it does not want is behind it as well
 
 
-def test_an_unknown_outcome_is_told_and_then_what_was_decided(tenant: Tenant, receiver: Receiver):
+def test_an_unknown_outcome_is_delivered_and_then_the_decision(tenant: Tenant, receiver: Receiver):
     make(tenant, receiver.url)
     task_id = submit(tenant)
     factories.lose(run_one(tenant))
@@ -115,7 +115,7 @@ def test_an_unknown_outcome_is_told_and_then_what_was_decided(tenant: Tenant, re
     assert [body["type"] for body in receiver.bodies] == ["task.unknown", "task.succeeded"]
 
 
-def test_who_fails_hears_it_again_later_and_later_and_nothing_overtakes_it(tenant: Tenant, receiver: Receiver):
+def test_a_failed_delivery_is_retried_with_growing_delays_and_nothing_overtakes_it(tenant: Tenant, receiver: Receiver):
     hook = make(tenant, receiver.url)
     tasks = [end(tenant) for _ in range(3)]
     receiver.answers = [204, 500, 302]
@@ -277,7 +277,7 @@ def test_a_name_that_leads_inside_is_not_called(tenant: Tenant, receiver: Receiv
     assert (delivery.answer, delivery.is_taken, receiver.got) == ("NOT_ALLOWED", False, [])
 
 
-def test_a_rotated_secret_signs_beside_the_old_one_for_a_day(tenant: Tenant, receiver: Receiver):
+def test_a_rotated_secret_signs_alongside_the_old_one_for_a_day(tenant: Tenant, receiver: Receiver):
     hook = make(tenant, receiver.url)
     old, new = hook.secret, webhooks.rotate(ANNA, hook)
     hook.refresh_from_db()

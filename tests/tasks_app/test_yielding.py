@@ -46,7 +46,7 @@ def test_fewest_lowest_newest(held: list[int], urgent: list[int], going: list[st
     assert give_way(reserved(*held), urgent) == going
 
 
-def test_the_order_in_which_tasks_and_reservations_are_told_does_not_matter() -> None:
+def test_the_order_of_tasks_and_reservations_does_not_matter() -> None:
     held = reserved(4, 0, 2)
     assert give_way(held, [3, 9]) == give_way(held[::-1], [9, 3]) == ["r2", "r3"]
 

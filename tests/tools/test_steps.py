@@ -16,7 +16,7 @@ def old_terminal(monkeypatch):
     return lambda: (stdout.flush(), raw.getvalue().decode())[1]
 
 
-def test_a_step_is_named_before_it_is_done_and_told_after(monkeypatch):
+def test_a_step_is_recorded_before_and_after_it_runs(monkeypatch):
     terminal = old_terminal(monkeypatch)
     steps = Steps("title", 2)
 

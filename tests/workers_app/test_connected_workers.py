@@ -41,7 +41,7 @@ def test_who_takes_no_offers_is_no_worker(tenant: Tenant):
     assert connected_workers(tenant.namespace_id) == []
 
 
-def test_waiting_tasks_are_told_by_the_sessions_of_their_namespace(tenant: Tenant):
+def test_waiting_tasks_are_explained_by_the_sessions_of_their_namespace(tenant: Tenant):
     task_id = factories.submit(tenant)
     assert wait_reasons.why(task_id).reason is Reason.NO_COMPATIBLE_WORKER
     session(tenant)

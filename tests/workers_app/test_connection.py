@@ -167,7 +167,7 @@ async def test_drained_never_comes_before_draining(
         (IntegrityError(1062, "twice"), "INTERNAL"),  # the same message would fail for ever
     ],
 )
-async def test_worker_is_told_to_repeat_exactly_what_may_succeed_later(
+async def test_worker_is_asked_to_repeat_exactly_what_may_succeed_later(
     connection: WorkerConnection, commit_queues: Queues, outlet: Outlet, error: Exception, code: str
 ) -> None:
     commit_queues.fails_with = error

@@ -196,7 +196,7 @@ async def test_freed_permit_wakes_a_line_that_got_less_than_it_asked_for(
 
 
 @pytest.mark.parametrize("free", [1, None], ids=["at its limit", "out of work"])
-async def test_a_resting_line_claims_beside_an_end_only_if_it_waits_for_a_permit(
+async def test_a_resting_line_claims_alongside_an_end_only_if_it_waits_for_a_permit(
     dispatcher: Dispatcher, database: Database, free: int | None
 ) -> None:
     database.tasks, database.free = 1, free
@@ -235,7 +235,7 @@ async def test_fault_of_a_claim_does_not_take_the_place_of_the_scheduler(dispatc
     await Connection(dispatcher, 1, name="c2").has(1)
 
 
-async def test_offers_of_a_connection_that_left_are_handed_to_it_to_be_given_back(
+async def test_offers_of_a_connection_that_left_are_handed_to_it_to_be_released(
     dispatcher: Dispatcher, database: Database
 ) -> None:
     database.gate.clear()
@@ -259,9 +259,7 @@ async def test_shutting_down_awaits_running_claims_and_starts_none(dispatcher: D
     assert second.offers == []
 
 
-async def test_an_attempt_that_went_on_after_all_leaves_the_line_open(
-    dispatcher: Dispatcher, database: Database
-) -> None:
+async def test_an_attempt_that_did_not_end_leaves_the_line_open(dispatcher: Dispatcher, database: Database) -> None:
     """The claim beside its end brought nothing, which says nothing about the work in line."""
     connection = Connection(dispatcher, 0)
     _, outcome = dispatcher.combined_claim({"c1": 1})

@@ -33,7 +33,7 @@ def test_acceptance_that_is_not_due_is_no_work(tail: EventTail, tenant: Tenant) 
     assert news(tail) == [(HintKind.TASK_CHANGED, task_id)]
 
 
-def test_each_event_is_told_once_however_often_it_is_read(tail: EventTail, tenant: Tenant) -> None:
+def test_each_event_is_reported_once_however_often_it_is_read(tail: EventTail, tenant: Tenant) -> None:
     factories.submit(tenant)
     assert news(tail)
     assert news(tail) == []
@@ -74,7 +74,7 @@ def test_end_that_this_process_committed_is_left_out(tail: EventTail, tenant: Te
     assert news(tail) == []
 
 
-def test_cancel_is_told_even_of_a_task_that_this_process_touched(tail: EventTail, tenant: Tenant) -> None:
+def test_cancel_is_announced_even_for_a_task_that_this_process_touched(tail: EventTail, tenant: Tenant) -> None:
     """A task started here a moment ago may be canceled on another node while a worker of ours holds it."""
     task_id = factories.submit(tenant)
     factories.run_one(tenant)
@@ -84,7 +84,7 @@ def test_cancel_is_told_even_of_a_task_that_this_process_touched(tail: EventTail
     assert news(tail) == [(HintKind.CANCEL_REQUESTED, task_id)]
 
 
-def test_reservation_that_was_canceled_elsewhere_is_told_with_its_reason(tail: EventTail, tenant: Tenant) -> None:
+def test_reservation_that_was_canceled_elsewhere_is_reported_with_its_reason(tail: EventTail, tenant: Tenant) -> None:
     task_id = factories.submit(tenant)
     factories.claim_one(tenant)
     tail.own(Hint(HintKind.WORK_ADDED, task_id=task_id))

@@ -37,9 +37,7 @@ def test_lock_on_the_rows_of_one_application_does_not_delay_another(node: Node, 
     assert {one.expect(ANSWERED_BY[verb], timeout=60)["items"][0]["status"] for one in stuck} == {DONE[verb]}
 
 
-def test_locks_on_what_would_give_way_do_not_hold_the_claims_of_another_application(
-    strict: Node, foreign: Node
-) -> None:
+def test_locks_on_what_would_yield_do_not_hold_the_claims_of_another_application(strict: Node, foreign: Node) -> None:
     """Each full STRICT session has a check of its own, in a thread of the claims."""
     neighbour = foreign.worker()
     offers = [strict.worker(capacity=1).claim(priority=0) for _ in range(2 * THREADS)]

@@ -40,7 +40,7 @@ async def test_a_free_slot_waits_no_longer_than_a_moment_for_the_others(slots, r
     await asyncio.wait_for(requests.get(), 10)
 
 
-async def test_what_else_changes_and_ends_of_longer_tasks_are_told_at_once(slots, requests, monkeypatch) -> None:
+async def test_what_else_changes_and_ends_of_longer_tasks_are_reported_at_once(slots, requests, monkeypatch) -> None:
     slots.changed(by_end=False, is_any_left=True)
     assert requests.qsize() == 1
     monkeypatch.setattr(freed_slots, "BRIEF_SECONDS", 0)

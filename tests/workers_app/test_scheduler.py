@@ -50,7 +50,7 @@ def test_a_node_runs_4_claims_at_once() -> None:
 # -- of one application at once: 1; others go on
 
 
-def test_an_application_has_one_claim_at_once_and_others_go_on() -> None:
+def test_an_application_has_one_claim_at_once_and_others_continue() -> None:
     node = Node()
     node.connect("a1", claimant("a", "q1"), capacity=1)
     node.connect("a2", claimant("a", "q2"), capacity=1)
@@ -77,7 +77,7 @@ def test_the_next_claim_is_that_of_a_connection_whose_slots_are_about_to_be_free
 
 
 @pytest.mark.parametrize("other", [claimant("app"), claimant("other")], ids=["the same line", "another application"])
-def test_whoever_waits_goes_before_a_connection_whose_slots_are_about_to_be_free(other: Claimant) -> None:
+def test_a_waiting_connection_goes_before_one_whose_slots_are_about_to_be_free(other: Claimant) -> None:
     node = Node()
     node.connect("waits", other, capacity=1)
     node.connect("full")
@@ -248,7 +248,7 @@ def test_no_queue_is_left_out_by_a_connection_that_has_claims_left_or_wants_noth
     assert node.scheduler.skipped_queues() == set()
 
 
-def test_literal_pacing_looks_nowhere_else() -> None:
+def test_literal_pacing_polls_no_other_queue() -> None:
     node = Node(SchedulerLimits(pacing=Pacing.LITERAL))
     node.connect("a", claimant("app", *"abcdefgh"), capacity=1)
     node.probe()

@@ -110,7 +110,7 @@ def test_session_that_holds_an_attempt_is_resumed_however_long_it_was_gone(tenan
     assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
 
 
-def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_told_too(tenant: Tenant) -> None:
+def test_held_attempts_of_queues_that_the_new_hello_does_not_name_are_reported_too(tenant: Tenant) -> None:
     opened, offer = reserved(tenant)
     again = open_session(tenant, session_id=opened.session_id, queue_ids=(tenant.queue(),))
     assert [held.attempt_id for held in again.held] == [offer.task.attempt_id]
@@ -208,7 +208,7 @@ def test_unstarted_reservations_go_back_when_their_connection_is_gone(tenant: Te
     assert open_session(tenant, session_id=opened.session_id).held == ()
 
 
-def test_unstarted_reservations_stay_with_whoever_took_the_session_over(tenant: Tenant) -> None:
+def test_unstarted_reservations_stay_with_the_connection_that_took_the_session_over(tenant: Tenant) -> None:
     """A worker goes on on another node and closes its old connection before the old node has heard of it."""
     opened, offer = reserved(tenant)
     again = open_session(tenant, session_id=opened.session_id, connection_id="d" * 32)

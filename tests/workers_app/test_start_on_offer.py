@@ -25,7 +25,7 @@ def test_what_needs_care_is_offered_and_started_in_two_steps(node: Node, setting
     assert worker.status("start", offer) == "STARTED"
 
 
-def test_strict_namespaces_keep_what_may_have_to_give_way_unstarted(strict: Node) -> None:
+def test_strict_namespaces_keep_what_may_have_to_yield_unstarted(strict: Node) -> None:
     assert "started" not in strict.worker(start_on_offer=True).claim(retry=SAFE)
 
 

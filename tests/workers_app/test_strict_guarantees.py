@@ -32,7 +32,7 @@ SHOWN_BY = {
     ],
     "a free slot takes the highest priority": [
         "test_g1_after_a_thousand_p0_the_next_free_slot_runs_the_p9",
-        "test_g1_looks_across_queues",
+        "test_g1_applies_across_queues",
     ],
     "what has not started gives way": [
         "test_g2_eight_unstarted_p0_give_exactly_one_place_to_a_p9",
@@ -62,7 +62,7 @@ SHOWN_BY = {
     ],
     "-9 to 9": ["test_a_priority_out_of_range_is_a_config_error_and_never_clamped"],
     "strict over all queues": [
-        "test_g1_looks_across_queues",
+        "test_g1_applies_across_queues",
         "test_the_highest_tier_is_served_first_across_all_queues",
     ],
     "weight inside a tier, at least one": [
@@ -82,7 +82,7 @@ SHOWN_BY = {
     "no more is reserved than there are slots": ["test_hello_says_what_the_worker_can_do"],
     "a yield spends no budget and touches no key of others": [
         "test_a_yield_costs_no_attempt_no_start_and_nobodys_permit",
-        "test_a_yielded_task_gives_back_its_own_permit",
+        "test_a_yielded_task_releases_its_own_permit",
     ],
     "check_cancelled": [
         "test_a_cancel_reaches_the_running_handler",
@@ -205,7 +205,7 @@ def test_a_yield_costs_no_attempt_no_start_and_nobodys_permit(strict_tenant: Ten
 
 
 @pytest.mark.parametrize("limit", [{"max_running": 1}, {"start_rate": (1, 3_600_000)}])
-def test_no_more_give_way_than_the_urgent_queue_may_run(strict_tenant: Tenant, limit: dict[str, Any]) -> None:
+def test_no_more_yield_than_the_urgent_queue_may_run(strict_tenant: Tenant, limit: dict[str, Any]) -> None:
     submit(strict_tenant, 4, priority=0)
     held = claim(strict_tenant, limit=4)
     narrow = strict_tenant.queue(**limit)
@@ -213,7 +213,7 @@ def test_no_more_give_way_than_the_urgent_queue_may_run(strict_tenant: Tenant, l
     assert len(give_way(strict_tenant, held, queue_ids=(strict_tenant.queue_id, narrow))) == 1
 
 
-def test_no_more_give_way_than_a_resource_key_lets_run(strict_tenant: Tenant) -> None:
+def test_no_more_yield_than_a_resource_key_lets_run(strict_tenant: Tenant) -> None:
     """The first waiter of each queue stands in line, and one of them can have the key."""
     submit(strict_tenant, 4, priority=0)
     held = claim(strict_tenant, limit=4)
@@ -232,7 +232,7 @@ def test_a_reservation_that_goes_back_leaves_its_place_in_its_queue(strict_tenan
     assert len(give_way(strict_tenant, held)) == 3
 
 
-def test_a_yielded_task_gives_back_its_own_permit(strict_tenant: Tenant) -> None:
+def test_a_yielded_task_releases_its_own_permit(strict_tenant: Tenant) -> None:
     first, second = (f.submit(strict_tenant, resource_key="k", priority=priority) for priority in (0, -1))
     held = claim(strict_tenant)
     urgent = f.submit(strict_tenant, priority=9)

@@ -20,7 +20,7 @@ def test_g1_after_a_thousand_p0_the_next_free_slot_runs_the_p9(strict: Node) -> 
     assert task_id(worker.expect("offer")) == urgent
 
 
-def test_g1_looks_across_queues(strict: Node) -> None:
+def test_g1_applies_across_queues(strict: Node) -> None:
     strict.submit_many(50, priority=0)
     urgent = strict.submit(other := strict.queue(), priority=5)
     assert task_id(strict.worker(strict.queue_id, other, capacity=1).expect("offer")) == urgent
@@ -97,7 +97,7 @@ def test_normal_reserved_slots_stay_idle_when_only_urgent_work_exists(strict: No
     assert worker.claim(priority=0)["task"]["priority"] == 0
 
 
-def test_urgent_tasks_without_a_slot_do_not_hide_the_normal_one_that_may_cut_in_line(strict: Node) -> None:
+def test_urgent_tasks_without_a_slot_do_not_hide_a_normal_one_that_may_go_first(strict: Node) -> None:
     worker = strict.worker(capacity=2, normal_reserved_slots=1)
     worker.run(priority=5)
     low = worker.claim(priority=-5)

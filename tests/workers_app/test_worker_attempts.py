@@ -15,7 +15,7 @@ from workers_app.connections.attempt_messages import EARLY_RENEWALS_MAX
 # -- offer
 
 
-def test_offer_tells_everything_that_the_worker_needs(node: Node, worker: Worker) -> None:
+def test_offer_reports_everything_that_the_worker_needs(node: Node, worker: Worker) -> None:
     given = {"priority": 3, "payload": {"n": 1}, "attempt_timeout_ms": 60_000}
     task = node.api.task(node.submit(**given, expires_in_ms=600_000))
     offer = worker.expect("offer")
@@ -141,7 +141,7 @@ def test_failed_with_retry_comes_again_as_the_next_attempt(worker: Worker) -> No
 
 
 @in_turn(("outcome", "fields"), [("FAILED", {"error": ERROR | {"details": "d" * 65 * 1024}}), ("CANCELED", {})])
-def test_combination_or_size_that_is_not_allowed_is_invalid_and_the_attempt_goes_on(
+def test_combination_or_size_that_is_not_allowed_is_invalid_and_the_attempt_continues(
     worker: Worker, outcome: str, fields: Frame
 ) -> None:
     offer = worker.run()

@@ -65,7 +65,7 @@ def test_missing_or_other_subprotocol_is_400(node: Node, protocols: list[str] | 
     assert_refused(handshake(node, protocols=protocols), 400, "INVALID_ARGUMENT")
 
 
-def test_subprotocol_may_stand_among_others(node: Node) -> None:
+def test_subprotocol_may_be_one_of_several(node: Node) -> None:
     assert handshake(node, protocols=["other", SUBPROTOCOL]).headers["Sec-WebSocket-Protocol"] == SUBPROTOCOL
 
 
@@ -82,7 +82,7 @@ def test_unknown_socket_path_is_404(node: Node) -> None:
     assert_refused(handshake(node, path="/v1/workers/other"), 404, "NOT_FOUND")
 
 
-def test_plain_request_to_the_socket_path_is_told_to_upgrade(node: Node) -> None:
+def test_plain_request_to_the_socket_path_gets_upgrade_required(node: Node) -> None:
     assert node.api.get(PATH).expect(426, "INVALID_ARGUMENT").headers["Upgrade"] == "websocket"
 
 

@@ -17,14 +17,14 @@ def test_cancel_request_reaches_the_running_attempt_once(node: Node, worker: Wor
     assert worker.receive_for(0.5) == []
 
 
-def test_resumed_session_is_told_of_a_cancel_that_it_missed(node: Node, worker: Worker) -> None:
+def test_resumed_session_receives_a_cancel_that_it_missed(node: Node, worker: Worker) -> None:
     offer = worker.run()
     worker.close()
     node.cancel(offer)
     assert node.resume(worker).expect("cancel", timeout=5) == cancel_of(offer, "REQUESTED")
 
 
-def test_passed_deadline_is_told_and_may_be_answered_with_canceled(worker: Worker) -> None:
+def test_passed_deadline_is_reported_and_may_be_answered_with_canceled(worker: Worker) -> None:
     offer = worker.run(expires_in_ms=700)
     assert worker.expect("cancel", timeout=5) == cancel_of(offer, "DEADLINE")
     # Told late rather than early: the row agrees that the deadline has passed.

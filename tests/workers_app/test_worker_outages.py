@@ -68,7 +68,7 @@ def test_heartbeats_need_no_database(worker: Worker, proxy: MysqlProxy) -> None:
     assert worker.request("heartbeat")["type"] == "heartbeat_ack"
 
 
-def test_offers_go_on_after_an_outage(node: Node, worker: Worker, proxy: MysqlProxy) -> None:
+def test_offers_continue_after_an_outage(node: Node, worker: Worker, proxy: MysqlProxy) -> None:
     offer = worker.run()
     go_away(proxy)
     assert worker.status("renew", offer, attempt_id="0" * 32) is None

@@ -23,7 +23,7 @@ def say_hello(socket: Worker, queue_id: str, **changes: Any) -> Worker:
 # -- hello
 
 
-def test_welcome_tells_the_session_and_the_times(worker: Worker) -> None:
+def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
     welcome = worker.welcome
     assert len(welcome.pop("session_id")) == 32
     assert welcome.pop("server_time").endswith("Z")

@@ -41,7 +41,7 @@ def test_the_next_attempt_gets_the_recorded_steps_digit_for_digit(node: Node, wo
     ]
 
 
-def test_a_malformed_step_is_invalid_and_the_attempt_goes_on(worker: Worker) -> None:
+def test_a_malformed_step_is_invalid_and_the_attempt_continues(worker: Worker) -> None:
     offer = worker.run(retry=SAFE)
     for name, event, more, code in (
         ("", "DONE", {}, "INVALID_ARGUMENT"),
@@ -56,7 +56,7 @@ def test_a_malformed_step_is_invalid_and_the_attempt_goes_on(worker: Worker) -> 
     assert worker.finish(offer)["state"] == "SUCCEEDED"
 
 
-def test_an_open_step_is_settled_over_the_api_and_the_task_goes_on(node: Node, worker: Worker) -> None:
+def test_an_open_step_is_settled_over_the_api_and_the_task_continues(node: Node, worker: Worker) -> None:
     offer = worker.run()
     step(worker, offer, "charge", "BEGUN")
     assert worker.finish(offer)["code"] == "INVALID_ARGUMENT", "report the step first"
@@ -106,7 +106,7 @@ def test_a_signal_must_be_well_formed_and_come_before_the_end(node: Node, worker
     assert again.data["task"]["state"] == "SUCCEEDED", "the same key is the same signal, whatever became of the task"
 
 
-def test_a_worker_that_knows_no_steps_is_told_of_none_and_gets_no_task_that_has_some(node: Node) -> None:
+def test_a_worker_without_step_support_gets_no_task_that_has_steps(node: Node) -> None:
     plain = node.worker()
     node.api.post(f"/v1/tasks/{node.submit(retry=SAFE)}:signal", {"name": "noted"}, key=node.queue_id).expect(200)
     offer = plain.expect("offer")

@@ -182,7 +182,7 @@ class TestList:
         assert self.gids(caller, f"?limit=2&cursor={first['next_cursor']}") == [3, 2]
         caller.get(f"/v1/operations?state=UNKNOWN&cursor={first['next_cursor']}").expect(400)
 
-    def test_rows_from_before_stand_behind_the_generations_on_pages_of_any_size(self, caller: Caller, site: Site):
+    def test_older_rows_follow_the_generations_on_pages_of_any_size(self, caller: Caller, site: Site):
         for gid in (11, 12, 13):
             site.old_row(gid, requester="bob" if gid == 12 else "ana")
         site.submitted(1)
@@ -394,17 +394,17 @@ class TestScope:
 
 
 class TestOrderOfRefusals:
-    def test_a_missing_action_is_told_before_a_broken_body_and_before_what_is_there(self, site: Site):
+    def test_a_missing_action_is_reported_before_a_broken_body_and_before_what_is_there(self, site: Site):
         site.submitted(GID)
         reader = Caller.of(site.tenant, actions=["operations:read"])
         for body in ({"gid": "x"}, None):
             reader.call("POST", "/v1/operations", body).expect(403)
         reader.call("POST", "/v1/operations/abc:reconcile", {}).expect(403)
 
-    def test_a_broken_body_is_told_before_what_is_not_there(self, caller: Caller):
+    def test_an_invalid_body_is_reported_before_a_missing_object(self, caller: Caller):
         caller.post("/v1/operations/99:reconcile", {"decision": "SUBMITTED"}).expect(400)
 
-    def test_who_is_over_the_weekly_limit_hears_first_that_the_gid_is_taken(self, caller: Caller, site: Site):
+    def test_a_taken_gid_is_reported_before_the_weekly_limit(self, caller: Caller, site: Site):
         caller.create(GID).expect(201)
         site.limit(1)
         caller.create(GID).expect(409, "ALREADY_EXISTS")

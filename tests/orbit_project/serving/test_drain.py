@@ -34,7 +34,7 @@ def test_while_draining_new_requests_are_503_and_open_ones_end_before_the_exit(s
     assert node.process.wait(20) == 0
 
 
-def test_connections_that_are_open_do_not_stop_the_exit_and_are_told_why(start_node: StartNode) -> None:
+def test_open_connections_do_not_delay_the_exit_and_receive_the_reason(start_node: StartNode) -> None:
     node = start_node()
     uploader, silent = node.connect(head("POST /v1/echo", "Content-Length: 1000") + b"abc"), node.connect()
     websocket = opened(node, "/v1/echo")

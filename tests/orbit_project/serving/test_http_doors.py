@@ -59,7 +59,7 @@ def test_chunked_body_is_refused_when_it_passes_the_limit_and_not_before(node: T
     node.ask(full + chunks(1, size=1)).assert_refusal(413, "PAYLOAD_TOO_LARGE")
 
 
-def test_client_that_goes_on_sending_still_reads_the_413(node: TinyNode) -> None:
+def test_client_that_continues_sending_still_reads_the_413(node: TinyNode) -> None:
     node.post("/v1/echo", 1024 * KIB).assert_refusal(413, "PAYLOAD_TOO_LARGE")
 
 
@@ -87,7 +87,7 @@ def test_bodies_together_stay_within_the_budget(start_node: StartNode) -> None:
     assert node.post("/v1/echo", 100_000).status == 200
 
 
-def test_a_body_that_grew_too_large_gives_back_no_more_of_the_budget_than_it_took(start_node: StartNode) -> None:
+def test_a_body_that_grew_too_large_releases_no_more_of_the_budget_than_it_took(start_node: StartNode) -> None:
     node = start_node(UPLOADS_BYTES_MAX=LIMIT)
     assert node.ask(CHUNKED + chunks(1, size=LIMIT) + chunks(1, size=1)).status == 413
     eventually(lambda: node.post("/v1/echo", LIMIT).status == 200)

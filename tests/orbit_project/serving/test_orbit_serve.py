@@ -117,7 +117,7 @@ def test_workers_of_one_node_do_what_another_accepted(node_for: Callable, orbit_
             WorkerSocket(front.websocket_url, orbit_site.aged.token)
 
 
-def test_maintenance_alone_runs_until_it_is_told_to_stop(orbit_site: Site, start_command: Callable) -> None:
+def test_maintenance_alone_runs_until_it_is_stopped(orbit_site: Site, start_command: Callable) -> None:
     process, line = start_command(orbit_site.database_url, "orbit_maintain")
     assert line == "orbit maintenance is running\n"
     signal_another_thread(process.pid, signal.SIGTERM)

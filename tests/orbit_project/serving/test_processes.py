@@ -155,7 +155,7 @@ def test_storage_nodes_over_tcp_reach_every_process(orbit: RunningOrbit, storage
     assert holders() == {"site/1", "site/2"}
 
 
-def test_processes_drain_together_when_the_node_is_told_to_stop(start_orbit_server: Start) -> None:
+def test_processes_drain_together_when_the_node_is_stopped(start_orbit_server: Start) -> None:
     orbit = start_orbit_server(arguments=TWO)
     until_ready(orbit, 2)
     with Api(orbit.url, orbit.aged.token) as api:

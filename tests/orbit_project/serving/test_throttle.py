@@ -152,7 +152,7 @@ async def test_work_that_was_taken_back_is_never_done(throttle: Throttle) -> Non
     assert done == []
 
 
-def test_beside_a_flood_that_makes_the_loop_late_everybody_is_served(start_node: StartNode) -> None:
+def test_every_tenant_is_served_during_a_flood_that_delays_the_event_loop(start_node: StartNode) -> None:
     """Also the flooding tenant's own worker, at once, and all of its requests when the node drains."""
     node = start_node(LATE_SECONDS=-1)  # always late, however fast the machine is
     busy = {"Authorization": "Bearer tenant-busy"}

@@ -207,7 +207,7 @@ def test_reading_stops_while_the_application_does_not_take_the_frames(node: Tiny
     assert node.state("rss_kib") - before < 20_000
 
 
-def test_reading_goes_on_when_the_application_has_caught_up(node: TinyNode) -> None:
+def test_reading_continues_when_the_application_has_caught_up(node: TinyNode) -> None:
     with connect(f"{node.ws_url}/v1/lazy/0.5", max_size=None) as websocket:
         for number in range(500):
             websocket.send(str(number))

@@ -107,7 +107,7 @@ def test_a_refusal_is_1_and_no_outcome_3(api: FakeApi, orbit: Orbit, reply: Any,
 
 
 @pytest.mark.parametrize("line", [f"--json task show {TASK}", f"task --json show {TASK}", f"task show {TASK} --json"])
-def test_json_prints_exactly_the_data_wherever_the_flag_stands(api: FakeApi, orbit: Orbit, line: str) -> None:
+def test_json_prints_exactly_the_data_wherever_the_flag_is(api: FakeApi, orbit: Orbit, line: str) -> None:
     api.raw(200, success({"task": task_object(payload="P")}).body.replace(b'"P"', b'{"n":1.10,"e":1e400}'))
 
     done = orbit(line)
@@ -130,7 +130,7 @@ def test_an_error_is_an_object_for_programs(api: FakeApi, orbit: Orbit) -> None:
     ("statuses", "code"),
     [(["ACCEPTED"] * 3, 0), (["ACCEPTED", "REJECTED", "ACCEPTED"], 1), (["REJECTED", "UNKNOWN", "NOT_ATTEMPTED"], 3)],
 )
-def test_the_exit_code_of_a_batch_tells_the_worst(api: FakeApi, orbit: Orbit, statuses: list[str], code: int) -> None:
+def test_the_exit_code_of_a_batch_reports_the_worst(api: FakeApi, orbit: Orbit, statuses: list[str], code: int) -> None:
     api.success({"items": [batch_item(index, status) for index, status in enumerate(statuses)]})
     write("batch.json", {"items": [{"idempotency_key": f"k{number}", "task": A_TASK} for number in range(3)]})
 
@@ -209,7 +209,7 @@ def test_wrong_usage_is_2_and_sends_nothing(api: FakeApi, orbit: Orbit, line: st
 @pytest.mark.parametrize(
     ("state", "code"), [("SUCCEEDED", 0), ("FAILED", 1), ("CANCELED", 1), ("EXPIRED", 1), ("UNKNOWN", 3), ("READY", 3)]
 )
-def test_wait_tells_the_end_by_its_exit_code(api: FakeApi, orbit: Orbit, state: str, code: int) -> None:
+def test_wait_reports_the_end_by_its_exit_code(api: FakeApi, orbit: Orbit, state: str, code: int) -> None:
     api.always = lambda seen: success({"task": task_object(state=state)})
 
     assert orbit(f"task wait {TASK} --timeout 0.1").code == code
@@ -229,7 +229,7 @@ def test_every_list_says_that_there_is_more_and_continues_from_a_cursor(api, orb
     assert "first" in str(api.seen[0].query)
 
 
-def test_cancel_looks_for_the_revision_unless_it_is_given(api: FakeApi, orbit: Orbit) -> None:
+def test_cancel_reads_the_revision_unless_it_is_given(api: FakeApi, orbit: Orbit) -> None:
     api.task(revision="4", state="RUNNING")
     api.task(revision="5", state="RUNNING", cancel_requested=True)
     api.task(revision="8", state="CANCELED")
@@ -256,7 +256,7 @@ def replayed(status: str) -> dict[str, Any]:
     return {"items": [batch_item(index, status, source_task_id=f"{index:032x}") for index in range(100)]}
 
 
-def test_replaying_all_goes_on_round_after_round(api: FakeApi, orbit: Orbit) -> None:
+def test_replaying_all_continues_round_after_round(api: FakeApi, orbit: Orbit) -> None:
     api.success(replayed("ACCEPTED"))
     api.success({"items": [batch_item(0, source_task_id=OTHER)]})
 

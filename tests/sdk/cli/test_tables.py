@@ -22,7 +22,7 @@ def drawn(rows: list[tuple[str, ...]], width: int) -> list[str]:
     return [line.rstrip() for line in file.getvalue().splitlines()]
 
 
-def test_what_fits_is_a_table_whose_columns_stand_below_each_other() -> None:
+def test_a_table_that_fits_has_aligned_columns() -> None:
     head, first, second = drawn([ROW, (ROW[0], "email", "RUNNING", "BROKEN")], 80)
 
     assert [

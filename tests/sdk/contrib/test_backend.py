@@ -330,7 +330,7 @@ def test_signals_are_sent(orbit: InMemoryOrbit, tasks: Any) -> None:
 # -- What an operator settled
 
 
-def test_the_project_hears_what_an_operator_settled(orbit: InMemoryOrbit, tasks: Any) -> None:
+def test_the_project_is_notified_of_what_an_operator_settled(orbit: InMemoryOrbit, tasks: Any) -> None:
     settle(orbit, tasks.charge.enqueue(4711), "SUCCEEDED", None)
     settle(orbit, tasks.charge.enqueue(4712), "RETRY", None)
 
@@ -349,7 +349,7 @@ def test_the_project_hears_what_an_operator_settled(orbit: InMemoryOrbit, tasks:
         ("report", "mine", "SUCCEEDED", "R-77", ["mine", "SUCCEEDED"]),
     ],
 )
-def test_who_has_a_free_parameter_for_the_result_hears_it(
+def test_a_follower_with_a_free_result_parameter_receives_the_result(
     orbit: InMemoryOrbit, tasks: Any, name: str, argument: Any, decision: str, result: Any, heard: list[Any]
 ) -> None:
     settle(orbit, getattr(tasks, name).enqueue(argument), decision, result)
@@ -437,7 +437,7 @@ def test_the_system_check_finds_a_wrong_set_up(no_orbit: None) -> None:
     assert ["unknown OPTIONS: SECONDS" in wrong[0], "FIFO" in wrong[1]] == [True, True]
 
 
-def test_the_system_check_finds_a_task_that_nobody_would_hear(no_orbit: None) -> None:
+def test_the_system_check_finds_a_task_that_no_worker_would_run(no_orbit: None) -> None:
     with override_settings(TASKS=settings_of()):
         module = fresh_tasks()
         object.__setattr__(module.charge, "on_settled", "shop.tasks.misspelt")

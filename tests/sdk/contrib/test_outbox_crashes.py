@@ -47,7 +47,7 @@ def test_each_committed_row_is_submitted_exactly_once_wherever_the_relay_dies(
     assert sorted(result["entries"]) == sorted([task.task_id, "SENT"] for task in tasks)
 
 
-def test_an_idle_relay_hears_sigterm_whichever_thread_gets_it(environ: dict[str, str], tmp_path: Path) -> None:
+def test_an_idle_relay_handles_sigterm_whichever_thread_gets_it(environ: dict[str, str], tmp_path: Path) -> None:
     log = tmp_path / "log"
     relay = PythonProcess([*PROGRAM, "idle"], env=environ, cwd=ROOT, stdout=log, stderr=log)
     try:

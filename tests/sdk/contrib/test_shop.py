@@ -122,7 +122,7 @@ def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_a_charge_whose_worker_is_killed_is_settled_by_a_person_and_the_shop_hears_of_it(shop: Shop) -> None:
+def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_shop_is_notified(shop: Shop) -> None:
     small = shop.place_order(50)
     eventually(lambda: shop.order(small)["payment"] == "PAID", SECONDS, describe=shop.said)
     eventually(lambda: shop.order(small)["invoice"] == f"Invoice {small}: 50", SECONDS, describe=shop.said)

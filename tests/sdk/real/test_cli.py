@@ -172,7 +172,7 @@ def test_what_is_not_there_is_refused_in_one_line_and_for_programs_as_an_object(
     assert orbit.json(*command.split(), "0" * 32, code=1)["error"]["code"] == "NOT_FOUND"
 
 
-def test_every_fault_of_a_document_is_told_at_once(orbit: Orbit) -> None:
+def test_every_fault_of_a_document_is_reported_at_once(orbit: Orbit) -> None:
     file = orbit.write("plan.json", '{"schedule": {"cron": "0 3 * * *", "timezone": "Mars/Base"}, "task": 1}')
 
     lines = orbit("plan", "create", "p", "-f", file, code=1).splitlines()

@@ -56,7 +56,7 @@ def test_curl_needs_nothing_but_a_shell(shell: Shell) -> None:
     assert lines_of(shell, "curl.sh")[-1] == "cancelled"
 
 
-def test_strict_yield_lets_the_urgent_task_cut_in_line(orbit_server: RunningOrbit, tmp_path: Path) -> None:
+def test_strict_yield_lets_the_urgent_task_go_first(orbit_server: RunningOrbit, tmp_path: Path) -> None:
     assert lines_of(Shell(tmp_path, orbit_server.url, orbit_server.strict.path), "strict_yield.py") == [
         "held=4 yielded=1 interrupted=0",
         "executed_priorities=0,9,0,0,0 attempts_per_task=1",
@@ -69,7 +69,7 @@ def test_strict_yield_refuses_an_aged_namespace(shell: Shell) -> None:
     assert done.returncode != 0 and "STRICT namespace" in done.stderr
 
 
-def test_plans_tells_its_story_and_leaves_nothing_that_fires(shell: Shell, orbit: OrbitClient) -> None:
+def test_the_plans_example_runs_and_leaves_nothing_that_fires(shell: Shell, orbit: OrbitClient) -> None:
     assert lines_of(shell, "plans.py") == [
         "1. A plan that renders a report every second",
         "2. A new version renders another format; it fires after it is activated",

@@ -119,7 +119,7 @@ def test_a_person_decides_about_the_open_step(place: Place, happened: bool, canc
     assert ended.result == (None if canceled else [5, 1] if happened else [5, 2])
 
 
-def test_a_replay_goes_on_behind_what_is_done_unless_told_otherwise(place: Place) -> None:
+def test_a_replay_resumes_after_the_completed_steps_by_default(place: Place) -> None:
     charged: list[int] = []
     is_broken = [True]
 

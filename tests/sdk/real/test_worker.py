@@ -108,7 +108,7 @@ def test_a_cancel_reaches_the_running_handler(orbit: OrbitClient, queue: str, wo
     assert task.state is TaskState.CANCELED
 
 
-def test_an_attempt_time_out_is_told_to_the_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
+def test_an_attempt_timeout_reaches_the_handler(orbit: OrbitClient, queue: str, worker: Worker) -> None:
     reasons: list[str | None] = []
 
     @worker.handler("h")

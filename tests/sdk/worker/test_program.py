@@ -152,7 +152,7 @@ def test_sigterm_to_the_whole_group_does_not_fail_a_task_whose_child_loads_its_p
     assert process.returncode == 0, errors
 
 
-def test_a_child_ends_with_its_lease_although_its_worker_stands_still(node: FakeNode, tmp_path: Path) -> None:
+def test_a_child_ends_with_its_lease_although_its_worker_is_frozen(node: FakeNode, tmp_path: Path) -> None:
     node.lease_ms = 2000
     node.submit("stubborn")
     with program(node, tmp_path, "0.2", path=IN_PROCESSES) as process:

@@ -54,7 +54,7 @@ ENDS: dict[str, Callable[[FakeNode], object]] = {
 
 
 @pytest.mark.parametrize(("end", "resumed"), [*((end, True) for end in ENDS), ("cut", False)])
-def test_a_running_attempt_goes_on_over_a_new_connection_and_is_renewed_at_once(
+def test_a_running_attempt_continues_over_a_new_connection_and_is_renewed_at_once(
     node: FakeNode, worker: Worker, end: str, resumed: bool
 ) -> None:
     release = holding(worker)
@@ -287,7 +287,7 @@ def test_draining_ends_at_its_time_out_or_a_second_stop_and_says_what_was_left(
     release.set()
 
 
-def test_a_drain_goes_on_over_a_new_connection(node: FakeNode, worker: Worker) -> None:
+def test_a_drain_continues_over_a_new_connection(node: FakeNode, worker: Worker) -> None:
     release = holding(worker)
 
     attempt = node.submit()

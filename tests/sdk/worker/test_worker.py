@@ -266,7 +266,7 @@ def test_a_handler_without_a_lease_is_not_counted_as_room(node: FakeNode, make_w
         node.wait(lambda: node.capacity == 2)
 
 
-def test_a_cancel_that_only_a_renewal_tells_is_heard(node: FakeNode, worker: Worker) -> None:
+def test_a_cancel_that_only_a_renewal_reports_reaches_the_handler(node: FakeNode, worker: Worker) -> None:
     def long(ctx: Context, payload: Any) -> None:
         node.cancel_in_renewal.add(ctx.attempt_id)
         ctx.progress(1)  # renews at once

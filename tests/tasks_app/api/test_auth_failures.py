@@ -8,7 +8,7 @@ class Clock:
         return self.now
 
 
-def test_the_21st_failure_of_a_minute_waits_as_long_as_it_is_told_and_not_much_longer():
+def test_the_21st_failure_of_a_minute_waits_for_about_the_announced_time():
     clock = Clock()
     failures = AuthFailures(per_minute=20, clock=clock)
     assert [failures.count("a") for _ in range(20)] == [None] * 20

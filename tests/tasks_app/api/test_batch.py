@@ -104,7 +104,7 @@ def test_a_quota_refusal_of_an_item_carries_its_hint(caller: Caller, tenant: Ten
         ({"parent_task_id": ABSENT, "parent_fencing_token": "1"}, "FAILED_PRECONDITION", "parent_fencing_token"),
     ],
 )
-def test_a_semantic_refusal_is_the_item_s_own_and_the_others_go_on(
+def test_a_semantic_refusal_is_the_item_s_own_and_the_others_continue(
     members: dict[str, Any], code: str, field: str, caller: Caller
 ):
     answer = send(caller, item(caller, "a"), item(caller, "b", **members), item(caller, "c")).expect(200)
@@ -213,7 +213,7 @@ def test_a_credential_revoked_midway_rejects_its_item_and_stops_the_rest(
     assert codes(answer)[1] == "UNAUTHENTICATED"
 
 
-def test_a_narrowed_scope_midway_refuses_the_item_and_goes_on(
+def test_a_narrowed_scope_midway_refuses_the_item_and_continues(
     tenant: Tenant, apart: None, monkeypatch: pytest.MonkeyPatch
 ):
     other = tenant.queue()

@@ -207,7 +207,7 @@ def test_the_scheme_of_the_credential_is_read_in_any_case_and_a_second_header_is
     plain.get("/v1/queues", HTTP_AUTHORIZATION=f"Bearer {caller.token}", **repeated).expect(401)
 
 
-def test_past_20_failures_a_minute_failing_requests_hear_429_and_a_valid_credential_is_never_blocked(caller: Caller):
+def test_past_20_failures_a_minute_failing_requests_get_429_and_a_valid_credential_is_never_blocked(caller: Caller):
     wrong = Caller("orbit_wrong", caller.tenant)
     assert [wrong.get("/v1/queues").status for _ in range(20)] == [401] * 20
     answer = wrong.get("/v1/queues").expect(429, "RATE_LIMITED")
@@ -297,7 +297,7 @@ def test_what_is_out_of_range_comes_before_the_object(method: str, path: str, bo
     caller.call(method, path.format(absent=ABSENT), body).expect(400, "INVALID_ARGUMENT")
 
 
-def test_a_key_that_stands_for_something_else_comes_last(caller: Caller, tenant: Tenant):
+def test_an_idempotency_conflict_is_checked_last(caller: Caller, tenant: Tenant):
     """Each kind of request that has a key: 400, then 404, then the conflict."""
     task, queue_id = factories.submit(tenant), tenant.queue_id
     caller.post(f"/v1/tasks/{task}:cancel", {"revision": "1"}).expect(200)
@@ -420,7 +420,7 @@ def test_every_path_under_v1_answers_in_the_envelope(method: str, caller: Caller
             assert answer.headers["X-Request-Id"] == answer.json["request_id"]
 
 
-def test_the_address_of_a_verb_may_be_escaped(caller: Caller, task_id: str):
+def test_the_address_of_an_action_may_be_escaped(caller: Caller, task_id: str):
     caller.post(f"/v1/tasks/{task_id}%3Acancel", {"revision": "1"}).expect(200)
 
 

@@ -18,7 +18,7 @@ def refused(cursor: str) -> bool:
 
 
 @given(st.integers(0, 2**63) | st.text("0123456789abcdef", min_size=32, max_size=32))
-def test_a_cursor_gives_back_its_position(position):
+def test_a_cursor_decodes_to_its_position(position):
     cursor = seal(BINDING, position)
     assert unseal(cursor, BINDING) == position
     assert cursor.isascii()

@@ -17,7 +17,7 @@ def test_many_documents_keep_their_places():
 
 
 @given(texts, texts, st.lists(texts))
-def test_no_text_beside_a_raw_document_is_taken_for_one(key, value, others):
+def test_no_text_alongside_a_raw_document_is_taken_for_one(key, value, others):
     document = {"raw": RawJson('{"a": [1]}'), "k" + key: value, "list": others}
     assert json.loads(dump(document)) == {"raw": {"a": [1]}, "k" + key: value, "list": others}
 

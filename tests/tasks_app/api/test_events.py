@@ -50,7 +50,7 @@ def test_the_events_of_a_task_come_in_pages(caller: Caller, tenant: Tenant, task
 # -- the feed
 
 
-def test_the_feed_has_what_has_its_place_in_order_and_says_where_to_go_on_at_its_end(caller: Caller, tenant: Tenant):
+def test_the_feed_lists_positioned_events_in_order_and_returns_a_cursor_at_its_end(caller: Caller, tenant: Tenant):
     first = caller.get("/v1/events").expect(200).data
     assert first["items"] == []
     assert isinstance(first["next_cursor"], str)
@@ -74,7 +74,7 @@ def test_a_reader_that_follows_the_cursors_sees_every_event_once(caller: Caller,
     assert len(seen) == len(set(seen)) == 10
 
 
-def test_the_cursor_of_an_event_goes_on_behind_it(caller: Caller, tenant: Tenant):
+def test_the_cursor_of_an_event_resumes_after_it(caller: Caller, tenant: Tenant):
     for _ in range(3):
         factories.submit(tenant)
     events = caller.items("/v1/events")
@@ -105,7 +105,7 @@ def test_the_cursor_of_an_event_that_is_no_longer_kept_starts_at_the_oldest_kept
     assert len(caller.items(f"/v1/events?after={event['cursor']}")) == len(kept)
 
 
-def test_a_page_of_a_confined_reader_goes_on_behind_what_it_may_not_see(tenant: Tenant):
+def test_a_page_of_a_confined_reader_resumes_after_what_it_may_not_see(tenant: Tenant):
     other = tenant.queue()
     factories.submit(tenant, queue_id=other)
     for _ in range(3):

@@ -159,7 +159,7 @@ def test_a_plan_without_a_definition_is_400(body: dict[str, Any], caller: Caller
     assert "definition" in caller.post("/v1/plans", body).expect(400, "INVALID_ARGUMENT").fields
 
 
-def test_every_fault_of_a_definition_is_told_at_once(caller: Caller):
+def test_every_fault_of_a_definition_is_reported_at_once(caller: Caller):
     answer = create(caller, schedule={"cron": "x", "timezone": "y"}, misfire="z").expect(400)
     assert set(answer.fields) == {"definition.schedule.cron", "definition.schedule.timezone", "definition.misfire"}
 
@@ -309,7 +309,7 @@ def test_a_refused_firing_is_shown_with_what_refused_it(caller: Caller, tenant: 
     assert caller.plan(plan["plan_id"])["last_fired_at"] is None
 
 
-def test_a_time_beside_an_unfinished_task_is_shown_as_skipped(caller: Caller):
+def test_a_time_that_overlaps_an_unfinished_task_is_shown_as_skipped(caller: Caller):
     plan = caller.planned(overlap="SKIP")
     fire(plan)
     (fired,) = firings(caller, plan)
@@ -347,7 +347,7 @@ def test_a_trigger_needs_one_well_formed_key(caller: Caller, plan: Shown):
     assert firings(caller, plan) == []
 
 
-def test_a_key_stands_for_one_plan(caller: Caller):
+def test_a_key_identifies_one_plan(caller: Caller):
     first, second = caller.planned("first"), caller.planned("second")
     task_id = do(caller, first, "trigger", key="k").expect(201).data["task"]["task_id"]
     answer = do(caller, second, "trigger", key="k").expect(409, "IDEMPOTENCY_CONFLICT")
@@ -398,7 +398,7 @@ def test_a_query_that_breaks_a_rule_is_400(query: str, caller: Caller, plan: Sho
         assert caller.get(f"{path}?{query}").expect(400, "INVALID_ARGUMENT").fields == [query.split("=")[0]]
 
 
-def test_a_page_of_large_definitions_ends_early_and_goes_on(caller: Caller):
+def test_a_page_of_large_definitions_ends_early_and_continues(caller: Caller):
     ids = [caller.planned(f"p{n}", task={"payload": "x" * 250_000})["plan_id"] for n in range(10)]
     page = caller.get("/v1/plans?limit=200").expect(200)
     assert len(page.body) < 2_500_000

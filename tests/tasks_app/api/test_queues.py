@@ -215,7 +215,7 @@ def test_pausing_twice_is_pausing_once_and_a_new_reason_takes_the_place_of_the_o
     assert post(caller, queue, "resume") == resumed
 
 
-def test_a_resumed_queue_is_hinted_at_so_that_claims_look_again(caller: Caller, tenant: Tenant, told: list[Hint]):
+def test_resuming_a_queue_wakes_its_claims(caller: Caller, tenant: Tenant, told: list[Hint]):
     factories.pause(tenant)
     told.clear()
     caller.post(f"/v1/queues/{tenant.queue_id}:resume").expect(200)

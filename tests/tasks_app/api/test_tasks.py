@@ -151,7 +151,7 @@ def test_a_list_is_newest_first_in_pages_that_neither_repeat_nor_skip(caller: Ca
     assert seen == tasks[::-1]
 
 
-def test_a_filter_that_matches_little_never_looks_through_everything_at_once(
+def test_a_selective_filter_never_scans_everything_at_once(
     caller: Caller, tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ):
     first = factories.submit(tenant, priority=9)

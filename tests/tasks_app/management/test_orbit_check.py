@@ -61,7 +61,7 @@ def test_repairs_counters_and_nothing_else(tenant: Tenant) -> None:
     assert Task.objects.get().revision == 5
 
 
-def test_looks_at_one_check_alone(tenant: Tenant) -> None:
+def test_runs_one_check_alone(tenant: Tenant) -> None:
     break_counter()
     assert "counters" not in run("--only", "revisions")
     failing_run("--only", "nothing")

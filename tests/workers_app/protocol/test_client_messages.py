@@ -293,7 +293,7 @@ def test_tokens_reach_to_63_bits(token: int) -> None:
     assert one("start", held(fencing_token=str(token))).held.fencing_token == token
 
 
-def test_an_unusual_item_changes_nothing_for_the_usual_ones_beside_it() -> None:
+def test_an_unusual_item_changes_nothing_for_the_usual_ones_alongside_it() -> None:
     usual = [succeeded(), succeeded(result=None), succeeded(attempt_id=OTHER_ATTEMPT_ID, fencing_token="12")]
     mixed = items("finish", usual[0], failed(), usual[1], succeeded(result=7), usual[2])
     assert mixed[::2] == items("finish", *usual)

@@ -30,7 +30,7 @@ def test_every_client_message_but_hello_carries_seq_and_every_answer_but_welcome
     assert not any("re" in definitions[name]["required"] for name in UNASKED)
 
 
-def test_worker_and_server_messages_are_told_apart() -> None:
+def test_worker_and_server_messages_are_distinguished() -> None:
     assert fits_schema({"type": "drain", "seq": 1}, "worker_message")
     assert not fits_schema({"type": "drain", "seq": 1}, "server_message")
     assert fits_schema({"type": "drain"}, "server_message")
@@ -43,7 +43,7 @@ def test_schema_refuses_a_combination_that_is_invalid() -> None:
 
 
 @pytest.mark.parametrize("ending", [{"state": "SUCCEEDED"}, {"revision": "3"}, {"state": "DONE", "revision": "3"}])
-def test_schema_refuses_an_answer_that_tells_half(ending: dict[str, str]) -> None:
+def test_schema_refuses_an_incomplete_answer(ending: dict[str, str]) -> None:
     item = {"attempt_id": ATTEMPT_ID, "status": "COMMITTED", **ending}
     assert not fits_schema({"type": "finished", "re": 1, "items": [item]}, "server_message")
 
@@ -57,7 +57,7 @@ def test_asyncapi_names_both_directions_of_the_one_address() -> None:
 
 
 @pytest.mark.parametrize("name", ANSWERS)
-def test_asyncapi_tells_what_answers_what_and_by_which_number(name: str) -> None:
+def test_asyncapi_reports_what_answers_what_and_by_which_number(name: str) -> None:
     document = worker_asyncapi()
     operation = document["operations"][f"receive_{name}"]
     replies = [reference["$ref"].rsplit("/", 1)[1] for reference in operation["reply"]["messages"]]

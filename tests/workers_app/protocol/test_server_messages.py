@@ -35,7 +35,7 @@ def offered(**changes: Any) -> Frame:
     return sent(wire.offer_of(**ATTEMPT | TASK | {"available_at": NOON} | changes))
 
 
-def test_welcome_tells_the_session_and_its_times() -> None:
+def test_welcome_reports_the_session_and_its_times() -> None:
     plain: Frame = {"session_id": SESSION_ID, "node_id": "node-a:8080", "resumed": True}
     plain |= {"scan_cycle_ms": 1000, "reservation_ms": 10_000, "lease_ms": 30_000}
     running = wire.task_row(**ATTEMPT, task_id=TASK_ID, state=TaskState.RUNNING)
@@ -51,12 +51,12 @@ def test_welcome_tells_the_session_and_its_times() -> None:
     }
 
 
-def test_offer_tells_the_task_and_leaves_out_what_it_does_not_have() -> None:
+def test_offer_reports_the_task_and_leaves_out_what_it_does_not_have() -> None:
     task = TASK | {"payload": {"order": 4711}, "attempt": 1, "available_at": NOON_TEXT}
     assert offered(payload='{"order":4711}') == held(type="offer", reserved_until=NOON_TEXT, task=task)
 
 
-def test_offer_tells_all_that_the_task_has() -> None:
+def test_offer_reports_all_that_the_task_has() -> None:
     more = {
         "priority": 9,
         "attempt": 3,
@@ -144,7 +144,7 @@ def test_simple_messages_say_what_they_were_given(kind: str, members: Frame) -> 
     assert sent(getattr(server_messages, kind)(**members)) == {"type": kind, **members}
 
 
-def test_heartbeat_ack_tells_the_time() -> None:
+def test_heartbeat_ack_reports_the_time() -> None:
     text = server_messages.heartbeat_ack(re=5, server_time=NOON)
     assert sent(text) == {"type": "heartbeat_ack", "re": 5, "server_time": NOON_TEXT}
 

@@ -84,6 +84,7 @@ class Task(models.Model):
     steps = models.SmallIntegerField(
         choices=Steps.choices, db_default=0, db_comment="0 none, 1 signals only, 2 steps, 3 steps with an open one"
     )
+    reference = IdField(null=True, db_comment="second ID: the first 32 hex digits of the idempotency key's SHA-256")
 
     class Meta:
         db_table = "orbit_task"
@@ -180,6 +181,8 @@ class Task(models.Model):
             # Lists: newest first in a namespace or a queue, and tasks that need attention.
             models.Index(fields=["namespace", "task_id"], name="task_in_namespace"),
             models.Index(fields=["namespace", "attention", "task_id"], name="task_needing_attention"),
+            # Lookups by reference. Neither column changes, so claims and finishes never write to this index.
+            models.Index(fields=["reference", "namespace"], name="task_by_reference"),
         ]
 
     def __str__(self) -> str:

@@ -15,7 +15,8 @@ from orbit_sdk.client.queue_names import with_asked_names
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.errors import AlreadyExists, ConfigError
 from orbit_sdk.models.queues import Queue
-from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.options import DefinitionOptions
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
@@ -92,9 +93,8 @@ class App:
         queue: str | None = None,
         priority: int | None = None,
         version: str = "v1",
-        retry: RetryPolicy | int | None = None,
         name: str | None = None,
-        steps: bool = False,
+        **options: Unpack[DefinitionOptions],
     ) -> Callable[[Callable[P, R]], AppTask[P, R]]: ...
 
     def task(
@@ -105,22 +105,21 @@ class App:
         queue: str | None = None,
         priority: int | None = None,
         version: str = "v1",
-        retry: RetryPolicy | int | None = None,
         name: str | None = None,
-        steps: bool = False,
+        **options: Unpack[DefinitionOptions],
     ) -> Any:
         """Register a function as a task. Use as `@app.task`, or as `@app.task(…)` with options.
 
-        `retry` is a retry policy or the maximum number of attempts; a number declares the task safe to repeat. With
-        `steps=True`, the task can record steps (`ctx.step`) and is treated as safe to repeat unless you set `retry`.
+        The options are those of a Django task: `retry`, `retry_on`, `timeout`, `expires_in`, `key`, `resource_key`,
+        `process`, `steps`, `on_settled`, `aliases`, `schedule` and `timezone`. `retry` is a retry policy or the maximum
+        number of attempts; a number declares the task safe to repeat. With `steps=True`, the task can record steps
+        (`ctx.step`) and is treated as safe to repeat unless you set `retry`.
 
-        Raises ConfigError if the priority is out of range, the name is already in use, or the signature is unsupported.
+        Raises ConfigError if an option is wrong, the name is already in use, or the signature is unsupported.
         """
 
         def make(function: Callable[P, R]) -> AppTask[P, R]:
-            task = AppTask(
-                self, function, name=name, queue=queue, priority=priority, version=version, retry=retry, steps=steps
-            )
+            task = AppTask(self, function, name=name, queue=queue, priority=priority, version=version, **options)
             if f"{task.name}@{task.version}" in self.tasks:
                 raise ConfigError(f"task {task.name!r} version {task.version!r} is already registered")
             self.tasks[f"{task.name}@{task.version}"] = task

@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
@@ -17,9 +17,10 @@ from orbit_sdk.app.sending import send
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
+from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.limits import RETRY_ATTEMPTS_MAX
-from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.outcomes import Fail
 
@@ -46,17 +47,13 @@ class AppTask(Generic[P, R]):
         queue: str | None,
         priority: int | None,
         version: str,
-        retry: RetryPolicy | int | None,
-        steps: bool = False,
+        **options: Unpack[DefinitionOptions],
     ) -> None:
         self.function = function
         self.name = checked_name(name or default_name(function), "a task's name")
         self.version = checked_name(version, "a task's version")
         self.queue = checked_name(queue or app.config.default_queue, "a task's queue")
         self.priority = app.config.checked_priority(priority, f"the priority of task {self.name!r}")
-        # The code between the steps of a task must be safe to repeat.
-        self.retry = _checked_retry(retry, self.name) or (RetryPolicy.safe() if steps else None)
-        self.steps = steps
         self.app = app
         signature = inspect.signature(function)
         parameters = list(signature.parameters.values())
@@ -65,6 +62,13 @@ class AppTask(Generic[P, R]):
         if "priority" in signature.parameters:
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
+        try:
+            self.options = TaskOptions.of(options, other_names=("queue", "priority", "version", "name"))
+            self.options.check_for(function, takes_context=self._takes_context)
+        except ConfigError as error:
+            raise type(error)(f"task {self.name!r}: {error}") from None
+        self.retry = self.options.retry_policy
+        self.steps = bool(self.options.steps)
         self.__doc__ = function.__doc__
         self.__name__ = getattr(function, "__name__", self.name)
 
@@ -76,10 +80,10 @@ class AppTask(Generic[P, R]):
         return f"<AppTask {self.name}@{self.version}, queue {self.queue}>"
 
     def delay(self, *args: Any, priority: int | None = None, **kwargs: Any) -> TaskHandle[R]:
-        """Submit the task with these arguments and a new idempotency key.
+        """Submit the task with these arguments.
 
-        Each call creates a new task. If the calling code can run again, for example after a crash, use `apply_async`
-        with a stable `key`.
+        Each call creates a new task, unless the task has a `key`. If the calling code can run again, for example
+        after a crash, use `apply_async` with a stable `key`.
         """
         return self.apply_async(args, kwargs, priority=priority)
 
@@ -98,19 +102,24 @@ class AppTask(Generic[P, R]):
         *,
         priority: int | None = None,
         delay: float | timedelta | None = None,
-        expires_in: float | timedelta | None = None,
-        key: str | None = None,
         queue: str | None = None,
+        **options: Unpack[CallOptions],
     ) -> TaskHandle[R]:
-        """Submit the task with options. `delay` and `expires_in` are in seconds. A larger `priority` is more urgent.
+        """Submit the task with options. `delay` is in seconds or a timedelta. A larger `priority` is more urgent.
+
+        `retry`, `timeout`, `expires_in`, `key` and `resource_key` replace the task's own options for this call.
 
         `key` is the idempotency key: submitting the same key and content again returns the same task. A submission with
         an unknown outcome is retried for up to `Config.submit_seconds`.
 
-        Raises TypeError if the function does not accept the arguments, ConfigError if the priority is out of range,
+        Raises TypeError if the function does not accept the arguments, ConfigError if an option is wrong,
         ApiError if Orbit rejects the task, and ConnectionLost if Orbit does not respond.
         """
-        task = self.request(args, kwargs, priority=priority, delay=delay, expires_in=expires_in, queue=queue)
+        given_key = options.get("key")
+        if given_key is not None and not callable(given_key):
+            check_key(given_key)  # Callers catch InvalidRequest for this, as with the client.
+        task = self.request(args, kwargs, priority=priority, delay=delay, queue=queue, **options)
+        key = self._options_for_call(options).key_for(args, kwargs or {})
         handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
@@ -122,26 +131,29 @@ class AppTask(Generic[P, R]):
         *,
         priority: int | None = None,
         delay: float | timedelta | None = None,
-        expires_in: float | timedelta | None = None,
         queue: str | None = None,
+        **options: Unpack[CallOptions],
     ) -> SubmitTask:
         """Build the request that `apply_async` would send, for use in a plan, a batch or an outbox.
 
-        It uses the task's queue, priority and retry policy. Raises the same validation errors as `apply_async`.
+        It uses the task's queue, priority and options, except `key`, which is not part of a request. Raises the same
+        validation errors as `apply_async`.
         """
         config, queue = self.app.config, queue or self.queue
         payload = self.payload(args, kwargs)
         config.checked_priority(priority, "priority")
-        return SubmitTask(
+        submission = SubmitTask(
             queue=queue,
             handler=self.name,
             handler_version=self.version,
             payload=payload,
             priority=self._default_priority(queue) if priority is None else priority,
             delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
-            expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
-            retry=self.retry,
         )
+        return self._options_for_call(options).apply(submission, args, kwargs or {})
+
+    def _options_for_call(self, given: Mapping[str, Any]) -> TaskOptions:
+        return TaskOptions.of_call(given, other_names=("priority", "delay", "queue")).over(self.options)
 
     def _default_priority(self, queue: str) -> int | None:
         config = self.app.config
@@ -195,15 +207,6 @@ class AppTask(Generic[P, R]):
             list(map(restored, args, by_position)),
             {name: restored(value, by_name.get(name, other_names)) for name, value in kwargs.items()},
         )
-
-
-def _checked_retry(retry: RetryPolicy | int | None, name: str) -> RetryPolicy | None:
-    if retry is None or isinstance(retry, RetryPolicy):
-        return retry
-    if type(retry) is not int or not 1 <= retry <= RETRY_ATTEMPTS_MAX:
-        rule = f"a RetryPolicy or a number of attempts from 1 to {RETRY_ATTEMPTS_MAX}"
-        raise ConfigError(f"the retry of task {name!r} must be {rule}, not {retry!r}")
-    return RetryPolicy.safe(retry)
 
 
 def default_name(function: Callable[..., Any]) -> str:

@@ -25,7 +25,7 @@ Orbit's own state.
 
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
+from contextlib import suppress
 from functools import cached_property
 from typing import Any, ClassVar
 
@@ -38,21 +38,23 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import find_credentials, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
+from orbit_sdk.contrib.django.options import InvalidSetting, checked_options_of, options_of, setting_errors
 from orbit_sdk.contrib.django.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
 from orbit_sdk.contrib.django.priorities import orbit_priority
 from orbit_sdk.contrib.django.results import class_path, worker_ids
+from orbit_sdk.contrib.django.task_results import OrbitTaskResult
 from orbit_sdk.contrib.django.tasks import (
     OrbitTask,
     OrbitTaskCanceled,
     OrbitTaskExpired,
     OrbitTaskFailed,
-    OrbitTaskResult,
+    as_invalid_task,
 )
 from orbit_sdk.encoding.names import is_id
-from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest
-from orbit_sdk.limits import HORIZON_MS_MAX, RETRY_ATTEMPTS_MAX
+from orbit_sdk.errors import ConfigError, IdempotencyConflict
+from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
+from orbit_sdk.tasks.options import HORIZON, TaskOptions
 
 __all__ = [
     "VERSION",
@@ -70,7 +72,17 @@ __all__ = [
 ]
 
 SUBMIT_SECONDS = 30.0
-_OPTIONS = ("URL", "CREDENTIALS_FILE", "POLICY", "CLIENT", "SUBMIT_SECONDS")
+_OPTIONS = (
+    "URL",
+    "CREDENTIALS_FILE",
+    "POLICY",
+    "CLIENT",
+    "SUBMIT_SECONDS",
+    "DEFAULTS",
+    "TASK_OPTIONS",
+    "MIDDLEWARE",
+    "NODE",
+)
 
 
 class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
@@ -130,6 +142,8 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             self._submit_seconds()
         except ConfigError as error:
             yield self._error(str(error))
+        for problem in setting_errors(self.options):
+            yield self._error(str(problem))
         if not apps.is_installed(results.APP):
             yield checks.Warning(
                 f"TASKS[{self.alias!r}]: {results.APP!r} is not in INSTALLED_APPS, so enqueue() submits each task at "
@@ -164,17 +178,11 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
         run_after = submissions.aware_run_after(task)
-        if run_after and run_after - timezone.now().astimezone() > timedelta(milliseconds=HORIZON_MS_MAX):
-            raise compat.InvalidTaskError("run_after must be at most 31 days ahead.")
-        # A task that was defined for another backend has none of Orbit's options.
-        retry, key = getattr(task, "retry", None), getattr(task, "key", None)
-        if retry is not None and not (type(retry) is int and 1 <= retry <= RETRY_ATTEMPTS_MAX):
-            raise compat.InvalidTaskError(f"retry must be a number of attempts from 1 to {RETRY_ATTEMPTS_MAX}.")
-        if key is not None:
-            try:
-                check_key(key)
-            except InvalidRequest as error:
-                raise compat.InvalidTaskError(str(error)) from None
+        if run_after and run_after - timezone.now().astimezone() > HORIZON:
+            raise compat.InvalidTaskError(f"run_after must be at most {HORIZON.days:,} days ahead.")
+        # `manage.py check` and `enqueue()` report an invalid setting. It must not stop the import of every task.
+        with as_invalid_task(task), suppress(InvalidSetting):
+            checked_options_of(task, self)
         self.known_tasks.setdefault((self.alias, task.module_path), task)
 
     # -- Enqueueing
@@ -186,21 +194,24 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         content. Without the outbox (see `uses_outbox`), it calls `submit_task_until_known` and raises its errors.
         """
         self.validate_task(task)
+        options = options_of(task, self)
         result = self._result(task, "", args=args, kwargs=kwargs)
+        with as_invalid_task(task):
+            key = options.key_for(result.args, result.kwargs)
         if self.uses_outbox:
-            self._write_to_outbox(result, getattr(task, "key", None))
+            self._write_to_outbox(result, key, options)
         else:
-            self._submit(result, getattr(task, "key", None))
+            self._submit(result, key, options)
         signals.send("task_enqueued", type(self), result)
         return result
 
-    def _write_to_outbox(self, result: Any, given_key: str | None) -> None:
+    def _write_to_outbox(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
         from orbit_sdk.contrib.django import outbox
 
         key = given_key or outbox.new_key()
         reference = outbox.reference_of(key)
         call = Call(result.args, result.kwargs, result.task.priority, reference)
-        request = submissions.submission_of(result.task, call, self._known_policy())
+        request = self._submission(result.task, call, options)
         try:
             entry = outbox.add(key, request, is_new=given_key is None, backend=self.alias)
         except outbox.OutboxConflict as conflict:
@@ -212,10 +223,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         result._set(id=reference, enqueued_at=entry.created_at, metadata={"orbit_state": str(entry.state)})
         results.read_refusal(result, entry)
 
-    def _submit(self, result: Any, given_key: str | None) -> None:
+    def _submit(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
         key = given_key or f"{results.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
         call = Call(result.args, result.kwargs, result.task.priority)
-        request = submissions.submission_of(result.task, call, self._known_policy())
+        request = self._submission(result.task, call, options)
         client, deadline = self.client, self._submit_seconds()
         try:
             accepted = client.submit_task_until_known(key, request, deadline=deadline)
@@ -227,6 +238,10 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         result._set(id=accepted.task_id, enqueued_at=results.project_time(accepted.receipt.created_at))
         if accepted.task is not None:
             results.read_state(result, accepted.task)
+
+    def _submission(self, task: Any, call: Call, options: TaskOptions) -> SubmitTask:
+        with as_invalid_task(task):
+            return submissions.submission_of(task, call, self._known_policy(), options)
 
     def _result(self, task: Any, result_id: str, *, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OrbitTaskResult:
         return results.new_result(task, result_id, args=args, kwargs=kwargs, alias=self.alias)

@@ -12,27 +12,27 @@ from typing import Any
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import VERSION, Call, read_payload
 from orbit_sdk.contrib.django.priorities import orbit_priority, possible_levels
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import IdempotencyConflict, InvalidArgument
-from orbit_sdk.models.tasks import Accepted, RetryPolicy, SubmitTask
+from orbit_sdk.models.tasks import Accepted, SubmitTask
 from orbit_sdk.states import Policy
+from orbit_sdk.tasks.options import TaskOptions
 
 
-def submission_of(task: Any, call: Call, policy: Policy | None) -> SubmitTask:
-    """The submission for one call. A task that was defined for another backend has none of Orbit's options."""
-    retry = getattr(task, "retry", None)
-    return SubmitTask(
+def submission_of(task: Any, call: Call, policy: Policy | None, options: TaskOptions | None = None) -> SubmitTask:
+    """The submission for one call. `options` defaults to `options_of(task)`. Raises ConfigError."""
+    submission = SubmitTask(
         queue=task.queue_name,
         handler=task.module_path,
         handler_version=VERSION,
         payload=call.as_payload(),
         priority=orbit_priority(task.priority, policy),
         available_at=aware_run_after(task),
-        retry=None if retry is None else RetryPolicy.safe(retry),
-        resource_key=getattr(task, "resource_key", None),
     )
+    return (options or options_of(task)).apply(submission, call.args, call.kwargs)
 
 
 def aware_run_after(task: Any) -> Any:

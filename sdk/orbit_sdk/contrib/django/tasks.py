@@ -1,10 +1,18 @@
-"""Extends `django.tasks` tasks and results with idempotency keys, retries and reconciled outcomes."""
+"""Extends `django.tasks` tasks with Orbit's options."""
 
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, fields, replace
 from importlib import import_module
 from typing import Any
 
-from orbit_sdk.contrib.django.compat import Task, TaskResult, TaskResultMismatch, package
+from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch, package
+from orbit_sdk.contrib.django.options import own_options
+from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption
+
+_DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
 
 
 class OrbitTaskFailed(Exception):
@@ -23,29 +31,43 @@ class OrbitTaskExpired(Exception):
 class OrbitTask(Task):
     """A Django task with Orbit's options.
 
-    `retry` is the maximum number of attempts, and declares the task safe to repeat. Without it, the task starts at most
-    once. If its worker is lost or it raises `Unknown`, an operator must reconcile the outcome.
-
-    `on_settled` is a task (or its module path) to enqueue after that reconciliation. It receives the same arguments,
-    `outcome="SUCCEEDED"` or `"FAILED"`, and the operator's `result` if it has that parameter.
-
-    `key` is the idempotency key: `task.using(key="order-1").enqueue(…)` creates one task, however often it is called.
-    `resource_key` names a resource that only a limited number of tasks can hold at once.
+    The fields hold the values as they were given. `options_of(task)` returns the options in effect, which include
+    those from the settings. See `orbit_sdk.contrib.django.task` for their meaning.
     """
 
-    key: str | None = None
-    retry: int | None = None
-    resource_key: str | None = None
+    key: Any = None
+    retry: Any = None
+    resource_key: Any = None
     on_settled: Any = None
+    retry_on: Any = None
+    timeout: Any = None
+    expires_in: Any = None
+    process: bool | None = None
+    steps: bool | None = None
+    aliases: Any = None
+    schedule: Any = None
+    timezone: Any = None
 
-    def using(
-        self, *, key: str | None = None, retry: int | None = None, resource_key: str | None = None, **changes: Any
-    ) -> Any:
-        """Return a copy of the task with different Django or Orbit options."""
+    def __post_init__(self) -> None:
+        with as_invalid_task(self):
+            options = own_options(self)
+        # Tuples keep the task hashable.
+        object.__setattr__(self, "retry_on", options.retry_on)
+        object.__setattr__(self, "aliases", options.aliases)
         # Not `super()`: a dataclass with slots is not the class that this function was written in.
-        changed = Task.using(self, **changes)
-        own = {"key": key, "retry": retry, "resource_key": resource_key}
-        return replace(changed, **{name: value for name, value in own.items() if value is not None})
+        Task.__post_init__(self)
+
+    def using(self, **changes: Any) -> Any:
+        """Return a copy of the task with other options for its calls.
+
+        It takes Django's `priority`, `queue_name`, `run_after` and `backend`, and Orbit's `retry`, `timeout`,
+        `expires_in`, `key` and `resource_key`. Raises InvalidTaskError, or TypeError for an unknown option.
+        """
+        for_django = {name: changes.pop(name) for name in _DJANGO_CALL_NAMES if name in changes}
+        with as_invalid_task(self):
+            TaskOptions.of_call(changes, other_names=_DJANGO_CALL_NAMES)
+        own = {name: changes[name] for name in CALL_NAMES if changes.get(name) is not None}
+        return replace(Task.using(self, **for_django), **own)
 
     def __copy__(self) -> "OrbitTask":
         # Django 6.1 would import the task by its function's name and validate it again. Either can fail in a worker.
@@ -68,41 +90,17 @@ class OrbitTask(Task):
         return result
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTaskResult(TaskResult):
-    """A task result that includes the task's state in Orbit.
-
-    `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
-    task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
-    """
-
-    metadata: dict[str, Any] = field(default_factory=dict)
-
-    def refresh(self) -> None:
-        """Reload the task's state."""
-        self._take_over(self.task.get_backend().get_result(self.id))
-
-    async def arefresh(self) -> None:
-        self._take_over(await self.task.get_backend().aget_result(self.id))
-
-    def wait(self, timeout: float | None = None) -> Any:
-        """Wait up to `timeout` seconds for the task to finish, and return this result, refreshed.
-
-        It also returns if the outcome is unknown; `is_finished` is then false. Raises WaitTimeout, or ApiError if Orbit
-        rejected the task. Raises TransactionManagementError inside the transaction that enqueued the task, because the
-        task is sent only after the commit.
-        """
-        self.task.get_backend().wait_for(self.id, timeout)
-        self.refresh()
-        return self
-
-    def _take_over(self, fresh: Any) -> None:
-        self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})
-
-    def _set(self, **members: Any) -> None:
-        """Set fields of a frozen result, in the same way as Django's own backends."""
-        for name, value in members.items():
-            object.__setattr__(self, name, value)
+@contextmanager
+def as_invalid_task(task: Any) -> Iterator[None]:
+    """Raise an error in the options of `task` as Django's exception for an invalid task, with the task's name."""
+    try:
+        yield
+    except UnknownOption:
+        raise
+    except ConfigError as error:
+        # Django has not yet checked that `func` is a function, so it may have no `module_path`.
+        name = task.module_path if hasattr(task.func, "__qualname__") else repr(task.func)
+        raise InvalidTaskError(f"{name}: {error}") from error.__cause__
 
 
 def let_other_backends_take_our_options() -> None:

@@ -1,0 +1,106 @@
+"""Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from inspect import iscoroutinefunction
+from typing import Any
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.options import NAMES, TaskOptions
+
+# Two tasks with one key or one alias would be taken for each other.
+_ONLY_FOR_ONE_TASK = ("key", "aliases")
+_NOT_IN_DEFAULTS = (*_ONLY_FOR_ONE_TASK, "schedule", "on_settled")
+
+
+class InvalidSetting(ConfigError):
+    """`DEFAULTS` or `TASK_OPTIONS` is invalid, whichever task it is applied to."""
+
+
+def options_of(task: Any, backend: Any = None) -> TaskOptions:
+    """The options in effect: those of the decorator or `.using()`, over `TASK_OPTIONS`, over `DEFAULTS`.
+
+    The settings are those of `backend`, by default the task's own. Raises ConfigError.
+    """
+    settings = (backend or task.get_backend()).options
+    options = own_options(task)
+    for pattern in _matching_patterns(settings, task.module_path):
+        options = options.over(_options_for_pattern(settings, pattern))
+    return _with_defaults(options, _defaults(settings), task)
+
+
+def own_options(task: Any) -> TaskOptions:
+    """The options of the decorator and `.using()`. A task that was defined for another backend has none."""
+    return TaskOptions(**{name: getattr(task, name, None) for name in NAMES})
+
+
+def checked_options_of(task: Any, backend: Any = None) -> TaskOptions:
+    """Like `options_of`, but also raises ConfigError if the options contradict each other."""
+    options = options_of(task, backend)
+    options.check_for(task.func, takes_context=task.takes_context)
+    return options
+
+
+def setting_errors(settings: Mapping[str, Any]) -> Iterator[InvalidSetting]:
+    """Every error in the `DEFAULTS` and `TASK_OPTIONS` of a backend's OPTIONS."""
+    patterns: list[str] = []
+    try:
+        patterns = _patterns(settings)
+    except InvalidSetting as error:
+        yield error
+    for pattern in (None, *patterns):
+        try:
+            _defaults(settings) if pattern is None else _options_for_pattern(settings, pattern)
+        except InvalidSetting as error:
+            yield error
+
+
+def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> TaskOptions:
+    """A default is left out for a task that cannot use it, so that it is not an error for that task."""
+    merged = options.over(defaults)
+    if merged.retry_policy is None:
+        merged = replace(merged, retry_on=options.retry_on)
+    if merged.schedule is None:
+        merged = replace(merged, timezone=options.timezone)
+    if merged.steps or iscoroutinefunction(task.func):
+        merged = replace(merged, process=options.process)
+    return merged
+
+
+def _matching_patterns(settings: Mapping[str, Any], path: str) -> list[str]:
+    """The patterns that match, strongest first: the exact name, then the longest. Of equal ones, the first wins."""
+    matching = [pattern for pattern in _patterns(settings) if fnmatchcase(path, pattern)]
+    return sorted(matching, key=lambda pattern: (pattern != path, -len(pattern)))
+
+
+def _patterns(settings: Mapping[str, Any]) -> list[str]:
+    by_pattern = settings.get("TASK_OPTIONS", {})
+    if not isinstance(by_pattern, Mapping) or not all(isinstance(pattern, str) for pattern in by_pattern):
+        raise InvalidSetting(
+            f"TASK_OPTIONS must be a dict that maps task names or patterns to options, not {by_pattern!r}"
+        )
+    return list(by_pattern)
+
+
+def _defaults(settings: Mapping[str, Any]) -> TaskOptions:
+    return _read(settings.get("DEFAULTS", {}), "DEFAULTS", refused=_NOT_IN_DEFAULTS)
+
+
+def _options_for_pattern(settings: Mapping[str, Any], pattern: str) -> TaskOptions:
+    refused = _ONLY_FOR_ONE_TASK if set(pattern) & set("*?[") else ()
+    return _read(settings["TASK_OPTIONS"][pattern], f"TASK_OPTIONS[{pattern!r}]", refused=refused)
+
+
+def _read(given: object, place: str, *, refused: tuple[str, ...]) -> TaskOptions:
+    if not isinstance(given, Mapping):
+        raise InvalidSetting(f"{place} must be a dict of task options, not {given!r}")
+    for name in refused:
+        if name in given:
+            raise InvalidSetting(
+                f"{place}: {name} cannot be set here. Set it in TASK_OPTIONS under the task's full name"
+            )
+    try:
+        return TaskOptions.of(given)
+    except ConfigError as error:
+        raise InvalidSetting(f"{place}: {error}") from None

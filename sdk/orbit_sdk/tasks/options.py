@@ -1,0 +1,276 @@
+"""Validates and merges the options of Django tasks and App tasks, and applies them to a submission."""
+
+import inspect
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Self, TypedDict
+from zoneinfo import ZoneInfo
+
+from orbit_sdk import limits
+from orbit_sdk.encoding.names import checked_integer, checked_name
+from orbit_sdk.encoding.wire import check_key
+from orbit_sdk.errors import ConfigError, InvalidRequest
+from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.states import RetryMode
+
+Duration = float | timedelta
+Key = str | Callable[..., str]
+
+_MILLISECOND = timedelta(milliseconds=1)
+TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
+BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
+MULTIPLIER_MAX = 10
+HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
+
+
+class CallOptions(TypedDict, total=False):
+    """The options that one call can set."""
+
+    retry: RetryPolicy | int | None
+    timeout: Duration | None
+    expires_in: Duration | None
+    key: Key | None
+    resource_key: Key | None
+
+
+class DefinitionOptions(CallOptions, total=False):
+    """The options that a task's decorator can set."""
+
+    retry_on: type[BaseException] | Sequence[type[BaseException]] | None
+    process: bool | None
+    steps: bool | None
+    on_settled: Any
+    aliases: Sequence[str] | None
+    schedule: str | timedelta | None
+    timezone: str | ZoneInfo | None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """The options of a task or of one call. None means that an option is not set.
+
+    Values are given in any form of `DefinitionOptions` and stored in the form below. Raises ConfigError.
+    """
+
+    retry: RetryPolicy | None = None
+    retry_on: tuple[type[BaseException], ...] | None = None
+    timeout: timedelta | None = None
+    expires_in: timedelta | None = None
+    key: Key | None = None
+    resource_key: Key | None = None
+    process: bool | None = None
+    steps: bool | None = None
+    on_settled: Any = None
+    aliases: tuple[str, ...] | None = None
+    schedule: str | timedelta | None = None
+    timezone: str | None = None
+
+    def __post_init__(self) -> None:
+        for name, value in self.given().items():
+            object.__setattr__(self, name, _CHECKS[name](value, name))
+
+    @classmethod
+    def of(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
+        """Build options from a user's keywords. `other_names` are the caller's own keywords, for the error message."""
+        refuse_unknown(given, [*other_names, *NAMES])
+        return cls(**given)
+
+    @classmethod
+    def of_call(cls, given: Mapping[str, Any], *, other_names: Iterable[str] = ()) -> Self:
+        """Like `of`, but refuses the options that a submission cannot carry to the worker."""
+        for name in given:
+            if name in NAMES and name not in CALL_NAMES:
+                raise ConfigError(
+                    f"{name} cannot be set for one call, because workers read it from the task's definition"
+                )
+        refuse_unknown(given, [*other_names, *CALL_NAMES])
+        return cls(**given)
+
+    def given(self) -> dict[str, Any]:
+        """The options that are set."""
+        return {name: value for name, value in vars(self).items() if value is not None}
+
+    def over(self, lower: "TaskOptions") -> "TaskOptions":
+        """These options, with the values of `lower` for those that are not set."""
+        return replace(lower, **self.given())
+
+    @property
+    def retry_policy(self) -> RetryPolicy | None:
+        """The policy to submit. The code between a task's steps must be safe to repeat, so `steps` implies retries."""
+        return self.retry or (RetryPolicy.safe() if self.steps else None)
+
+    def check_for(self, function: Callable[..., Any], *, takes_context: bool) -> None:
+        """Raise ConfigError if a task's merged options contradict each other or do not suit its function."""
+        if self.retry_on is not None and self.retry_policy is None:
+            raise ConfigError("retry_on needs retry: without it, the task is never retried")
+        if self.timezone is not None and self.schedule is None:
+            raise ConfigError("timezone needs schedule")
+        if self.process and self.steps:
+            raise ConfigError("process cannot be combined with steps")
+        if self.process and inspect.iscoroutinefunction(function):
+            raise ConfigError("process cannot be used with an async function")
+        if self.schedule is not None:
+            try:
+                inspect.signature(function).bind(*([None] if takes_context else []))
+            except TypeError as error:
+                raise ConfigError(f"schedule needs a function that can be called without arguments: {error}") from None
+
+    def apply(self, submission: SubmitTask, args: Sequence[Any], kwargs: Mapping[str, Any]) -> SubmitTask:
+        """Return `submission` with the options that Orbit enforces. Raises ConfigError."""
+        self._check_expiry(submission)
+        members: dict[str, Any] = {
+            "retry": self.retry_policy,
+            "attempt_timeout_ms": _milliseconds(self.timeout),
+            "expires_in_ms": _milliseconds(self.expires_in),
+            "resource_key": self._evaluated("resource_key", checked_name, args, kwargs),
+        }
+        return replace(submission, **{name: value for name, value in members.items() if value is not None})
+
+    def key_for(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """The idempotency key of a call with these arguments, if the task has one. Raises ConfigError."""
+        return self._evaluated("key", _idempotency_key, args, kwargs)
+
+    def _evaluated(
+        self, name: str, check: Callable[[Any, str], str], args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> str | None:
+        option: Key | None = getattr(self, name)
+        if not callable(option):
+            return option
+        try:
+            value = option(*args, **kwargs)
+        except TypeError as error:
+            raise ConfigError(f"the {name} function failed with the task's arguments: {error}") from error
+        return check(value, f"the result of the {name} function")
+
+    def _check_expiry(self, submission: SubmitTask) -> None:
+        """Orbit would refuse such a task, but a caller who uses the outbox would not receive that error."""
+        if self.expires_in is None:
+            return
+        if submission.available_at is not None:
+            wait = submission.available_at - datetime.now(UTC)
+        else:
+            wait = (submission.delay_ms or 0) * _MILLISECOND
+        if self.expires_in <= wait:
+            raise ConfigError(
+                f"expires_in ({self.expires_in.total_seconds():g} seconds) includes the wait for the task's start "
+                f"time, so it must be longer than that wait ({wait.total_seconds():.0f} seconds)"
+            )
+
+
+NAMES = tuple(member.name for member in fields(TaskOptions))
+CALL_NAMES = tuple(CallOptions.__annotations__)
+
+
+def refuse_unknown(given: Iterable[object], known: Sequence[str]) -> None:
+    unknown = [repr(name) for name in given if name not in known]
+    if unknown:
+        raise UnknownOption(f"unknown option {', '.join(unknown)}. Valid options are {', '.join(known)}")
+
+
+class UnknownOption(ConfigError, TypeError):
+    """Also a TypeError, which Python raises for any other unexpected keyword argument."""
+
+
+def _milliseconds(duration: timedelta | None) -> int | None:
+    return None if duration is None else round(duration.total_seconds() * 1000)
+
+
+def _retry(value: object, name: str) -> RetryPolicy:
+    if type(value) is int and 1 <= value <= limits.RETRY_ATTEMPTS_MAX:
+        return RetryPolicy.safe(value)
+    if not isinstance(value, RetryPolicy):
+        rule = f"a RetryPolicy or a number of attempts from 1 to {limits.RETRY_ATTEMPTS_MAX}"
+        raise ConfigError(f"{name} must be {rule}, not {value!r}")
+    ranges = {
+        "max_attempts": (1, limits.RETRY_ATTEMPTS_MAX if value.mode == RetryMode.SAFE else 1),
+        "initial_backoff_ms": (0, BACKOFF_MS_MAX),
+        "max_backoff_ms": (value.initial_backoff_ms or 0, BACKOFF_MS_MAX),
+        "multiplier": (1, MULTIPLIER_MAX),
+    }
+    for member, (lowest, highest) in ranges.items():
+        if getattr(value, member) is not None:
+            checked_integer(getattr(value, member), f"{name}.{member}", lowest, highest)
+    return value
+
+
+def _exception_classes(value: object, name: str) -> tuple[type[BaseException], ...]:
+    classes = tuple(value) if isinstance(value, list | tuple | set | frozenset) else (value,)
+    if not all(isinstance(one, type) and issubclass(one, BaseException) for one in classes):
+        raise ConfigError(f"{name} must be an exception class or a tuple of exception classes, not {value!r}")
+    return classes
+
+
+def _duration(shortest: timedelta, longest: timedelta, value: object, name: str) -> timedelta:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        seconds = math.nan
+    if not shortest.total_seconds() <= seconds <= longest.total_seconds():
+        days = "1 day" if longest.days == 1 else f"{longest.days:,} days"
+        rule = f"a number of seconds or a timedelta, from {shortest.total_seconds():g} seconds to {days}"
+        raise ConfigError(f"{name} must be {rule}, not {value!r}")
+    return timedelta(seconds=seconds)
+
+
+def _idempotency_key(value: Any, name: str) -> str:
+    try:
+        return check_key(value)
+    except InvalidRequest as error:
+        raise ConfigError(f"{name} {error.reason}, not {value!r}") from None
+
+
+def _string_or_function(check: Callable[[Any, str], str], value: Any, name: str) -> Any:
+    if inspect.iscoroutinefunction(value):
+        raise ConfigError(f"{name} cannot be an async function")
+    return value if callable(value) else check(value, name)
+
+
+def _switch(value: object, name: str) -> bool:
+    if value not in (True, False):
+        raise ConfigError(f"{name} must be True or False, not {value!r}")
+    return bool(value)
+
+
+def _task_or_name(value: object, name: str) -> object:
+    if not (isinstance(value, str) or hasattr(value, "enqueue") or hasattr(value, "apply_async")):
+        raise ConfigError(f"{name} must be a task or the name of a task, not {value!r}")
+    return value
+
+
+def _names(value: object, name: str) -> tuple[str, ...]:
+    if not isinstance(value, list | tuple):
+        raise ConfigError(f"{name} must be a list of task names, not {value!r}")
+    return tuple(dict.fromkeys(checked_name(one, f"each name in {name}") for one in value))
+
+
+def _schedule(value: object, name: str) -> str | timedelta:
+    if isinstance(value, timedelta):
+        return _duration(timedelta(seconds=1), HORIZON, value, name)
+    if not isinstance(value, str) or not value.strip():
+        raise ConfigError(f"{name} must be a cron expression or a timedelta, not {value!r}")
+    return value
+
+
+def _time_zone(value: Any, name: str) -> str:
+    try:
+        return ZoneInfo(value.key if isinstance(value, ZoneInfo) else value).key
+    except (KeyError, ValueError, TypeError, OSError):
+        raise ConfigError(f"{name} must be the name of a time zone, such as 'Europe/Paris', not {value!r}") from None
+
+
+_CHECKS: dict[str, Callable[[Any, str], Any]] = {
+    "retry": _retry,
+    "retry_on": _exception_classes,
+    "timeout": partial(_duration, TIMEOUT_MIN, TIMEOUT_MAX),
+    "expires_in": partial(_duration, _MILLISECOND, HORIZON),
+    "key": partial(_string_or_function, _idempotency_key),
+    "resource_key": partial(_string_or_function, checked_name),
+    "process": _switch,
+    "steps": _switch,
+    "on_settled": _task_or_name,
+    "aliases": _names,
+    "schedule": _schedule,
+    "timezone": _time_zone,
+}

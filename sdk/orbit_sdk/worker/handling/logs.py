@@ -48,7 +48,8 @@ class ContextLog(logging.LoggerAdapter[logging.Logger]):
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         extra = self.extra or {}
         kwargs["extra"] = {**extra, **(kwargs.get("extra") or {})}
-        return f"[task {extra.get('task_id')} attempt {extra.get('attempt_id')}] {msg}", kwargs
+        result = f" result {extra['result_id']}" if "result_id" in extra else ""
+        return f"[task {extra.get('task_id')} attempt {extra.get('attempt_id')}{result}] {msg}", kwargs
 
 
 class TaskLogHandler(logging.Handler):

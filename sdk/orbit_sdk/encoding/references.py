@@ -1,0 +1,20 @@
+"""A task's reference: a second ID, derived from its idempotency key, that Orbit accepts in place of the task ID."""
+
+import hashlib
+import re
+from typing import Any
+
+_REFERENCE = re.compile(r"[0-9a-f]{32}")
+_OUTBOX_CALL_MEMBERS = {"id", "args", "kwargs", "priority"}
+
+
+def reference_of(key: str) -> str:
+    return hashlib.sha256(key.encode()).hexdigest()[:32]
+
+
+def result_id_field(payload: Any) -> dict[str, str]:
+    """The log field `result_id` if `payload` is that of a Django task from the outbox. Empty for any other task."""
+    if not isinstance(payload, dict) or payload.keys() != _OUTBOX_CALL_MEMBERS:
+        return {}
+    result_id = payload["id"]
+    return {"result_id": result_id} if isinstance(result_id, str) and _REFERENCE.fullmatch(result_id) else {}

@@ -174,6 +174,8 @@ def plan_document(view: PlanView) -> Document:
         "missed": plan.missed,
         "created_at": format_rfc3339(plan.created_at),
     }
+    if plan.source is not None:
+        document |= {"source": plan.source, "removed": plan.removed}
     if view.blocked is not None:
         task = {"task_id": view.blocked.task_id, "state": view.blocked.task_state}
         document["blocked"] = {"reason": view.blocked.reason.value, "detail": _present(task)}

@@ -1,5 +1,6 @@
 """Views of `/v1/plans`."""
 
+from dataclasses import asdict
 from typing import Final
 
 from django.http import HttpResponse
@@ -10,9 +11,10 @@ from tasks_app.api.documents import firing_document
 from tasks_app.api.endpoints import Endpoint, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, Returns, operation
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
-from tasks_app.domain.plans import firing, plans
+from tasks_app.domain.plans import firing, plans, sources, syncing
 from tasks_app.domain.plans.definitions import read_definition
 from tasks_app.states import Action
+from tasks_app.wire.json_fields import read_object
 from tasks_app.wire.json_schema import page, ref, shown
 
 _PLAN: Final = shown(plan=ref("Plan"))
@@ -55,6 +57,34 @@ class Plans(Endpoint):
             lambda limit, after: visibility.plans(self.principal, plans.page(self.principal, limit=limit, after=after)),
             lambda plan: visibility.plan(self.principal, plan),
         )
+
+
+class PlansSync(Endpoint):
+    @operation(
+        "sync_plans",
+        action=Action.PLANS_MANAGE,
+        summary="Sync the plans that a program declares in code",
+        description=(
+            "Creates, updates and removes the plans of `source` in one transaction, so that they equal `plans`. "
+            "Other plans are never changed, and a paused plan stays paused. Nothing changes while another worker "
+            "declares a set that Orbit first saw later than this one. A worker counts for "
+            f"{sources.WORKER_TIMEOUT_SECONDS} seconds after its last request, so repeat the request while it runs."
+        ),
+        body="PlanSyncRequest",
+        answers={200: Returns(shown(sync=ref("PlanSync")), "What was changed.")},
+        refusals=[404, 409],
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        source, worker_id = fields.required_string("source"), fields.required_identity("worker_id")
+        nodes = fields.required_elements("plans", at_most=syncing.PLANS_MAX)
+        items = [read_object(node, required=("name", "definition")) for node in nodes]
+        declared = [(item.required_string("name"), read_definition(item.required_node("definition"))) for item in items]
+        if fields.boolean("stopping"):
+            synced = syncing.withdraw(self.principal, worker_id)
+        else:
+            synced = syncing.sync(self.principal, source, worker_id, declared, actor=self.actor)
+        return self.answer({"sync": asdict(synced)})
 
 
 class Plan(Endpoint):

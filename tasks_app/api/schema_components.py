@@ -12,6 +12,7 @@ from tasks_app.api.errors import STATUS
 from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
+from tasks_app.domain.plans.syncing import PLANS_MAX
 from tasks_app.domain.tasks.wait_reasons import Reason
 from tasks_app.models import FiringStatus
 from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
@@ -340,12 +341,28 @@ COMPONENTS: Final[dict[str, Schema]] = {
         task=closed(_TASK_REQUIRED, **_PLAN_TASK),
     ),
     "PlanRequest": closed(["name", "definition"], name=ref("Name"), definition=ref("PlanDefinition")),
+    "PlanSyncRequest": closed(
+        ["source", "worker_id", "plans"],
+        source=described(ref("Name"), "The name of the program. It must stay the same across deploys."),
+        worker_id=described(ref("Id"), "A random id that the process keeps while it runs."),
+        plans={**listed(ref("PlanRequest")), "maxItems": PLANS_MAX, "description": "All plans of the source."},
+        stopping=described(BOOLEAN, "True in the last request of a worker. Such a request changes no plan."),
+    ),
+    "PlanSync": shown(
+        in_effect=described(BOOLEAN, "False if a running worker declares a newer set, or if this one is stopping."),
+        created=listed(ref("Name")),
+        updated=listed(ref("Name")),
+        removed=listed(ref("Name")),
+        conflicts=described(listed(ref("Name")), "Names that were skipped because other plans have them."),
+    ),
     "PlanVersionRequest": closed(["definition"], definition=ref("PlanDefinition")),
     "PlanActivation": closed(["version", "revision"], version=_POSITIVE, revision=ref("Revision")),
     "PlanNote": closed(note=_REASON),
     "Plan": shown(
-        ["blocked", "contents_hidden"],
+        ["blocked", "contents_hidden", "source", "removed"],
         plan_id=ref("Id"),
+        source=described(ref("Name"), "The program that declares the plan in code, if any."),
+        removed=described(BOOLEAN, "Present with `source`. A plan that its source has removed does not fire."),
         name=ref("Name"),
         active_version=_POSITIVE,
         versions={"type": "integer", "minimum": 1, "description": "The number of versions."},
@@ -359,7 +376,7 @@ COMPONENTS: Final[dict[str, Schema]] = {
         next_fire_times={
             **listed(ref("Instant")),
             "maxItems": limits.NEXT_FIRE_TIMES_SHOWN,
-            "description": "Empty while the plan is paused.",
+            "description": "Empty while the plan is paused or removed.",
         },
         last_fired_at=nullable(ref("Instant")),
         missed=_COUNT,

@@ -3,7 +3,7 @@
 from tasks_app.models.bulk import BulkOperation, BulkVerb
 from tasks_app.models.logs import TaskLog
 from tasks_app.models.nodes import Node, NodeState, Observation
-from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanVersion
+from tasks_app.models.plans import FiringStatus, Plan, PlanFiring, PlanSet, PlanSetWorker, PlanVersion
 from tasks_app.models.records import ActorKind, AuditEntry, Event, EventHead, IdempotencyRecord, Operation
 from tasks_app.models.tasks import Attempt, Child, Step, Task, Wait
 from tasks_app.models.tenancy import (

@@ -28,6 +28,8 @@ class Plan(models.Model):
     next_fire_at = InstantField(null=True, db_comment="next instant to fire; NULL: paused or never again")
     last_fired_at = InstantField(null=True, db_comment="last instant that was fired")
     missed = models.BigIntegerField(default=0, db_comment="firings counted as missed")
+    source = ExactTextField(max_length=128, null=True, db_comment="program that declares it in code; NULL: none")
+    removed = models.BooleanField(default=False, db_default=False, db_comment="its source no longer declares it")
     created_by = IdField(null=True, db_comment="credential whose rights the plan was made with")
     created_at = InstantField(db_comment="microseconds since the epoch, UTC")
     updated_at = InstantField(db_comment="microseconds since the epoch, UTC")
@@ -40,6 +42,7 @@ class Plan(models.Model):
             at_least("plan_revision_positive", "revision", 1),
             check("plan_active_version_exists", Q(active_version__gte=1, active_version__lte=F("versions"))),
             check("plan_paused_fires_nothing", Q(paused=False) | Q(next_fire_at__isnull=True)),
+            check("plan_removed_fires_nothing", Q(removed=False) | Q(next_fire_at__isnull=True, source__isnull=False)),
         ]
         indexes = [models.Index(fields=["next_fire_at"], name="plan_to_fire")]
 
@@ -78,3 +81,31 @@ class PlanFiring(models.Model):
             exactly_when("plan_firing_accepted_has_task", "task_id", condition=Q(status=FiringStatus.ACCEPTED)),
             exactly_when("plan_firing_refused_has_error", "error", condition=Q(status=FiringStatus.REFUSED)),
         ]
+
+
+class PlanSet(models.Model):
+    """A set of plans that a source has declared. A set with a higher id is newer."""
+
+    namespace = Reference(Namespace, db_comment="tenant")
+    source = ExactTextField(max_length=128, db_comment="program that declares the plans")
+    digest = AsciiField(max_length=64, db_comment="SHA-256 of the names and definitions, in hex")
+    created_at = InstantField(db_comment="when it was first declared")
+
+    class Meta:
+        db_table = "orbit_plan_set"
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["namespace", "source", "digest"], name="plan_set_unique")]
+
+
+class PlanSetWorker(models.Model):
+    """A worker that declares a set of plans."""
+
+    namespace = Reference(Namespace, db_comment="tenant")
+    worker_id = IdField(db_comment="chosen by the worker")
+    plan_set = Reference(PlanSet, db_comment="what it declares")
+    expires_at = InstantField(db_comment="when it counts as gone, unless it syncs again")
+
+    class Meta:
+        db_table = "orbit_plan_set_worker"
+        default_permissions = ()
+        constraints = [models.UniqueConstraint(fields=["namespace", "worker_id"], name="plan_set_worker_unique")]

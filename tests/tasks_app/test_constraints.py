@@ -76,6 +76,8 @@ VALID: dict[type[models.Model], Row] = {
     },
     orbit.PlanVersion: {"plan_id": an_id(11), "version": 1, "definition": "{}", "created_at": AT},
     orbit.PlanFiring: {"plan_id": an_id(11), "version": 1, "fire_time": AT, "status": "SKIPPED", "created_at": AT},
+    orbit.PlanSet: {"namespace_id": an_id(2), "source": "shop", "digest": "d" * 64, "created_at": AT},
+    orbit.PlanSetWorker: {"namespace_id": an_id(2), "worker_id": an_id(16), "plan_set_id": 1, "expires_at": AT},
     orbit.BulkOperation: {
         "bulk_id": an_id(13), "form_key": "key", "verb": "REPLAY", "actor": "ana", "reason": "r", "selection": "[]",
         "results": "{}", "selected": 2, "created_at": AT, "updated_at": AT,
@@ -220,6 +222,7 @@ BROKEN: dict[str, list[Row]] = {
     "plan_revision_positive": [{"revision": 0}],
     "plan_active_version_exists": [{"active_version": 2, "versions": 1}, {"active_version": 0}],
     "plan_paused_fires_nothing": [{"paused": True, "next_fire_at": AT}],
+    "plan_removed_fires_nothing": [{"removed": True, "source": "shop", "next_fire_at": AT}, {"removed": True}],
     "plan_version_positive": [{"version": 0}],
     "plan_firing_status_known": [{"status": "LATE"}],
     "plan_firing_accepted_has_task": [{"status": "ACCEPTED"}, {"status": "MISSED", "task_id": an_id(5)}],

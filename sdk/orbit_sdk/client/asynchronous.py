@@ -92,6 +92,7 @@ class AsyncOrbitClient(BaseClient[AsyncTransport]):
     queue_stats = _awaitable(OrbitClient.queue_stats)
 
     create_plan = _awaitable(OrbitClient.create_plan)
+    sync_plans = _awaitable(OrbitClient.sync_plans)
     list_plans = _iterable(OrbitClient.list_plans)
     get_plan = _awaitable(OrbitClient.get_plan)
     create_plan_version = _awaitable(OrbitClient.create_plan_version)

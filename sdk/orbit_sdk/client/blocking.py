@@ -25,7 +25,7 @@ from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, read_batch
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
-from orbit_sdk.models.plans import Firing, Plan, PlanVersion
+from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
 from orbit_sdk.models.tasks import Accepted, Attempt, Step, SubmitTask, Task, TaskSummary
 from orbit_sdk.states import Decision, OperationDecision, OperationState, RetryPriority, TaskState
@@ -325,6 +325,17 @@ class OrbitClient(BaseClient[Transport]):
     def create_plan(self, name: str, definition: Mapping[str, Any]) -> Plan:
         document = {"name": name, "definition": definition}
         return self.call(post("/v1/plans", document, one(Plan, "plan", name=name), _CREATED))
+
+    def sync_plans(
+        self, source: str, plans: Mapping[str, Mapping[str, Any]], *, worker_id: str, stopping: bool = False
+    ) -> PlanSync:
+        """Make the plans of `source` equal to `plans`, which maps names to definitions. Workers call this for you.
+
+        `worker_id` is 32 hex digits that identify the process. A request with `stopping` changes no plan.
+        """
+        items = [{"name": name, "definition": definition} for name, definition in plans.items()]
+        document = {"source": source, "worker_id": worker_id, "plans": items, "stopping": stopping}
+        return self.call(post("/v1/plans:sync", document, one(PlanSync, "sync")))
 
     def list_plans(self, *, page_size: int | None = None, cursor: str | None = None) -> Iterator[Plan]:
         return self._items(page("/v1/plans", Plan, page_size, cursor))

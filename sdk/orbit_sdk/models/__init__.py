@@ -3,7 +3,7 @@
 from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
-from orbit_sdk.models.plans import Firing, Plan, PlanVersion
+from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
 from orbit_sdk.models.tasks import (
     Accepted,
@@ -32,6 +32,7 @@ __all__ = [
     "LateReport",
     "Operation",
     "Plan",
+    "PlanSync",
     "PlanVersion",
     "Queue",
     "QueueStats",

@@ -25,6 +25,19 @@ class Plan(RawModel):
     note: str | None = None
     last_fired_at: datetime | None = None
     missed: int = 0
+    source: str | None = None
+    removed: bool = False
+
+
+@dataclass(frozen=True)
+class PlanSync(RawModel):
+    """What `sync_plans` did, by plan name. `in_effect` is false while a running worker declares a newer set."""
+
+    in_effect: bool
+    created: tuple[str, ...]
+    updated: tuple[str, ...]
+    removed: tuple[str, ...]
+    conflicts: tuple[str, ...]
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from tasks_app.databases.transactions import Tx, insert_statement, reading, run_
 from tasks_app.domain.audit import SYSTEM, Actor
 from tasks_app.domain.plans.definitions import PlanDefinition, stored_definition
 from tasks_app.domain.plans.plans import find_active, unfinished_task
-from tasks_app.domain.plans.schedule import Due, Misfire, Overlap, due
+from tasks_app.domain.plans.schedule import BadSchedule, Due, Misfire, Overlap, due
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.submission import Accepted, Submission, accept
 from tasks_app.domain.tenants.credentials import Principal, operator_of
@@ -104,6 +104,26 @@ def fire_due(load: Load = UNLOADED, *, limit: int = PLANS_PER_PASS) -> int:
         if flooding:
             break
     return fired
+
+
+def fire_plan(plan_id: str) -> None:
+    """Fires the due times of one plan now, without waiting for its turn in `fire_due`."""
+    with reading() as tx:
+        now = tx.now_us
+        row = tx.row(
+            "SELECT p.namespace_id, p.active_version, p.activated_at, p.next_fire_at, v.definition FROM orbit_plan p"
+            " JOIN orbit_plan_version v ON v.plan_id = p.plan_id AND v.version = p.active_version"
+            " WHERE p.plan_id = %s AND p.next_fire_at <= %s",
+            [plan_id, now],
+        )
+    if row is None:
+        return
+    namespace_id, version, activated_at, next_fire_at, raw = row
+    try:
+        plan = _DuePlan(plan_id, namespace_id, version, activated_at, next_fire_at, stored_definition(raw), now)
+        _fire(plan, seconds=TURN_SECONDS)
+    except (OrbitError, BadSchedule) as error:  # The time stays due, and a broken version can still be replaced.
+        _failing.failed(plan_id, error, plan_id=plan_id, namespace_id=namespace_id)
 
 
 def _is_frequent(definition: str) -> bool:

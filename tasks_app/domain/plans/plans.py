@@ -10,7 +10,7 @@ from datetime import datetime
 from enum import Enum
 from typing import Any, Final, TypeVar
 
-from django.db.models import F, QuerySet
+from django.db.models import F, Q, QuerySet
 
 from tasks_app import errors, ids, limits
 from tasks_app.databases import dialect
@@ -69,30 +69,46 @@ def create(principal: Principal, name: str, definition: PlanDefinition, *, actor
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         require_name("name", name)
         check_definition(definition, caller.policy)
-        _require_queue(caller, definition)
-        max_plans = _lock_max_plans(caller.namespace_id)
+        require_queue(caller, definition)
+        max_plans = lock_max_plans(caller.namespace_id)
         if taken := Plan.objects.filter(namespace_id=caller.namespace_id, name=name).first():
             message = "a plan with this name already exists"
             is_visible = _in_scope(caller, _definition(taken.plan_id, taken.active_version))
             existing = {"plan_id": taken.plan_id} if is_visible else {}
             raise errors.AlreadyExists.about("name", "is taken", message, **existing)
-        _require_room(caller.namespace_id, max_plans)
-        _require_few_paused(caller.namespace_id, max_plans)
-        plan = Plan.objects.create(
-            plan_id=ids.new_id(tx.now_us),
-            namespace_id=caller.namespace_id,
-            name=name,
-            activated_at=to_datetime(tx.now_us),
-            next_fire_at=_next_fire_at(definition, tx.now_us, tx.now_us),
-            created_by=caller.credential_id or None,
-            created_at=to_datetime(tx.now_us),
-            updated_at=to_datetime(tx.now_us),
-        )
-        plan.version_set.create(version=1, definition=definition.raw, created_at=plan.created_at)
-        _audit(tx, actor, "plan.create", plan, data={"name": name})
+        plan = insert(tx, caller, actor, name, definition, max_plans=max_plans)
         return _view(plan, definition)
 
     return run_insert_transaction(run, unique="plan_name_unique")
+
+
+def insert(
+    tx: Tx,
+    caller: Principal,
+    actor: Actor,
+    name: str,
+    definition: PlanDefinition,
+    *,
+    max_plans: int | None,
+    source: str | None = None,
+) -> Plan:
+    """Inserts a plan with a valid definition and a free name. The namespace must be locked."""
+    require_room(caller.namespace_id, max_plans)
+    _require_few_paused(caller.namespace_id, max_plans)
+    plan = Plan.objects.create(
+        plan_id=ids.new_id(tx.now_us),
+        namespace_id=caller.namespace_id,
+        name=name,
+        source=source,
+        activated_at=to_datetime(tx.now_us),
+        next_fire_at=next_fire_at(definition, tx.now_us, tx.now_us),
+        created_by=caller.credential_id or None,
+        created_at=to_datetime(tx.now_us),
+        updated_at=to_datetime(tx.now_us),
+    )
+    plan.version_set.create(version=1, definition=definition.raw, created_at=plan.created_at)
+    _audit(tx, actor, "plan.create", plan, data={"name": name} if source is None else {"name": name, "source": source})
+    return plan
 
 
 def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, *, actor: Actor) -> PlanVersion:
@@ -101,16 +117,21 @@ def add_version(principal: Principal, plan_id: str, definition: PlanDefinition, 
     def run(tx: Tx) -> PlanVersion:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
         check_definition(definition, caller.policy)
-        plan, _ = _find(caller, plan_id, lock=True)
-        _require_queue(caller, definition)
-        if plan.versions >= (most := limits.PLAN_VERSIONS_MAX):
-            message = f"the plan has {plan.versions} versions and the limit is {most}; pause it and create a new plan"
-            raise limit_reached("versions", message, maximum=most, current=plan.versions)
-        version = plan.versions + 1
-        _write(tx, actor, "plan.version", plan, {"versions": version}, data={"version": version})
+        plan, _ = find(caller, plan_id, lock=True)
+        require_queue(caller, definition)
+        version = next_version(plan)
+        write(tx, actor, "plan.version", plan, {"versions": version}, data={"version": version})
         return plan.version_set.create(version=version, definition=definition.raw, created_at=plan.updated_at)
 
     return run_transaction(run)
+
+
+def next_version(plan: Plan) -> int:
+    """The number of the plan's next version. Raises FailedPrecondition at the limit."""
+    if plan.versions >= (most := limits.PLAN_VERSIONS_MAX):
+        message = f"the plan has {plan.versions} versions and the limit is {most}; pause it and create a new plan"
+        raise limit_reached("versions", message, maximum=most, current=plan.versions)
+    return plan.versions + 1
 
 
 def activate(principal: Principal, plan_id: str, *, version: int, revision: int, actor: Actor) -> PlanView:
@@ -121,7 +142,7 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
 
     def run(tx: Tx) -> PlanView:
         caller = authorize(tx, principal, Action.PLANS_MANAGE)
-        plan, definition = _find(caller, plan_id, lock=True)
+        plan, definition = find(caller, plan_id, lock=True)
         if not 1 <= version <= plan.versions:
             raise errors.NotFound.about("version", "no such version", "no such version")
         if plan.revision != revision:
@@ -131,12 +152,13 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
         if version != plan.active_version:
             definition = _readable(_definition(plan_id, version))
             caller.require_queue(definition.task.queue_id)
+            is_stopped = plan.paused or plan.removed
             changes = {
                 "active_version": version,
                 "activated_at": to_datetime(tx.now_us),
-                "next_fire_at": None if plan.paused else _next_fire_at(definition, tx.now_us, tx.now_us),
+                "next_fire_at": None if is_stopped else next_fire_at(definition, tx.now_us, tx.now_us),
             }
-            _write(tx, actor, "plan.activate", plan, changes, data={"version": version})
+            write(tx, actor, "plan.activate", plan, changes, data={"version": version})
         return _view(plan, definition)
 
     return run_transaction(run)
@@ -156,39 +178,42 @@ def _pause_or_resume(principal: Principal, plan_id: str, *, paused: bool, note: 
     errors.require_length("note", note, 1, limits.REASON_LENGTH_MAX)
 
     def run(tx: Tx) -> PlanView:
-        plan, definition = _find(authorize(tx, principal, Action.PLANS_MANAGE), plan_id, lock=True)
+        caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        # The namespace is locked before the plan, in the same order as in a sync.
+        max_plans = None if paused else lock_max_plans(caller.namespace_id)
+        plan, definition = find(caller, plan_id, lock=True)
         changes: dict[str, Any] = {}
         if plan.paused != paused:
             changes = {"paused": paused, "note": note, "next_fire_at": None}
-            if not paused:
-                _require_room(plan.namespace_id, _lock_max_plans(plan.namespace_id))
+            if not paused and not plan.removed:
+                require_room(plan.namespace_id, max_plans)
                 # Intervals keep their original alignment. Fire times during the pause count as neither fired nor
                 # missed.
                 anchor = from_datetime(plan.activated_at)
-                changes["next_fire_at"] = _next_fire_at(_readable(definition), tx.now_us, anchor)
+                changes["next_fire_at"] = next_fire_at(_readable(definition), tx.now_us, anchor)
         elif note is not None and note != plan.note:
             changes = {"note": note}
         if changes:
-            _write(tx, actor, "plan.pause" if paused else "plan.resume", plan, changes, reason=note)
+            write(tx, actor, "plan.pause" if paused else "plan.resume", plan, changes, reason=note)
         return _view(plan, definition)
 
     return run_transaction(run)
 
 
-def _require_queue(principal: Principal, definition: PlanDefinition) -> None:
+def require_queue(principal: Principal, definition: PlanDefinition) -> None:
     queue_id = definition.task.queue_id
     own = Queue.objects.filter(queue_id=queue_id, namespace_id=principal.namespace_id)
     first_or_not_found(own, "no such queue", field=f"{definition.task.path}.queue_id")
     principal.require_queue(queue_id)
 
 
-def _lock_max_plans(namespace_id: str) -> int | None:
+def lock_max_plans(namespace_id: str) -> int | None:
     """Locks the namespace and returns its `max_plans`. The lock stops concurrent requests from exceeding the limit."""
     return Namespace.objects.select_for_update().get(namespace_id=namespace_id).max_plans
 
 
-def _require_room(namespace_id: str, max_plans: int | None) -> None:
-    count = Plan.objects.filter(namespace_id=namespace_id, paused=False).count()
+def require_room(namespace_id: str, max_plans: int | None) -> None:
+    count = Plan.objects.filter(namespace_id=namespace_id, paused=False, removed=False).count()
     if max_plans is not None and count >= max_plans:
         message = (
             f"the namespace has {count} plans that are not paused and the limit is {max_plans}; pause one, "
@@ -198,11 +223,11 @@ def _require_room(namespace_id: str, max_plans: int | None) -> None:
 
 
 def _require_few_paused(namespace_id: str, max_plans: int | None) -> None:
-    """Paused plans are limited when a plan is created, because pausing one must always be possible."""
+    """Paused and removed plans are limited when a plan is created, because pausing one must always be possible."""
     if max_plans is None:
         return
     most = max(limits.PAUSED_PLANS_MAX, limits.PAUSED_PLANS_PER_PLAN * max_plans)
-    count = Plan.objects.filter(namespace_id=namespace_id, paused=True).count()
+    count = Plan.objects.filter(Q(paused=True) | Q(removed=True), namespace_id=namespace_id).count()
     if count >= most:
         message = (
             f"the namespace has {count} paused plans and the limit is {most}; reuse one by adding a version, or have"
@@ -211,7 +236,7 @@ def _require_few_paused(namespace_id: str, max_plans: int | None) -> None:
         raise limit_reached("paused_plans", message, maximum=most, current=count)
 
 
-def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
+def next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datetime | None:
     """Raises FailedPrecondition for a stored schedule that is invalid on this node."""
     try:
         at = next(definition.timing().schedule.times_after(now_us, anchor=anchor), None)
@@ -221,7 +246,7 @@ def _next_fire_at(definition: PlanDefinition, now_us: int, anchor: int) -> datet
     return None if at is None else to_datetime(at)
 
 
-def _write(tx: Tx, actor: Actor, action: str, plan: Plan, changes: dict[str, Any], **entry: Any) -> None:
+def write(tx: Tx, actor: Actor, action: str, plan: Plan, changes: dict[str, Any], **entry: Any) -> None:
     """Changes a locked plan, in the database and in the object. `entry` goes into the audit entry."""
     changes |= {"revision": plan.revision + 1, "updated_at": to_datetime(tx.now_us)}
     for name, value in changes.items():
@@ -236,7 +261,7 @@ def _audit(tx: Tx, actor: Actor, action: str, plan: Plan, **entry: Any) -> None:
     )
 
 
-def _find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
+def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Plan, PlanDefinition | None]:
     """A plan and its active definition. Raises NotFound; PermissionDenied if its queue is outside the scope."""
     rows = Plan.objects.filter(plan_id=plan_id, namespace_id=principal.namespace_id)
     plan = first_or_not_found(rows.select_for_update() if lock else rows, "no such plan")
@@ -292,7 +317,7 @@ def _view(plan: Plan, definition: PlanDefinition | None, blocked: Block | None =
 
 def get(principal: Principal, plan_id: str) -> PlanView:
     """Raises NotFound; PermissionDenied for a plan whose queue is outside the credential's scope."""
-    plan, definition = _find(principal, plan_id)
+    plan, definition = find(principal, plan_id)
     blocked = None
     if definition is not None and definition.overlap == Overlap.SKIP and not plan.paused:
         with reading() as tx:
@@ -348,7 +373,7 @@ def versions(
             return version
         return None
 
-    _find(principal, plan_id)
+    find(principal, plan_id)
     return _page(PlanVersion.objects.filter(plan_id=plan_id), "version", read, limit=limit, after=after or 0)
 
 
@@ -356,7 +381,7 @@ def firings(
     principal: Principal, plan_id: str, *, limit: int, before: int | None
 ) -> tuple[list[PlanFiring], int | None]:
     """Up to `limit` firings, newest first, and the fire time to continue before. Raises what `get` raises."""
-    _find(principal, plan_id)
+    find(principal, plan_id)
     rows = PlanFiring.objects.filter(plan_id=plan_id).order_by("-fire_time")
     if before is not None:
         rows = rows.filter(fire_time__lt=before)
@@ -366,7 +391,7 @@ def firings(
 
 def find_active(principal: Principal, plan_id: str) -> tuple[Plan, PlanDefinition]:
     """A plan with its active definition. Raises NotFound, PermissionDenied, FailedPrecondition."""
-    plan, definition = _find(principal, plan_id)
+    plan, definition = find(principal, plan_id)
     return plan, _readable(definition)
 
 

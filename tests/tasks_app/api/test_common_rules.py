@@ -81,6 +81,7 @@ CASES = [
     Case("POST", "/v1/queues/{queue}:pause", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/queues/{queue}:resume", Action.QUEUES_MANAGE, 200),
     Case("POST", "/v1/plans", Action.PLANS_MANAGE, 201, lambda c: {"name": "new", "definition": c.plan_definition()}),
+    Case("POST", "/v1/plans:sync", Action.PLANS_MANAGE, 200, {"source": "shop", "worker_id": "a" * 32, "plans": []}),
     Case("GET", "/v1/plans", Action.PLANS_READ, 200),
     *(Case("GET", "/v1/plans/{plan}" + part, Action.PLANS_READ, 200) for part in ("", "/versions", "/firings")),
     Case("POST", "/v1/plans/{plan}/versions", Action.PLANS_MANAGE, 201, lambda c: {"definition": c.plan_definition()}),

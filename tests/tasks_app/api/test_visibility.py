@@ -95,6 +95,11 @@ def requests_of(tenant: Tenant, queue: str, **task: Any) -> list[Request]:
         Request("PATCH", f"/v1/queues/{queue}", {"revision": "1", "max_running": 50}),
         *(Request("POST", f"/v1/queues/{queue}:{action}") for action in ("pause", "resume")),
         Request("POST", "/v1/plans", {"name": f"{queue}-new", "definition": definition}),
+        Request(
+            "POST",
+            "/v1/plans:sync",
+            {"source": queue, "worker_id": queue, "plans": [{"name": f"{queue}-synced", "definition": definition}]},
+        ),
         Request("POST", f"{plan}:activate", {"version": 1, "revision": "1"}),
         Request("POST", f"{plan}/versions", {"definition": definition}),
         *(Request("POST", f"{plan}:{action}") for action in ("pause", "resume")),

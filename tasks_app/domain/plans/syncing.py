@@ -1,0 +1,164 @@
+"""Makes the plans of a source equal to the set that its code declares, in one transaction.
+
+`sources.py` decides which set is in effect while workers with different code run side by side.
+"""
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from django.db.models import F
+
+from tasks_app.databases.transactions import Tx, run_transaction
+from tasks_app.domain.audit import Actor
+from tasks_app.domain.plans import firing, plans, sources
+from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
+from tasks_app.domain.tenants.applications import require_name
+from tasks_app.domain.tenants.credentials import Principal, authorize
+from tasks_app.errors import InvalidArgument
+from tasks_app.instants import from_datetime, to_datetime
+from tasks_app.models import Plan
+from tasks_app.states import Action
+
+PLANS_MAX: Final = 1_000  # in one set
+
+
+@dataclass(slots=True)
+class Synced:
+    """What a sync did. The lists hold plan names; `conflicts` are names that belong to plans of another origin."""
+
+    in_effect: bool
+    created: list[str] = field(default_factory=list)
+    updated: list[str] = field(default_factory=list)
+    removed: list[str] = field(default_factory=list)
+    conflicts: list[str] = field(default_factory=list)
+
+
+class _MustFireFirst(Exception):
+    """Plans that would change have due fire times, which belong to their current versions."""
+
+    def __init__(self, plan_ids: Sequence[str]) -> None:
+        self.plan_ids = plan_ids
+
+
+def sync(
+    principal: Principal, source: str, worker_id: str, declared: Sequence[tuple[str, PlanDefinition]], *, actor: Actor
+) -> Synced:
+    """Creates, updates and removes the source's plans, unless a running worker declares a newer set.
+
+    Raises what `plans.create` raises, except AlreadyExists, and then changes nothing.
+    """
+
+    def run(tx: Tx, *, fire_first: bool) -> Synced:
+        caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        require_name("source", source)
+        wanted = _checked(caller, declared)
+        max_plans = plans.lock_max_plans(caller.namespace_id)
+        if not sources.declare(tx, caller.namespace_id, source, worker_id, _digest(wanted)):
+            return Synced(in_effect=False)
+        return _apply(tx, caller, actor, source, wanted, max_plans=max_plans, fire_first=fire_first)
+
+    try:
+        return run_transaction(lambda tx: run(tx, fire_first=True))
+    except _MustFireFirst as due:
+        for plan_id in due.plan_ids:
+            firing.fire_plan(plan_id)
+    return run_transaction(lambda tx: run(tx, fire_first=False))
+
+
+def withdraw(principal: Principal, worker_id: str) -> Synced:
+    """Records that a worker is stopping, so that an older set can take effect soon. Changes no plan."""
+
+    def run(tx: Tx) -> Synced:
+        caller = authorize(tx, principal, Action.PLANS_MANAGE)
+        sources.withdraw(tx, caller.namespace_id, worker_id)
+        return Synced(in_effect=False)
+
+    return run_transaction(run)
+
+
+def _checked(caller: Principal, declared: Sequence[tuple[str, PlanDefinition]]) -> dict[str, PlanDefinition]:
+    wanted: dict[str, PlanDefinition] = {}
+    for index, (name, definition) in enumerate(declared):
+        require_name(f"plans[{index}].name", name)
+        if name in wanted:
+            raise InvalidArgument.field(f"plans[{index}].name", "is listed twice")
+        check_definition(definition, caller.policy)
+        wanted[name] = definition
+    for definition in {definition.task.queue_id: definition for definition in wanted.values()}.values():
+        plans.require_queue(caller, definition)
+    return wanted
+
+
+def _digest(wanted: Mapping[str, PlanDefinition]) -> str:
+    texts = sorted((name, definition.raw) for name, definition in wanted.items())
+    return hashlib.sha256(json.dumps(texts).encode()).hexdigest()
+
+
+def _apply(
+    tx: Tx,
+    caller: Principal,
+    actor: Actor,
+    source: str,
+    wanted: Mapping[str, PlanDefinition],
+    *,
+    max_plans: int | None,
+    fire_first: bool,
+) -> Synced:
+    of_namespace = Plan.objects.filter(namespace_id=caller.namespace_id)
+    active = of_namespace.filter(source=source, removed=False, version_set__version=F("active_version"))
+    stored = dict(active.values_list("name", "version_set__definition"))
+    dropped = sorted(stored.keys() - wanted.keys())
+    differing = sorted(name for name, definition in wanted.items() if stored.get(name) != definition.raw)
+    existing = dict(of_namespace.filter(name__in=dropped + differing).values_list("name", "plan_id"))
+    # A plan that its source has removed is free for another, so that a task can move between programs.
+    free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
+    conflicts = sorted(existing.keys() - stored.keys() - free)
+    locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
+    if fire_first and (due := [plan.plan_id for plan, _ in locked.values() if _is_due(tx, plan)]):
+        raise _MustFireFirst(due)
+
+    result = Synced(in_effect=True, removed=dropped, conflicts=conflicts)
+    for name in dropped:
+        changes = {"removed": True, "next_fire_at": None}
+        plans.write(tx, actor, "plan.remove", locked[name][0], changes, data={"source": source})
+    for name in differing:
+        if name in locked:
+            plan, before = locked[name]
+            if plan.removed and not plan.paused:
+                plans.require_room(caller.namespace_id, max_plans)
+            _update(tx, actor, source, plan, before, wanted[name])
+            result.updated.append(name)
+        elif name not in conflicts:
+            plans.insert(tx, caller, actor, name, wanted[name], max_plans=max_plans, source=source)
+            result.created.append(name)
+    return result
+
+
+def _is_due(tx: Tx, plan: Plan) -> bool:
+    return plan.next_fire_at is not None and from_datetime(plan.next_fire_at) <= tx.now_us
+
+
+def _update(
+    tx: Tx, actor: Actor, source: str, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
+) -> None:
+    """Activates the definition on a locked plan. A definition that the plan had before gets no second version."""
+    changes: dict[str, Any] = {"source": source, "removed": False}
+    version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
+    if version is None:
+        version = changes["versions"] = plans.next_version(plan)
+        plan.version_set.create(version=version, definition=definition.raw, created_at=to_datetime(tx.now_us))
+    changes["active_version"] = version
+    keeps_times = not plan.removed and before is not None and _schedule(before) == _schedule(definition)
+    if not keeps_times:
+        changes["activated_at"] = to_datetime(tx.now_us)
+        # A time that became due a moment ago stays the next one, and fires with the new version.
+        if not plan.paused and not _is_due(tx, plan):
+            changes["next_fire_at"] = plans.next_fire_at(definition, tx.now_us, tx.now_us)
+    plans.write(tx, actor, "plan.sync", plan, changes, data={"source": source, "version": version})
+
+
+def _schedule(definition: PlanDefinition) -> tuple[str | None, str | None, int | None]:
+    return definition.cron, definition.timezone, definition.interval_ms

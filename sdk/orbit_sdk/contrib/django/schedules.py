@@ -1,0 +1,45 @@
+"""Collects the schedules of a Django project's tasks."""
+
+from dataclasses import replace
+from functools import partial
+
+from django.conf import settings
+
+from orbit_sdk.app.schedules import app_schedules
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.options import options_of
+from orbit_sdk.contrib.django.payloads import Call
+from orbit_sdk.contrib.django.submissions import submission_of
+from orbit_sdk.contrib.django.task_worker import ProjectTasks
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.states import Policy
+from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
+
+
+def project_schedules(project: ProjectTasks, client: OrbitClient) -> ScheduleSync:
+    """The sync that a worker of the project runs. Raises ConfigError."""
+    find = partial(find_schedules, project, client.credentials.policy)
+    return ScheduleSync(client.credentials, _source(project), find)
+
+
+def find_schedules(project: ProjectTasks, policy: Policy | None) -> list[Schedule]:
+    """The schedules of the backend's tasks. Those of the project's Apps belong to the first Orbit backend."""
+    timezone = settings.TIME_ZONE or "UTC"
+    schedules = []
+    for path, task in project.tasks.items():
+        options = options_of(task, project.backend)
+        if options.schedule is not None:
+            # A payload without an id gives each firing the id of its Orbit task as its result id.
+            submission = replace(submission_of(task, Call([], {}, task.priority), policy, options), available_at=None)
+            schedules.append(Schedule(path, options.schedule, options.timezone or timezone, submission))
+    if project.backend.alias == next(iter(orbit_backends())):
+        schedules += [schedule for app in project.apps for schedule in app_schedules(app, timezone)]
+    return schedules
+
+
+def _source(project: ProjectTasks) -> str:
+    """Uses only the top-level package of the settings, so that `shop.settings.web` and `.worker` are one project."""
+    package = (settings.SETTINGS_MODULE or "django").partition(".")[0]
+    source = project.backend.options.get("SCHEDULE_SOURCE", f"{package}:{project.backend.alias}")
+    return checked_name(source, "SCHEDULE_SOURCE")

@@ -1,0 +1,128 @@
+"""Keeps Orbit's plans equal to the schedules that a program declares in code."""
+
+import logging
+import secrets
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.errors import ApiError, MethodNotAllowed, NotFound, OrbitError, PermissionDenied
+from orbit_sdk.models.plans import PlanSync
+from orbit_sdk.models.tasks import SubmitTask
+
+_log = logging.getLogger("orbit_sdk.schedules")
+
+SYNC_SECONDS = 15.0  # Orbit counts a worker as gone after 60 seconds.
+RETRY_SECONDS = 3.0  # after a failure, and while a newer set is in effect
+REQUEST_SECONDS = 10.0
+LAST_REQUEST_SECONDS = 2.0
+_PERMISSION = "plans:manage"
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """One scheduled task. `when` is a cron expression, read in `timezone`, or an interval."""
+
+    name: str
+    when: str | timedelta
+    timezone: str
+    task: SubmitTask
+
+    def definition(self, client: OrbitClient) -> dict[str, Any]:
+        """The definition of its plan.
+
+        Runs may overlap, because with SKIP one task with an unknown outcome would stop the schedule indefinitely.
+        """
+        if isinstance(self.when, timedelta):
+            return client.plan_definition(self.task, interval_ms=round(self.when.total_seconds() * 1000))
+        return client.plan_definition(self.task, cron=self.when, timezone=self.timezone)
+
+
+class ScheduleSync:
+    """Declares the schedules of the program `source` to Orbit for as long as a worker runs.
+
+    A program without schedules also syncs, because its last one may just have been deleted.
+    """
+
+    def __init__(self, credentials: Credentials, source: str, find: Callable[[], Sequence[Schedule]]) -> None:
+        self._credentials = credentials
+        self._source = source
+        self._find = find
+        self._schedules: Sequence[Schedule] | None = None
+        self._problem: str | None = None  # the last one that was logged
+
+    def run(self, stopping: threading.Event) -> None:
+        """Sync now and then until `stopping` is set. Failures are logged and retried."""
+        worker_id = secrets.token_hex(16)
+        has_synced = False
+        with OrbitClient.from_credentials(self._credentials, timeout=REQUEST_SECONDS) as client:
+            while not stopping.is_set():
+                try:
+                    result = self._sync(client, worker_id)
+                except Exception as error:  # A task's `resource_key` function can raise anything.
+                    is_lasting = isinstance(error, PermissionDenied) or _is_unsupported(error)
+                    if self._schedules is None or self._schedules:
+                        self._report(logging.ERROR, f"cannot be synced: {_explained(error)}. The worker keeps trying")
+                    elif is_lasting and not self._may_sync():
+                        return
+                    stopping.wait(SYNC_SECONDS if is_lasting else RETRY_SECONDS)
+                else:
+                    has_synced = True
+                    self._log_result(result)
+                    stopping.wait(SYNC_SECONDS if result.in_effect else RETRY_SECONDS)
+            if has_synced:
+                self._withdraw(client, worker_id)
+
+    def _may_sync(self) -> bool:
+        actions = self._credentials.actions  # empty if there is no credentials file
+        return not actions or _PERMISSION in actions
+
+    def _sync(self, client: OrbitClient, worker_id: str) -> PlanSync:
+        if self._schedules is None:
+            self._schedules = self._find()  # Only once: a set that changed would count as newer code.
+        plans = {schedule.name: schedule.definition(client) for schedule in self._schedules}
+        return client.sync_plans(self._source, plans, worker_id=worker_id)
+
+    def _withdraw(self, client: OrbitClient, worker_id: str) -> None:
+        client.timeout = LAST_REQUEST_SECONDS
+        try:
+            client.sync_plans(self._source, {}, worker_id=worker_id, stopping=True)
+        except OrbitError as error:
+            _log.debug("Orbit will notice within a minute that this worker has stopped: %s", error)
+
+    def _log_result(self, result: PlanSync) -> None:
+        for change, names in (("created", result.created), ("updated", result.updated), ("removed", result.removed)):
+            for name in names:
+                _log.info("The schedule of %s was %s.", name, change)
+        if result.conflicts:
+            names = ", ".join(result.conflicts)
+            self._report(logging.ERROR, f"are incomplete: plans that were made in another way have the names {names}")
+        elif not result.in_effect and self._schedules:
+            self._report(logging.WARNING, "are not in effect while workers with newer schedules are running")
+        elif self._problem is not None:
+            self._problem = None
+            _log.info("The schedules of %s are in sync.", self._source)
+
+    def _report(self, level: int, problem: str) -> None:
+        """Log a problem once for as long as it lasts."""
+        if problem != self._problem:
+            _log.log(level, "The schedules of %s %s.", self._source, problem)
+        self._problem = problem
+
+
+def _is_unsupported(error: Exception) -> bool:
+    """Whether the node lacks the route. The 404 response for an unknown queue names a field."""
+    return isinstance(error, MethodNotAllowed) or (isinstance(error, NotFound) and not error.details)
+
+
+def _explained(error: Exception) -> str:
+    if _is_unsupported(error):
+        return "the Orbit server is too old for schedules in code; upgrade it"
+    if isinstance(error, PermissionDenied):
+        return f"the credential needs {_PERMISSION} and access to the queues of all scheduled tasks ({error.message})"
+    # The text of an ApiError includes the request's id, which would make each repetition look like a new problem.
+    return error.message if isinstance(error, ApiError) else f"{type(error).__name__}: {error}"

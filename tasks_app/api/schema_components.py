@@ -73,7 +73,7 @@ _TASK_REQUEST: Final[Mapping[str, Schema]] = {
         ),
     ),
     "available_at": described(
-        ref("Instant"), "The earliest start time, at most 31 days ahead. A time in the past means now."
+        ref("Instant"), "The earliest start time, at most 3,650 days ahead. A time in the past means now."
     ),
     "delay_ms": integer(
         0,

@@ -17,7 +17,16 @@ T = TypeVar("T")
 
 def one(kind: type[T], member: str, **asked: Any) -> Callable[[Answer], T]:
     """The object at `member`. Its attributes must be those that were `asked` for."""
-    return lambda answer: _checked(answer.member(member, kind), member, asked)
+    return lambda answer: _checked(answer.member(member, kind), member, _with_task_id(answer, asked))
+
+
+def _with_task_id(answer: Answer, asked: dict[str, Any]) -> dict[str, Any]:
+    """`asked`, with the task's ID in place of a reference that the response says it has resolved."""
+    resolved = answer.member("resolved", dict[str, str] | None)
+    if resolved is None:
+        return asked
+    reference, task_id = resolved.get("reference"), resolved.get("task_id")
+    return {name: task_id if value == reference else value for name, value in asked.items()}
 
 
 def _checked(found: T, what: str, asked: dict[str, Any]) -> T:
@@ -46,7 +55,8 @@ def accepted(key: str, **asked: Any) -> Callable[[Answer], Accepted]:
         if receipt.deduplicated != (answer.status == 200) or "task" not in answer.data:
             raise UnverifiableResponse("the receipt, the status and the task are inconsistent")
         if task is not None:
-            _checked(task, "task", {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **asked})
+            expected = {"task_id": receipt.task_id, "queue_id": receipt.queue_id, **_with_task_id(answer, asked)}
+            _checked(task, "task", expected)
         return Accepted(receipt=receipt, task=task, request_id=answer.request_id)
 
     return verify
@@ -69,8 +79,9 @@ def page(
 
     def verify(answer: Answer) -> Page[T]:
         items = answer.member("items", tuple[kind, ...])  # type: ignore[valid-type]
+        expected = _with_task_id(answer, asked)
         for item in items:
-            _checked(item, "item", asked)
+            _checked(item, "item", expected)
         further = answer.member("next_cursor", str | None)
         return Page(items, None if further is None else page(path, kind, size, further, query, **asked))
 

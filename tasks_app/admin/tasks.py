@@ -63,7 +63,7 @@ class TaskAdmin(DeadLetterPages):
     search_fields = ("=task_id",)
     search_help_text = _("An id, a key or its beginning, a handler, an error code, or words of an error message")
     payload_fields = ("payload", "result", "error")
-    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at")  # see the panel
+    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at", "reference")  # see the panel
     field_groups = (
         (_("What is to be done"), ("task_id", "namespace", "queue", "handler", "priority", "resource")),
         (_("How far it is"), ("state", "steps", "attempts", "error_code")),
@@ -114,10 +114,11 @@ class TaskAdmin(DeadLetterPages):
         return self.list_display
 
     def find(self, request: HttpRequest, term: str) -> list[Any]:
-        """By the id of a task or an attempt, an idempotency or resource key, or the beginning of an idempotency key."""
-        if is_id(term):
-            return [term, *Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)]
+        """By a task's id or reference, an attempt's id, a resource key, or an idempotency key or its beginning."""
         namespaces = namespace_ids(request)
+        if is_id(term):
+            referred = first_found(Task.objects.filter(reference=term, namespace_id__in=namespaces))
+            return [term, *referred, *Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)]
         receipts = IdempotencyRecord.objects.filter(namespace_id__in=namespaces).exclude(task_id=None)
         found = first_found(receipts.filter(operation__in=Operation.values, idempotency_key=term), "task_id")
         for key in ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term):

@@ -49,6 +49,7 @@ class Endpoint(APIView):
     principal: Principal
     query: Query
     document: Node  # an absent optional body is an empty object
+    resolved: Mapping[str, str] | None = None  # the reference in the path and its task's ID, for the response
     _principal_is_cached = False
 
     @property
@@ -105,7 +106,7 @@ class Endpoint(APIView):
     def answer(
         self, data: Mapping[str, Any], *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
-        return self._respond(envelope.dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
+        return self._respond(self._dump(data), status, {"Cache-Control": "no-store", **(headers or {})})
 
     def answer_page(
         self,
@@ -124,7 +125,7 @@ class Endpoint(APIView):
 
     def answer_with_etag(self, data: Mapping[str, Any]) -> HttpResponse:
         """Answers with a weak `ETag` over all of `data`; 304 without a body if the caller has it already."""
-        body = envelope.dump(data)
+        body = self._dump(data)
         etag = f'W/"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = {"ETag": etag, "Cache-Control": "private, no-cache"}
         if {"*", etag, etag.removeprefix("W/")} & set(parse_etags(self.http.headers.get("If-None-Match", ""))):
@@ -132,6 +133,9 @@ class Endpoint(APIView):
             del response["Content-Type"]
             return response
         return self._respond(body, 200, headers)
+
+    def _dump(self, data: Mapping[str, Any]) -> bytes:
+        return envelope.dump(data if self.resolved is None else {**data, "resolved": self.resolved})
 
     def _respond(self, data: bytes, status: int, headers: dict[str, str]) -> HttpResponse:
         body = envelope.success(self.context.request_id, data)

@@ -10,6 +10,7 @@ from tasks_app.api.cursors import seal, unseal
 from tasks_app.api.documents import Document, event_document, log_document
 from tasks_app.api.endpoints import Endpoint
 from tasks_app.api.openapi import CURSOR, LIMIT, WAIT_MS, Parameter, Returns, operation
+from tasks_app.api.references import accepts_reference
 from tasks_app.domain.tasks import event_feed, logs
 from tasks_app.limits import WAIT_MS_MAX
 from tasks_app.models import Event
@@ -39,9 +40,10 @@ class TaskEvents(_Events):
         parameters=[LIMIT, CURSOR],
         answers={200: Returns(page(ref("TaskEvent")), "A page of events.")},
     )
+    @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer_page(
-            ["task events", self.principal.namespace_id, task_id],
+            ["task events", self.principal.namespace_id, self.kwargs["task_id"]],  # as sent: it may be a reference
             lambda limit, after: event_feed.of_task(self.principal, task_id, limit=limit, after=after),
             self.shown,
         )
@@ -59,6 +61,7 @@ class TaskLogs(Endpoint):
         ),
         answers={200: Returns(ref("TaskLogs"), "The retained logs, which may be empty.")},
     )
+    @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [log_document(log) for log in logs.of_task(self.principal, task_id)]})
 

@@ -15,12 +15,19 @@ from drf_spectacular.utils import extend_schema
 from tasks_app import limits
 from tasks_app.api.schema_components import COMPONENTS, KEY
 from tasks_app.states import Action
-from tasks_app.wire.json_schema import STRING, Schema, integer, listed, ref, shown
+from tasks_app.wire.json_schema import STRING, Schema, described, integer, listed, ref, shown
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 BEARER: Final = "bearer"
 _ALWAYS: Final = (400, 401, 403, 408, 413, 415, 429, 500, 503)  # the error statuses that any request can return
+_PATH_IDS: Final = {
+    "task_id": "The task's ID, or its reference: the first 32 hex digits of the SHA-256 of its idempotency key."
+}
+_RESOLVED: Final = described(
+    shown(reference=ref("Id"), task_id=ref("Id")),
+    "Present if the path has a task's reference in place of its ID. It names the task that was found.",
+)
 _REFUSALS: Final[Mapping[int, str]] = {
     400: "INVALID_ARGUMENT: `details` identifies the invalid field and the rule that it violates.",
     401: "UNAUTHENTICATED: the credential is missing, unknown, expired or revoked.",
@@ -62,12 +69,15 @@ class Returns:
     description: str
     headers: Mapping[str, str] | None = None
 
-    def document(self) -> Schema:
+    def document(self, optional_members: Mapping[str, Schema]) -> Schema:
         document: Schema = {"description": self.description}
         if self.headers:
             document["headers"] = {name: {"description": text, "schema": STRING} for name, text in self.headers.items()}
         if self.data is not None:
-            document["content"] = _content(shown(request_id=ref("Id"), data=self.data))
+            data = self.data
+            if optional_members:
+                data = {**data, "properties": {**data.get("properties", {}), **optional_members}}
+            document["content"] = _content(shown(request_id=ref("Id"), data=data))
         return document
 
 
@@ -125,8 +135,9 @@ class operation:
 
     def __call__(self, handler: Handler) -> Handler:
         ids = [name for name in inspect.signature(handler).parameters if name.endswith("_id")]
-        in_path = [Parameter(name, ref("Id"), required=True, place="path") for name in ids]
-        responses = {status: returns.document() for status, returns in self.answers.items()}
+        in_path = [Parameter(name, ref("Id"), _PATH_IDS.get(name, ""), required=True, place="path") for name in ids]
+        optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
+        responses = {status: returns.document(optional_members) for status, returns in self.answers.items()}
         responses |= {status: _refusal(status) for status in (*_ALWAYS, *self.refusals, *([404] if ids else []))}
         document: Schema = {
             "operationId": self.operation_id,

@@ -8,6 +8,7 @@ from rest_framework.request import Request
 from tasks_app.api.documents import batch_document
 from tasks_app.api.endpoints import reason_of, revision_of
 from tasks_app.api.openapi import IDEMPOTENCY_KEY, Returns, operation
+from tasks_app.api.references import accepts_reference
 from tasks_app.api.task_views import ACCEPTED_ANSWERS, TaskEndpoint
 from tasks_app.domain.tasks import replays
 from tasks_app.domain.tasks.replays import SelectionOrder
@@ -36,6 +37,7 @@ class TaskReplay(TaskEndpoint):
         answers=ACCEPTED_ANSWERS,
         refusals=[409],
     )
+    @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         key, fields = self.idempotency_key(), self.fields()
         receipt = replays.replay(
@@ -86,6 +88,7 @@ class TaskDismiss(TaskEndpoint):
         answers={200: Returns(shown(task=ref("Task")), "Dismissed.")},
         refusals=[409],
     )
+    @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
         revision, reason = revision_of(fields), reason_of(fields) or ""

@@ -16,6 +16,7 @@ from tasks_app.api.documents import attempt_document, batch_document, receipt_do
 from tasks_app.api.endpoints import Endpoint, reason_of, revision_of
 from tasks_app.api.openapi import CURSOR, IDEMPOTENCY_KEY, LIMIT, WAIT_MS, Parameter, Returns, operation
 from tasks_app.api.query import Query
+from tasks_app.api.references import accepts_reference
 from tasks_app.api.schema_components import PRIORITY, STATE
 from tasks_app.databases.transactions import give_up_at
 from tasks_app.domain.tasks import (
@@ -124,7 +125,7 @@ class Tasks(TaskEndpoint):
             Parameter(
                 "dead", BOOLEAN, "Filter for dead letters: FAILED tasks that have not been replayed or dismissed."
             ),
-            Parameter("parent_task_id", ref("Id"), "Return only the children of this task."),
+            Parameter("parent_task_id", ref("Id"), "Return only the children of the task with this ID or reference."),
             Parameter(
                 "results",
                 BOOLEAN,
@@ -194,6 +195,7 @@ class Task(Endpoint):
             304: Returns(None, "The client's cached copy is up to date."),
         },
     )
+    @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         wait_ms = self.query.integer("wait_ms", minimum=0, maximum=limits.WAIT_MS_MAX)
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
@@ -216,6 +218,7 @@ class TaskSteps(Endpoint):
         description="Returns all steps, in the order in which they were first recorded.",
         answers={200: Returns(shown(items=listed(ref("Step"))), "The list of steps, which may be empty.")},
     )
+    @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer({"items": [step_document(step) for step in steps.of_task(self.principal, task_id)]})
 
@@ -232,9 +235,14 @@ class TaskAttempts(Endpoint):
         parameters=[LIMIT, CURSOR],
         answers={200: Returns(page(ref("Attempt")), "A page of attempts.")},
     )
+    @accepts_reference
     def get(self, request: Request, task_id: str) -> HttpResponse:
         return self.answer_page(
-            ["task attempts", self.principal.namespace_id, task_id],
+            [
+                "task attempts",
+                self.principal.namespace_id,
+                self.kwargs["task_id"],
+            ],  # as sent: it may be a reference
             lambda limit, after: attempt_history.page(self.principal, task_id, limit=limit, after=after),
             attempt_document,
         )
@@ -254,6 +262,7 @@ class TaskCancel(TaskEndpoint):
         answers={200: Returns(ref("Canceled"), "The task was canceled, or cancellation was requested.")},
         refusals=[409],
     )
+    @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
         revision, reason = revision_of(fields), reason_of(fields)
@@ -279,6 +288,7 @@ class TaskSignal(TaskEndpoint):
         answers={200: Returns(_TASK, "Recorded.")},
         refusals=[409],
     )
+    @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         key, fields = self.idempotency_key(), self.fields()
         name = fields.required_string("name")
@@ -303,6 +313,7 @@ class TaskReconcile(TaskEndpoint):
         answers={200: Returns(_TASK, "Settled.")},
         refusals=[409],
     )
+    @accepts_reference
     def post(self, request: Request, task_id: str) -> HttpResponse:
         fields = self.fields()
         verdict = _verdict(fields)

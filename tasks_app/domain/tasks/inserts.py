@@ -12,9 +12,11 @@ from tasks_app.databases.transactions import Query, Tx, insert_statement
 from tasks_app.domain import audit
 from tasks_app.domain.limits import quotas, resource_keys
 from tasks_app.domain.tasks.reads import TaskView
+from tasks_app.domain.tasks.references import reference_of
 from tasks_app.domain.tasks.registry import References
 from tasks_app.domain.tasks.submission_types import NewTask
 from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.models import Operation
 from tasks_app.observability import tallies
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import EventType, Lane, Policy, TaskState
@@ -167,6 +169,7 @@ def _task_row(tx: Tx, principal: Principal, new: NewTask, references: References
         "replayed_from": submission.replayed_from,
         "plan_id": task.plan_id,
         "parent_task_id": task.parent_task_id,
+        "reference": reference_of(submission.key) if submission.operation is Operation.TASK_SUBMIT else None,
     }
     return [columns[name] for name in TASK_INSERT_COLUMNS]
 

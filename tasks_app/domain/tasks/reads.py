@@ -11,6 +11,7 @@ from typing import Any, Final
 from tasks_app import ids
 from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Query, Tx, reading
+from tasks_app.domain.tasks.references import NEWEST_TASK_SQL
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import NotFound
@@ -128,7 +129,7 @@ def page(
     with reading() as tx:
         # Select the ids first, then read full rows only for the page.
         if wanted.parent_task_id is not None:
-            found, last = _children(tx, wanted, plan, limit=limit, before=before)
+            found, last = _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
         else:
             found, last = _search(tx, plan, before=before, count=limit + 1, is_scoped=principal.queue_scope is not None)
             if len(found) > limit:
@@ -153,9 +154,11 @@ class _Plan:
 
 
 def _children(
-    tx: Tx, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
+    tx: Tx, namespace_id: str, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
-    family: list[Query] = [("c.parent_id = %s", [wanted.parent_task_id]), *_before("c.child_id", before)]
+    parent = wanted.parent_task_id  # an ID or a reference
+    of_parent = (f"c.parent_id = COALESCE(({NEWEST_TASK_SQL}), %s)", [parent, namespace_id, parent])
+    family: list[Query] = [of_parent, *_before("c.child_id", before)]
     where, params = _where([*plan.walk, *plan.rest, *family])
     size = "COALESCE(LENGTH(t.result), 0)" if wanted.with_results else "0"
     rows = tx.rows(

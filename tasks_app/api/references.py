@@ -1,0 +1,34 @@
+"""Lets the views below `/v1/tasks/{task_id}` accept a task's reference in place of its ID."""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import TypeVar
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app.api.endpoints import Endpoint
+from tasks_app.domain.tasks import references
+from tasks_app.errors import IdempotencyConflict, NotFound
+
+View = TypeVar("View", bound=Endpoint)
+
+
+def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> Callable[..., HttpResponse]:
+    """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
+
+    A reference can look like a task ID. Trying the ID first spares all requests for an existing ID the lookup.
+    """
+
+    @wraps(method)
+    def with_reference(view: View, request: Request, task_id: str) -> HttpResponse:
+        try:
+            return method(view, request, task_id)
+        except (NotFound, IdempotencyConflict):  # The record of a repeated signal or replay has the task's own ID.
+            found = references.resolve(view.principal.namespace_id, task_id)
+            if found is None:
+                raise
+        view.resolved = {"reference": task_id, "task_id": found}
+        return method(view, request, found)
+
+    return with_reference

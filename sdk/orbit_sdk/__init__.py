@@ -41,7 +41,7 @@ from orbit_sdk.errors import (
 from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
-from orbit_sdk.models.plans import Firing, Plan, PlanVersion
+from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
 from orbit_sdk.models.queues import Queue, QueueStats, StartRate
 from orbit_sdk.models.tasks import (
     Accepted,
@@ -90,7 +90,8 @@ __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "OrbitClient", "Retr
 # Responses
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "LateReport"]
-__all__ += ["Firing", "Operation", "Plan", "PlanVersion", "Queue", "QueueStats", "Receipt", "Reconciliation", "Step"]
+__all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]
+__all__ += ["Queue", "QueueStats", "Receipt", "Reconciliation", "Step"]
 __all__ += ["Task", "TaskError", "TaskSummary", "Waiting"]
 __all__ += ["BatchStatus", "Decision", "EventType", "OperationDecision", "OperationState", "Policy", "RetryMode"]
 __all__ += ["RetryPriority", "TaskState"]

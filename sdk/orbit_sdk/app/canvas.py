@@ -20,6 +20,7 @@ from orbit_sdk.encoding.values import marked, unmarked
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
+from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 
 if TYPE_CHECKING:
@@ -46,6 +47,7 @@ class Signature:
 
     def part(self, priority_of: PriorityOf = _default_priority) -> dict[str, Any]:
         task = self.task
+        submission = task.options.apply(SubmitTask(task.queue, task.name, None), self.args, self.kwargs)
         part = {
             "handler": task.name,
             "handler_version": task.version,
@@ -56,12 +58,20 @@ class Signature:
             "immutable": self.immutable or None,
             "priority": priority_of(task),
             "retry": None if task.retry is None else task.retry.as_json(),
+            "attempt_timeout_ms": submission.attempt_timeout_ms,
+            "expires_in_ms": submission.expires_in_ms,
+            "resource_key": submission.resource_key,
         }
         return without_none(part)
 
     def _check_arguments(self, *, follows: bool) -> None:
         """Raises TypeError unless the task takes its arguments, after the previous result if it `follows` a part."""
         previous_result = [None] if follows and not self.immutable else []
+        if previous_result and callable(self.task.options.resource_key):
+            raise ConfigError(
+                f"{self.task.name}: a resource_key function needs all arguments when the flow is submitted, "
+                "but this task receives the previous result. Use si(), or a string as resource_key"
+            )
         try:
             self.task.payload([*previous_result, *self.args], self.kwargs)
         except TypeError as error:
@@ -131,9 +141,9 @@ class Flow:
             FLOW_VERSION,
             priority=self._own_priority(priority_of),
             delay_ms=None if delay is None else round(seconds_of(delay) * 1000),
-            expires_in_ms=None if expires_in is None else round(seconds_of(expires_in) * 1000),
             retry=RetryPolicy.safe(),
         )
+        task = TaskOptions.of_call({"expires_in": expires_in}).apply(task, (), {})
 
         def earlier_form() -> SubmitTask:
             flow = unmarked(self.part(lambda one: one.priority))

@@ -58,6 +58,8 @@ class Config:
 
     With `outbox` (Django only), tasks are written to the project's database in the current transaction, instead of
     being sent directly.
+
+    `schedule_source` is the name under which the app owns the plans of its scheduled tasks.
     """
 
     credentials: Credentials | None = None
@@ -69,6 +71,7 @@ class Config:
     normal_reserved_slots: int = 0
     submit_seconds: float = 30.0
     outbox: bool = False
+    schedule_source: str | None = None
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:
@@ -93,6 +96,8 @@ class Config:
         _check_seconds(self.submit_seconds, "Config.submit_seconds")
         _check_seconds(self.drain_timeout, "Config.drain_timeout")
         _check_switch(self.outbox, "Config.outbox")
+        if self.schedule_source is not None:
+            checked_name(self.schedule_source, "Config.schedule_source")
         _check_mapping(self.queues, "Config.queues")
         for name, queue in self.queues.items():
             checked_name(name, "a queue's name")

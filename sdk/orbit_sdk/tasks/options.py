@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from typing import Any, Self, TypedDict
 from zoneinfo import ZoneInfo
@@ -15,6 +16,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 from orbit_sdk.states import RetryMode
+from orbit_sdk.tasks import cron
 
 Duration = float | timedelta
 Key = str | Callable[..., str]
@@ -23,6 +25,7 @@ _MILLISECOND = timedelta(milliseconds=1)
 TIMEOUT_MIN, TIMEOUT_MAX = timedelta(milliseconds=100), timedelta(days=1)
 BACKOFF_MS_MAX = timedelta(days=1) // _MILLISECOND
 MULTIPLIER_MAX = 10
+INTERVAL_MIN, INTERVAL_MAX = timedelta(seconds=1), timedelta(days=366)
 HORIZON = timedelta(milliseconds=limits.HORIZON_MS_MAX)
 
 
@@ -204,9 +207,13 @@ def _exception_classes(value: object, name: str) -> tuple[type[BaseException], .
 
 
 def _duration(shortest: timedelta, longest: timedelta, value: object, name: str) -> timedelta:
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        seconds = math.nan
+    seconds = math.nan  # outside every range
+    if isinstance(value, timedelta):
+        seconds = value.total_seconds()
+    elif isinstance(value, Decimal):
+        seconds = float(value)
+    elif isinstance(value, int | float) and not isinstance(value, bool):
+        seconds = value
     if not shortest.total_seconds() <= seconds <= longest.total_seconds():
         days = "1 day" if longest.days == 1 else f"{longest.days:,} days"
         rule = f"a number of seconds or a timedelta, from {shortest.total_seconds():g} seconds to {days}"
@@ -247,17 +254,23 @@ def _names(value: object, name: str) -> tuple[str, ...]:
 
 def _schedule(value: object, name: str) -> str | timedelta:
     if isinstance(value, timedelta):
-        return _duration(timedelta(seconds=1), HORIZON, value, name)
+        if not INTERVAL_MIN <= value <= INTERVAL_MAX:
+            raise ConfigError(f"{name} must be an interval from 1 second to {INTERVAL_MAX.days} days, not {value!r}")
+        return value
     if not isinstance(value, str) or not value.strip():
         raise ConfigError(f"{name} must be a cron expression or a timedelta, not {value!r}")
+    try:
+        cron.check_cron(value)
+    except ValueError as error:
+        raise ConfigError(f"{name} {value!r} {error}") from None
     return value
 
 
-def _time_zone(value: Any, name: str) -> str:
-    try:
-        return ZoneInfo(value.key if isinstance(value, ZoneInfo) else value).key
-    except (KeyError, ValueError, TypeError, OSError):
-        raise ConfigError(f"{name} must be the name of a time zone, such as 'Europe/Paris', not {value!r}") from None
+def _time_zone(value: object, name: str) -> str:
+    zone = value.key if isinstance(value, ZoneInfo) else value
+    if not isinstance(zone, str) or not cron.is_time_zone(zone):
+        raise ConfigError(f"{name} must be the name of a time zone, such as 'Europe/Paris', not {value!r}")
+    return zone
 
 
 _CHECKS: dict[str, Callable[[Any, str], Any]] = {

@@ -82,6 +82,7 @@ _OPTIONS = (
     "TASK_OPTIONS",
     "MIDDLEWARE",
     "NODE",
+    "SCHEDULE_SOURCE",
 )
 
 

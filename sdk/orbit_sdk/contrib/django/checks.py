@@ -8,25 +8,26 @@ from django.conf import settings
 from django.core.checks import CheckMessage, Error, Tags, Warning, register
 from django.db import connections, router
 
+from orbit_sdk.contrib.django.options import options_of, setting_errors, unused_patterns
+from orbit_sdk.contrib.django.payloads import known_task
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import HELLO_QUEUES_MAX
 
 
 @register
 def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
-    """Check the options of every OrbitBackend, and the tasks that `on_settled` names."""
+    """Check the options of every OrbitBackend, and those of its tasks."""
     for backend in _backends():
         from orbit_sdk.contrib.django.compat import package
-        from orbit_sdk.contrib.django.payloads import known_task
         from orbit_sdk.contrib.django.task_worker import ProjectTasks
 
         if package == "django_tasks" and not apps.is_installed(package):
             yield from backend.check()  # Otherwise, Django or the backport runs this check.
+        if any(setting_errors(backend.options)):
+            continue  # The backend's own check reports these. No task's options can be read until they are fixed.
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
-        for path, task in project.tasks.items():
-            if isinstance(task.on_settled, str) and known_task(task.on_settled) is None:
-                yield Error(f"{path}: on_settled refers to an unknown task: {task.on_settled!r}", id="orbit_sdk.E002")
+        yield from _check_task_options(project)
 
 
 @register(deploy=True)
@@ -54,6 +55,22 @@ def check_outbox_engine(app_configs: Any, databases: Any = None, **kwargs: Any) 
             f"The table {table} uses the {found[0]} engine. A task runs even if its transaction is rolled back.",
             hint=f"Run: ALTER TABLE {table} ENGINE=InnoDB",
             id="orbit_sdk.W011",
+        )
+
+
+def _check_task_options(project: Any) -> Iterator[CheckMessage]:
+    """Report the names in options and settings that refer to no task."""
+    backend = project.backend
+    for path, task in project.tasks.items():
+        on_settled = options_of(task, backend).on_settled
+        if isinstance(on_settled, str) and known_task(on_settled) is None:
+            yield Error(f"{path}: on_settled refers to an unknown task: {on_settled!r}", id="orbit_sdk.E002")
+    for pattern in unused_patterns(backend.options, project.tasks):
+        yield Warning(
+            f"TASKS[{backend.alias!r}]: TASK_OPTIONS[{pattern!r}] matches no task.",
+            hint="A task's name is its module and function, such as 'shop.tasks.confirm'. If the task is defined "
+            "outside the `tasks` module of an installed app, import it in one.",
+            id="orbit_sdk.W012",
         )
 
 

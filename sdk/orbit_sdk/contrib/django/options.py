@@ -1,6 +1,6 @@
 """Merges the options of a Django task with those in the settings `DEFAULTS` and `TASK_OPTIONS`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
@@ -54,6 +54,12 @@ def setting_errors(settings: Mapping[str, Any]) -> Iterator[InvalidSetting]:
             _defaults(settings) if pattern is None else _options_for_pattern(settings, pattern)
         except InvalidSetting as error:
             yield error
+
+
+def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[str]:
+    """The patterns in `TASK_OPTIONS` that match none of these task names. Raises InvalidSetting."""
+    used = {pattern for path in paths for pattern in _matching_patterns(settings, path)}
+    return [pattern for pattern in _patterns(settings) if pattern not in used]
 
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> TaskOptions:

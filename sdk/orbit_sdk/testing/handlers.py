@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.instants import format_instant
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.values import marked
@@ -45,6 +46,7 @@ class _Recorder(ChildPublisher):
     """Accepts every child and remembers it."""
 
     def __init__(self) -> None:
+        super().__init__(Credentials("http://in-memory.invalid", "in-memory"))
         self.published: list[tuple[str, SubmitTask]] = []
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:

@@ -156,11 +156,14 @@ class InMemoryOrbit(OrbitClient):
         aged = self.store.policy is Policy.AGED
         return task.available_at - task.priority * _AGED_STEP if aged else -task.priority, task.available_at
 
+    def _new_publisher(self) -> ChildPublisher:
+        return ChildPublisher(self.credentials, client=self)
+
     def _run(self, task: TaskRow, handler: Handler) -> None:
         offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
         offer |= {"payload": task.document["payload"], "attempt": task.attempts}
         death = next((death for death in self.faults.deaths if death[0] not in task.steps), None)
-        publisher = ChildPublisher(self.credentials, client=self)
+        publisher = self._new_publisher()
         attempt = LocalAttempt(
             handler, offer, publisher=publisher, numbers=self._numbers, steps=task.steps, dies=death, now=self.store.now
         )

@@ -2,25 +2,34 @@
 
 `task_finished` is sent once for each attempt. Its result is SUCCESSFUL or FAILED, or still RUNNING if the attempt does
 not decide the task: it raised `Unknown`, or the worker lost its lease. `metadata["will_retry"]` says whether another
-attempt follows a failed one.
+attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
 """
 
 import copy
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
+from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.utils import timezone
+from django.utils.module_loading import autodiscover_modules
 
-from orbit_sdk.contrib.django import compat, signals
+from orbit_sdk.contrib.django import children, compat, signals  # noqa: F401 (`children` registers itself)
 from orbit_sdk.contrib.django.compat import TaskResultStatus, task_backends
-from orbit_sdk.contrib.django.payloads import EXPECTED, read_payload
+from orbit_sdk.contrib.django.context import OrbitTaskContext
+from orbit_sdk.contrib.django.options import InvalidSetting, options_of
+from orbit_sdk.contrib.django.payloads import EXPECTED, VERSION, known_task, read_payload
 from orbit_sdk.contrib.django.results import class_path, running_result
 from orbit_sdk.contrib.django.return_values import storable
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
-from orbit_sdk.states import TaskState
+from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.states import RetryMode, TaskState
+from orbit_sdk.tasks.execution import attempt, is_suspension, is_unknown, load_middleware, register
+from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
-from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, Unknown, cut_traceback, report_of_exception
+from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, cut_traceback, report_of_exception
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
@@ -28,33 +37,88 @@ _LEASE_LOST = "LEASE_LOST"
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
 
+def register_task(handlers: Handlers, task: Any, alias: str) -> None:
+    """Add a task of the backend `alias` to `handlers`, under its module path and its aliases. Raises ConfigError."""
+    path, options = task.module_path, options_of(task, task_backends[alias])
+    load = partial(_load_handler, path, alias)
+    register(handlers, handler_for(task, alias), name=path, version=VERSION, options=options, load=load)
+
+
+def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str]:
+    """The errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are given by module path."""
+    try:
+        load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
+    except ConfigError as error:
+        yield str(error)
+    owners = {path: path for path in tasks}
+    for path, task in tasks.items():
+        try:
+            aliases = options_of(task, backend).aliases or ()
+        except InvalidSetting:
+            return  # The backend's own check reports it.
+        for name in aliases:
+            if name in owners:
+                yield f"{path}: aliases contains {name!r}, which already names the task {owners[name]}"
+            owners.setdefault(name, path)
+
+
+def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
+    autodiscover_modules("tasks")
+    task = known_task(path)
+    if task is None:
+        raise ConfigError(f"there is no task {path}")
+    return handler_for(task, alias)
+
+
 def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
     """Return a worker handler that runs `task` for the backend `alias`."""
+    options = options_of(task, task_backends[alias])
 
     def run(ctx: Context, payload: Any) -> Any:
         call = read_payload(payload)
         if call is None:
             raise Fail("INVALID_PAYLOAD", EXPECTED)
         backend = task_backends[alias]
-        result = running_result(backend, task, ctx, call)
-        # Receivers share `result`, so the function's arguments and return value are separate copies.
-        args, kwargs = copy.deepcopy((result.args, result.kwargs))
-        context = [compat.TaskContext(task_result=result)] if task.takes_context else []
-        _notify("task_started", backend, result)
-        try:
-            value = storable(task.call(*context, *args, **kwargs))
-        except BaseException as error:
-            ending = _ending(error)
-            _record_exception(result, ctx, error, ending)
-            _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
-            if ending is error:
-                raise
-            raise ending from error
-        _record_success(result, ctx, value)
-        _notify("task_finished", backend, result)
-        return value
+        return run_attempt(task, options, backend, running_result(backend, task, ctx, call), ctx)
 
     return run
+
+
+def run_attempt(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context) -> Any:
+    """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports."""
+    _notify("task_started", backend, result)
+    try:
+        value = _call(task, options, backend, result, ctx)
+    except BaseException as error:
+        if is_suspension(error):
+            raise
+        ending = _ending(error, ctx)
+        _record_exception(result, ctx, error, ending)
+        _notify("task_finished", backend, result)  # Django's logging receiver reads the current exception.
+        if ending is error:
+            raise
+        raise ending from error
+    _record_success(result, ctx, value)
+    _notify("task_finished", backend, result)
+    return value
+
+
+def _call(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context) -> Any:
+    context = OrbitTaskContext(task_result=result, _context=ctx)
+    if not options.steps:
+        ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
+    middleware = load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
+    # Receivers share `result`, so the function's arguments and return value are separate copies.
+    args, kwargs = copy.deepcopy((result.args, result.kwargs))
+    with attempt(ctx, args, kwargs, options=options, middleware=middleware, task_context=context):
+        args = [context, *ctx.args] if task.takes_context else ctx.args
+        if ctx._steps is not None and iscoroutinefunction(task.func):
+            ctx._steps.in_coroutine = True
+            value = async_to_sync(ctx._await_handler)(task.func(*args, **ctx.kwargs))
+        else:
+            value = task.call(*args, **ctx.kwargs)
+            ctx.require_no_wait()
+        return storable(value)
 
 
 def _notify(name: str, backend: Any, result: Any) -> None:
@@ -64,14 +128,16 @@ def _notify(name: str, backend: Any, result: Any) -> None:
         _log.exception("A receiver of %s failed for task %s.", name, result.id)
 
 
-def _ending(error: BaseException) -> BaseException:
+def _ending(error: BaseException, ctx: Context) -> BaseException:
     """Return the exception that the worker reports. A project's own becomes a Fail that names its class."""
-    has_unknown = isinstance(error, BaseExceptionGroup) and error.subgroup(Unknown) is not None
-    if isinstance(error, HandlerExit | Unknown) or has_unknown:
+    error = ctx._failure_of(error)
+    if isinstance(error, HandlerExit) or is_unknown(error):
         return error
     report = report_of_exception(error, asked_to_stop=False, with_traceback=False)
     details = {"exception_class": class_path(type(error)), "traceback": cut_traceback(error)}
-    return Fail(report.code or "ERROR", report.message, details=details, retryable=True)
+    # With steps, a failed child or a timed-out wait is recorded, so a retry would fail in the same way.
+    retryable = ctx._may_retry and (report.retryable or ctx._steps is None)
+    return Fail(report.code or "ERROR", report.message, details=details, retryable=retryable)
 
 
 def _record_success(result: Any, ctx: Context, value: Any) -> None:
@@ -85,7 +151,7 @@ def _record_exception(result: Any, ctx: Context, error: BaseException, ending: B
     """Give the result the state and the error class that Orbit will store for `ending`."""
     if ctx.cancel_reason == _LEASE_LOST:
         return
-    if isinstance(ending, Unknown | BaseExceptionGroup):
+    if is_unknown(ending):
         result.metadata.update(orbit_state=str(TaskState.UNKNOWN))
         return
     report = report_of_exception(ending, asked_to_stop=ctx.cancelled, with_traceback=False)
@@ -100,5 +166,18 @@ def _record_exception(result: Any, ctx: Context, error: BaseException, ending: B
 
 
 def _will_retry(result: Any, ctx: Context, report: Report) -> bool:
-    attempts_max = getattr(result.task, "retry", None) or 1
-    return report.retryable and ctx.attempt < attempts_max and ctx.cancel_reason not in _STOPPED
+    is_retryable = report.retryable and ctx._may_retry and ctx.cancel_reason not in _STOPPED
+    return is_retryable and ctx.attempt < _attempts_max(result, ctx)
+
+
+def _attempts_max(result: Any, ctx: Context) -> int:
+    """Only Orbit knows the limit if the policy leaves it out, or if waits have added attempts."""
+    retry = getattr(result.task, "retry", None)
+    if isinstance(retry, int) and ctx._steps is None:
+        return retry
+    try:
+        row = ctx._require_publisher().client.get_task(ctx.task.task_id)
+    except OrbitError as error:
+        _log.warning("will_retry of task %s may be wrong, because reading the task failed: %s", result.id, error)
+        return retry if isinstance(retry, int) else 1
+    return row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else 1

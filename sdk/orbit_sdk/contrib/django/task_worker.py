@@ -10,12 +10,13 @@ from django.utils.module_loading import autodiscover_modules, import_string
 from orbit_sdk.app import App
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
-from orbit_sdk.contrib.django.execution import handler_for
+from orbit_sdk.contrib.django.execution import register_task
 from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models import tasks as rows
+from orbit_sdk.tasks.execution import load_middleware
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
@@ -38,6 +39,11 @@ class ProjectTasks:
         self._apps = {id(value): value for value in defined if isinstance(value, App)}
 
     @property
+    def apps(self) -> list[App]:
+        """The Apps that the modules with tasks define or import."""
+        return list(self._apps.values())
+
+    @property
     def queues(self) -> list[str]:
         """The queues of the backend, of its tasks and of the Apps."""
         found = {*self.backend.queues, *(task.queue_name for task in self.tasks.values())}
@@ -51,8 +57,7 @@ class ProjectTasks:
 
     def register(self, handlers: Handlers) -> None:
         """Add every task to `handlers`. Raises ConfigError."""
-        for path, task in self.tasks.items():
-            handlers.add(handler_for(task, self.backend.alias), name=path, version=VERSION)
+        register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
 
@@ -72,8 +77,9 @@ def register(handlers: Handlers, alias: str, *, in_worker: bool = False) -> None
 
     `in_worker` has no effect: a worker refreshes the database connections around every handler.
     """
-    for path, task in discover(alias).items():
-        handlers.add(handler_for(task, alias), name=path, version=VERSION)
+    load_middleware(orbit_backend(alias).options.get("MIDDLEWARE", ()), f"MIDDLEWARE of TASKS[{alias!r}]")
+    for task in discover(alias).values():
+        register_task(handlers, task, alias)
 
 
 def task_worker(alias: str = "default", **options: Any) -> Worker:

@@ -14,12 +14,12 @@ from django.db import close_old_connections
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import destination_of, orbit_backends
-from orbit_sdk.contrib.django.execution import handler_for
+from orbit_sdk.contrib.django.execution import register_task
 from orbit_sdk.contrib.django.payloads import VERSION, is_payload
 from orbit_sdk.contrib.django.polling import poll
-from orbit_sdk.contrib.django.task_worker import outbox_entry, project_task
+from orbit_sdk.contrib.django.task_worker import loaded_task, outbox_entry, project_task
 from orbit_sdk.encoding.jsoncodec import decode
-from orbit_sdk.errors import ConfigError
+from orbit_sdk.errors import ConfigError, NotFound
 from orbit_sdk.models.tasks import Task, TaskSummary
 from orbit_sdk.states import TaskState
 from orbit_sdk.worker.announcing import ExtensibleWorker
@@ -92,7 +92,8 @@ class UnservedTasks:
         entry = outbox_entry(row)
         if entry is not None and not entry.task_id:
             return  # The relay has not stored the receipt yet.
-        if entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None):
+        is_enqueued = entry is not None and (entry.task_id == row.task_id or row.replayed_from is not None)
+        if is_enqueued or self._is_own_child(row):
             try:
                 self._adopt(row)
                 return
@@ -105,6 +106,16 @@ class UnservedTasks:
                 message = "No worker runs %s in queue %s, so task %s stays READY. %s"
                 _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice)
 
+    def _is_own_child(self, row: Task) -> bool:
+        """Whether `row` is a Django task of the project whose parent this worker runs. It has no outbox entry."""
+        if row.parent_task_id is None or not is_payload(row.payload) or loaded_task(row.handler) is None:
+            return False
+        try:
+            parent = self._client.get_task(row.parent_task_id)
+        except NotFound:  # It was pruned, or is in a queue that this credential cannot read.
+            return False
+        return self._worker.handlers.get(parent.handler, parent.handler_version) is not None
+
     def _adopt(self, row: Task) -> None:
         """Serve the handler and the queue of `row`. Raises ConfigError."""
         task, queue = project_task(row), self._queue_name(row)
@@ -113,7 +124,7 @@ class UnservedTasks:
         if not self._is_responsible(task, queue):
             raise ConfigError("it belongs to another backend. Start a worker with --backend and that backend's alias")
         if self._worker.handlers.get(row.handler, VERSION) is None:
-            self._worker.handlers.add(handler_for(task, self._alias), name=row.handler, version=VERSION)
+            register_task(self._worker.handlers, task, self._alias)
         self._worker.announce(row.queue_id)
         message = (
             "This worker started without %s in queue %s, and is reconnecting to run it. To avoid the delay, "

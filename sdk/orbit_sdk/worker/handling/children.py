@@ -4,24 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol, TypedDict
+from functools import singledispatch
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
 
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.tasks import RetryPolicy, SubmitTask
 
 if TYPE_CHECKING:
     from orbit_sdk.worker.handling.context import Context
+    from orbit_sdk.worker.handling.publishing import ChildPublisher
 
 
-class TaskDefinition(Protocol):
-    """A declared task, such as an App task, that can be submitted as a child."""
-
-    name: str
-    version: str
-    queue: str
-    retry: RetryPolicy | None
-
-    def payload(self, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]: ...
+TaskDefinition: TypeAlias = Any  # an App task or a Django task
 
 
 class ChildOptions(TypedDict, total=False):
@@ -48,32 +42,36 @@ def build_child(parent: Context, handler: str | TaskDefinition, payload: Any, op
     if isinstance(handler, str):
         if options.get("args") or options.get("kwargs"):
             raise TypeError(f"args and kwargs are for tasks of an App: pass a payload to the handler {handler!r}")
-        name, version, queue, retry = handler, "v1", parent.task.queue_id, None
-    elif hasattr(handler, "payload"):
-        # A child inherits its parent's priority, so the task's default priority is ignored.
-        name, version, queue, retry = handler.name, handler.version, handler.queue, handler.retry
-        payload = handler.payload(_arguments(name, payload, options), options.get("kwargs"))
+        child = SubmitTask(queue=parent.task.queue_id, handler=handler, payload=payload)
     else:
-        raise TypeError(f"a child's handler must be a name or a task of an App, not {type(handler).__name__}")
-    return SubmitTask(
-        queue=options.get("queue") or queue,
-        handler=name,
-        handler_version=options.get("version") or version,
-        payload=payload,
-        payload_version=options.get("payload_version", "v1"),
-        priority=options.get("priority"),
-        delay_ms=options.get("delay_ms"),
-        expires_in_ms=options.get("expires_in_ms"),
-        attempt_timeout_ms=options.get("attempt_timeout_ms"),
-        retry=options.get("retry") or retry,
-        resource_key=options.get("resource_key"),
-        parent_task_id=parent.task.task_id,
-        parent_fencing_token=parent.fencing_token,
-    )
+        publisher = parent._require_publisher()
+        args = _arguments(getattr(handler, "name", "a child"), payload, options)
+        child = submission_of_child(handler, args, options.get("kwargs") or {}, publisher)
+        publisher.expect(handler)
+    overrides: dict[str, Any] = {
+        "handler_version" if name == "version" else name: value
+        for name, value in options.items()
+        if name not in ("args", "kwargs") and value is not None
+    }
+    if "delay_ms" in overrides:
+        overrides["available_at"] = None
+    return replace(child, **overrides, parent_task_id=parent.task.task_id, parent_fencing_token=parent.fencing_token)
+
+
+@singledispatch
+def submission_of_child(
+    task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], publisher: ChildPublisher
+) -> SubmitTask:
+    """The submission of an App task with its own options. The Django integration registers its tasks here."""
+    if not hasattr(task, "request"):
+        kinds = "a name or a task of an App or of Django"
+        raise TypeError(f"a child's handler must be {kinds}, not {type(task).__name__}")
+    submission: SubmitTask = task.request(args, kwargs)
+    return replace(submission, priority=None)  # A child inherits its parent's priority.
 
 
 def _arguments(name: str, positional: Any, options: ChildOptions) -> Sequence[Any]:
-    """The positional arguments of an App task: given in place of the payload, as in `apply_async`, or as `args`."""
+    """The positional arguments of a task: given in place of the payload, as in `apply_async`, or as `args`."""
     if positional is not None and "args" in options:
         raise TypeError(f"{name}: pass the arguments either after the task or as args=, not both")
     args = options.get("args", ()) if positional is None else positional

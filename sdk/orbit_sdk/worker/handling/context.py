@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from typing import Any, TypeVar, Unpack
@@ -80,6 +80,9 @@ class Context:
         self.fencing_token = fencing_token
         self.task = task
         self.started_at = time.time()
+        self.args: list[Any] = []  # of a Django task or an App task; middleware can change them
+        self.kwargs: dict[str, Any] = {}
+        self._may_retry = True  # false after an exception that the task's `retry_on` does not list
         self._publisher = publisher
         self._report_progress = on_progress
         self._write_log = on_log
@@ -245,6 +248,17 @@ class Context:
             self._running.discard(over)
             over.set_result(None)
 
+    async def _await_handler(self, handler: Awaitable[T]) -> T:
+        """Await a coroutine handler and the steps that it has started. Raises Fail if it misused one."""
+        try:
+            result = await handler
+        finally:
+            were_awaited = await self.steps_ended()
+        self.require_no_wait()
+        if not were_awaited:
+            raise Fail("NOT_AWAITED", "the handler returned without awaiting a step or a wait: add `await`")
+        return result
+
     async def steps_ended(self) -> bool:
         """Wait for steps that outlive a coroutine handler, because only this attempt can record them.
 
@@ -281,8 +295,8 @@ class Context:
     ) -> Accepted:
         """Submit a child task. By default, it uses the parent's queue and priority.
 
-        For an App task, pass its arguments in place of the payload (or as `args`) and in `kwargs`. It uses its own
-        queue.
+        For a Django task or an App task, pass its arguments in place of the payload (or as `args`) and in `kwargs`. It
+        uses its own queue and options, except `key`.
 
         The idempotency key is derived from the parent's task ID and the call's sequence number (or `key`, which must be
         unique among the parent's children), so a retried parent does not create duplicates. A submission with an

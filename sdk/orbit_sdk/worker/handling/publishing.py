@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.client.repeating import Repetition
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.values import unmarked
@@ -15,6 +16,7 @@ from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, NotFound, Orbi
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, SubmitTask, Task, TaskSummary
+from orbit_sdk.states import Policy
 
 T = TypeVar("T")
 
@@ -41,6 +43,7 @@ class ChildPublisher:
     def __init__(self, credentials: Credentials, *, client: OrbitClient | None = None) -> None:
         self._credentials = credentials
         self._client = client
+        self._creates_queues = False
         self._lock = threading.Lock()
 
     @property
@@ -48,7 +51,24 @@ class ChildPublisher:
         with self._lock:
             if self._client is None:
                 self._client = OrbitClient.from_credentials(self._credentials)
+                if self._creates_queues:
+                    make_missing_queues(self._client)
             return self._client
+
+    @property
+    def policy(self) -> Policy | None:
+        """The namespace's policy, if the credentials name it."""
+        return self._credentials.policy
+
+    def create_missing_queues(self) -> None:
+        """From now on, create the queue of a child if it does not exist and the credential allows it."""
+        with self._lock:
+            if self._client is not None and not self._creates_queues:
+                make_missing_queues(self._client)
+            self._creates_queues = True
+
+    def expect(self, task: Any) -> None:
+        """Called with each App task or Django task that becomes a child. A publisher that runs children needs it."""
 
     def publish(self, key: str, task: SubmitTask) -> Accepted:
         try:

@@ -135,7 +135,6 @@ class Steps:
         self._woken_at = task.available_at
         self._now = now
         self.in_coroutine = in_coroutine
-        self._pause: Callable[[float], Any] = asyncio.sleep if in_coroutine else time.sleep
         self._numbers = numbers
         self.wait: dict[str, Any] = {}  # what the task waits for, once the attempt is suspended
         self._deadline_texts: dict[datetime, str] = {}  # a wait is reported as it was recorded
@@ -143,6 +142,9 @@ class Steps:
         self._once_over: Future[None] | None = None  # ends with the latest once step
         self._gathers: Counter[str | None] = Counter()  # by the step that made the call, if any
         self._lock = threading.Lock()
+
+    def _pause(self, seconds: float) -> Any:
+        return asyncio.sleep(seconds) if self.in_coroutine else time.sleep(seconds)
 
     @property
     def current(self) -> str | None:

@@ -2,12 +2,13 @@
 
 import asyncio
 import contextvars
+from dataclasses import replace
 
 from orbit_sdk.worker import outcomes
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.logs import writer
-from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, Suspended, Unknown
+from orbit_sdk.worker.outcomes import HandlerExit, Report, Suspended, Unknown
 from orbit_sdk.worker.running.traces import attempt_span, set_outcome
 
 
@@ -39,13 +40,7 @@ async def execute_coroutine(handler: Handler, context: Context, *, with_tracebac
     with attempt_span(context) as span:
         try:
             payload = handler.checked_payload(context.task.payload)
-            try:
-                result = await handler.function(context, payload)
-            finally:
-                were_awaited = await context.steps_ended()
-            context.require_no_wait()
-            if not were_awaited:
-                raise Fail("NOT_AWAITED", "the handler returned without awaiting a step or a wait: add `await`")
+            result = await context._await_handler(handler.function(context, payload))
             report = outcomes.report_of_result(result)
         except BaseException as error:
             stopped = isinstance(error, asyncio.CancelledError) and context.cancelled
@@ -58,7 +53,8 @@ def _report_of_error(error: BaseException, context: Context, *, with_traceback: 
     error = context._failure_of(_decisive(error))
     if not isinstance(error, HandlerExit | Unknown | Suspended):
         context.log.error("the handler raised %s", type(error).__name__, exc_info=error)
-    return outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
+    report = outcomes.report_of_exception(error, asked_to_stop=context.cancelled, with_traceback=with_traceback)
+    return report if context._may_retry else replace(report, retryable=False)
 
 
 def _decisive(error: BaseException) -> BaseException:

@@ -1,0 +1,191 @@
+"""Registers Django tasks and App tasks as handlers, and wraps each of their attempts: middleware and `retry_on`."""
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from pkgutil import resolve_name
+from typing import Any
+
+from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.options import TaskOptions
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handlers
+from orbit_sdk.worker.outcomes import Fail, HandlerExit, Suspended, Unknown
+
+HandlerFunction = Callable[[Context, Any], Any]
+Middleware = Callable[..., Any]  # returns a context manager
+
+
+@contextmanager
+def attempt(
+    ctx: Context,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    options: TaskOptions,
+    middleware: Sequence[Middleware],
+    task_context: Any = None,
+) -> Iterator[None]:
+    """Wrap the call of a task's function, which takes its arguments from `ctx.args` and `ctx.kwargs`.
+
+    Middleware receives `task_context`, or else `ctx`. It sees every exception except a suspension. It can replace one,
+    but it cannot suppress one or replace Unknown: the task would succeed without a result, or repeat its work.
+    """
+    ctx.args, ctx.kwargs = list(args), dict(kwargs)
+    raised: BaseException | None = None
+    try:
+        with ExitStack() as entered:
+            for factory in middleware:
+                manager = factory(task_context or ctx) if _takes_context(factory) else factory()
+                entered.enter_context(_Unsuppressed(manager))
+            try:
+                yield
+            except BaseException as error:
+                raised = error
+                if not is_suspension(error):
+                    raise
+    except BaseException as error:
+        if raised is not None and raised is not error and is_unknown(raised):
+            ctx.log.error("a middleware raised %s", type(error).__name__, exc_info=error)
+        else:
+            ctx._may_retry &= _is_retried(error, options.retry_on)
+            raise
+    if raised is not None:
+        raise raised
+
+
+@dataclass(frozen=True)
+class _Unsuppressed:
+    manager: Any
+
+    def __enter__(self) -> None:
+        self.manager.__enter__()
+
+    def __exit__(self, *exception: object) -> None:
+        self.manager.__exit__(*exception)
+
+
+def is_suspension(error: BaseException) -> bool:
+    """Whether the exception only means that the task waits."""
+    return all(isinstance(leaf, Suspended) for leaf in _leaves(error))
+
+
+def is_unknown(error: BaseException) -> bool:
+    """Whether the exception makes the task UNKNOWN."""
+    return any(isinstance(leaf, Unknown) for leaf in _leaves(error))
+
+
+def _is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
+    """`Retry` and `Fail` decide for themselves. A group is retried only if each of its exceptions would be."""
+    if retry_on is None or isinstance(error, retry_on):
+        return True
+    return all(isinstance(leaf, (HandlerExit, Suspended, *retry_on)) for leaf in _leaves(error))
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    return [leaf for one in error.exceptions for leaf in _leaves(one)]
+
+
+# -- Middleware
+
+
+def load_middleware(given: object, setting: str) -> list[Middleware]:
+    """Import a list of dotted paths or callables. Raises ConfigError, which names `setting`."""
+    if not isinstance(given, list | tuple):
+        raise ConfigError(f"{setting} must be a list of dotted paths, not {given!r}")
+    return [_load(item, f"{setting}[{number}]") for number, item in enumerate(given)]
+
+
+def _load(item: object, setting: str) -> Middleware:
+    try:
+        factory: Middleware = resolve_name(item) if isinstance(item, str) else item  # type: ignore[assignment]
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ConfigError(f"{setting}: {item!r} cannot be imported: {error}") from error
+    if (fault := _fault_of(factory)) is not None:
+        raise ConfigError(f"{setting}: {item!r} {fault}")
+    return factory
+
+
+def _fault_of(factory: Any) -> str | None:
+    if not callable(factory):
+        return "must be a function or a class that returns a context manager"
+    function = inspect.unwrap(factory)
+    if inspect.isasyncgenfunction(function) or inspect.iscoroutinefunction(function):
+        return "must not be asynchronous: a plain context manager also wraps async tasks"
+    if inspect.isgeneratorfunction(factory):
+        return "must be decorated with @contextmanager"
+    if inspect.isclass(factory) and not (hasattr(factory, "__enter__") and hasattr(factory, "__exit__")):
+        return "must have the methods __enter__ and __exit__"
+    arguments = [None] if _takes_context(factory) else []
+    try:
+        inspect.signature(factory).bind(*arguments)
+    except TypeError:
+        return "must take one argument, the task's context, or none"
+    return None
+
+
+def _takes_context(factory: Middleware) -> bool:
+    """Optional parameters are left alone, so that a library's context manager can be listed as it is."""
+    first = next(iter(inspect.signature(factory).parameters.values()), None)
+    return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty
+
+
+# -- Registration
+
+
+def register(
+    handlers: Handlers,
+    function: HandlerFunction,
+    *,
+    name: str,
+    version: str,
+    options: TaskOptions,
+    load: Callable[[], HandlerFunction],
+) -> None:
+    """Add a task's handler under its name and its aliases. Raises ConfigError.
+
+    With `process=True`, a child process calls `load`, which must be picklable, to get the same handler.
+    """
+    is_process, has_steps = bool(options.process), bool(options.steps)
+    if is_process and not inspect.iscoroutinefunction(function):  # `add` rejects a coroutine function.
+        function = _ProcessHandler(function, load)
+    for one in (name, *(options.aliases or ())):
+        if handlers.get(one, version) is not None:
+            raise ConfigError(f"task {name!r}: {one!r} is already registered, as a task's name or in its aliases")
+        handlers.add(function, name=one, version=version, process=is_process, steps=has_steps)
+
+
+@dataclass(frozen=True)
+class _ProcessHandler:
+    """A handler that is pickled as the way to find it, because a decorated function cannot be pickled by name."""
+
+    function: HandlerFunction
+    load: Callable[[], HandlerFunction]
+
+    def __call__(self, ctx: Context, payload: Any) -> Any:
+        return self.function(ctx, payload)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return partial, (_run_in_child, self.load, _is_django_set_up())
+
+
+def _run_in_child(load: Callable[[], HandlerFunction], needs_django: bool, ctx: Context, payload: Any) -> Any:
+    try:
+        if needs_django and not _is_django_set_up():
+            import_module("django").setup()
+        function = load()
+    except Exception as error:
+        reason = f"the task cannot be loaded in its process: {type(error).__name__}: {error}"
+        raise Fail("HANDLER_NOT_LOADED", reason, retryable=True) from error
+    return function(ctx, payload)
+
+
+def _is_django_set_up() -> bool:
+    module = sys.modules.get("django.apps")
+    return module is not None and bool(module.apps.ready)

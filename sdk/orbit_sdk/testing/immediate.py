@@ -1,0 +1,204 @@
+"""Runs tasks that use Orbit's context or middleware under Django's ImmediateBackend.
+
+Each `enqueue()` gets an in-memory Orbit of its own, and runs the task and its children before it returns. Sleeps take
+no time and nothing is retried. A task that waits for a signal stays READY until `result.signal()` sends it.
+"""
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from asgiref.sync import sync_to_async
+
+from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.contrib.django import compat, results, signals
+from orbit_sdk.contrib.django.execution import run_attempt
+from orbit_sdk.contrib.django.options import options_of
+from orbit_sdk.contrib.django.payloads import VERSION, Call
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.testing.memory import InMemoryOrbit
+from orbit_sdk.testing.store import TaskRow
+from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.outcomes import Fail, Report, failure
+
+STEPS_MAX = 1000  # as on a server
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ImmediateResult(compat.TaskResult):
+    """A result of the ImmediateBackend, with the methods of Orbit's results. It is always up to date."""
+
+    metadata: dict[str, Any] = field(default_factory=dict)
+    _orbit: Any = field(default=None, repr=False, compare=False)  # None if Django itself ran the task
+
+    @property
+    def progress(self) -> Any:
+        """The last progress that the task reported, or None."""
+        return None if self._orbit is None else self._orbit.get_task(self.metadata["task_id"]).progress
+
+    def signal(self, name: str, payload: Any = None) -> None:
+        """Send a signal, and run the task until it ends or waits for another one."""
+        self._require_waiting().signal_task(secrets.token_hex(16), self.metadata["task_id"], name, payload)
+        self._run()
+
+    def cancel(self) -> bool:
+        """Cancel a task that waits for a signal. Return False if it has already ended."""
+        if self.is_finished:
+            return False
+        row = self._orbit.get_task(self.metadata["task_id"])
+        results.read_state(self, self._orbit.cancel_task(row.task_id, row.revision))
+        return True
+
+    def refresh(self) -> None:
+        """There is nothing to reload."""
+
+    def wait(self, timeout: float | None = None) -> "ImmediateResult":
+        """Return this result at once: nothing runs in the background."""
+        return self
+
+    async def asignal(self, name: str, payload: Any = None) -> None:
+        await sync_to_async(self.signal)(name, payload)
+
+    async def acancel(self) -> bool:
+        return await sync_to_async(self.cancel)()
+
+    async def aprogress(self) -> Any:
+        return self.progress
+
+    async def arefresh(self) -> None:
+        """There is nothing to reload."""
+
+    def _require_waiting(self) -> Any:
+        if self._orbit is None:
+            raise ValueError(f"{self.task.module_path} has finished, so it cannot receive a signal.")
+        return self._orbit
+
+    def _run(self) -> None:
+        self._orbit.run_until_idle()
+        row = self._orbit.get_task(self.metadata["task_id"])
+        if self.is_finished:
+            return
+        if row.state in ENDS:
+            results.read_state(self, row)
+        else:
+            self.metadata.update(orbit_state=str(row.state))
+            self._set(status=results.STATUS[row.state])
+
+    def _set(self, **members: Any) -> None:
+        for name, value in members.items():
+            object.__setattr__(self, name, value)
+
+
+def enqueue(backend: Any, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ImmediateResult:
+    """Replaces `ImmediateBackend.enqueue`. Django itself runs a task that needs nothing of Orbit."""
+    backend.validate_task(task)
+    result = _new_result(backend, task, secrets.token_hex(16), args, kwargs)
+    if not task.takes_context and not backend.options.get("MIDDLEWARE"):
+        backend._execute_task(result)
+        return result
+    orbit = _ImmediateOrbit(backend, result)
+    payload = Call([], {}, task.priority).as_payload()  # The arguments are in `result`.
+    accepted = orbit.submit_task(result.id, SubmitTask(task.queue_name, task.module_path, payload))
+    result.metadata.update(task_id=accepted.task_id)
+    result._set(_orbit=orbit, enqueued_at=_now())
+    signals.send("task_enqueued", type(backend), result)
+    result._run()
+    return result
+
+
+def _new_result(backend: Any, task: Any, result_id: str, args: Any, kwargs: Any) -> ImmediateResult:
+    ready = results.new_result(task, result_id, args=args, kwargs=kwargs, alias=backend.alias)
+    names = [member.name for member in fields(compat.TaskResult) if member.init]
+    return ImmediateResult(**{name: getattr(ready, name) for name in names})
+
+
+def _now() -> datetime:
+    return results.project_time(datetime.now(UTC))
+
+
+class _ImmediateOrbit(InMemoryOrbit):
+    """Holds one enqueued task and its descendants."""
+
+    def __init__(self, backend: Any, root: ImmediateResult) -> None:
+        super().__init__()
+        make_missing_queues(self)
+        self._backend = backend
+        self._results = {root.id: root}
+        self._root = root
+        self._handlers = Handlers()
+        self._interrupt: KeyboardInterrupt | None = None
+        self.add(root.task)
+
+    def add(self, task: Any) -> None:
+        """Make a Django task or an App task runnable."""
+        if isinstance(task, AppTask):
+            name, version, function = task.name, task.version, task.handler()
+        else:
+            name, version, function = task.module_path, VERSION, partial(self._run_django_task, task)
+        if self._handlers.get(name, version) is None:
+            self._handlers.add(function, name=name, version=version)
+
+    def run_until_idle(self) -> None:
+        """Run tasks and skip ahead over their sleeps, until each has ended or waits for a signal or for children."""
+        while True:
+            self.run_pending(self._handlers)
+            due = [row.available_at for row in self.store.tasks.values() if _waits_only_for_time(row)]
+            if not due:
+                return
+            self.advance(max(0.0, (min(due) - self.store.now()).total_seconds()))
+
+    def _new_publisher(self) -> ChildPublisher:
+        return _Publisher(self)
+
+    def _run(self, task: TaskRow, handler: Handler) -> None:
+        task.retry = {"mode": "NEVER", "max_attempts": 1}
+        task.deadline_at = None  # Skipped sleeps must not expire it.
+        if len(task.steps) > STEPS_MAX:  # A loop that polls and sleeps would never end.
+            self.store.finish(task, _too_many_steps())
+            return
+        super()._run(task, handler)
+        if self._interrupt is not None:
+            raise self._interrupt
+
+    def _run_django_task(self, task: Any, ctx: Context, payload: Any) -> Any:
+        task_id = ctx.task.task_id
+        if task_id == self._root.metadata["task_id"]:
+            result = self._root
+        else:
+            child = _new_result(self._backend, task, task_id, payload["args"], payload["kwargs"])
+            result = self._results.setdefault(task_id, child)
+        now = _now()
+        ctx._may_retry = False
+        result.worker_ids.append(self._backend.worker_id)
+        result._set(status=compat.TaskResultStatus.RUNNING, started_at=result.started_at or now, last_attempted_at=now)
+        try:
+            return run_attempt(task, options_of(task, self._backend), self._backend, result, ctx)
+        except Fail as error:
+            if isinstance(error.__cause__, KeyboardInterrupt):
+                self._interrupt = error.__cause__
+            raise
+
+
+class _Publisher(ChildPublisher):
+    def __init__(self, orbit: _ImmediateOrbit) -> None:
+        super().__init__(orbit.credentials, client=orbit)
+        self._orbit = orbit
+
+    def expect(self, task: Any) -> None:
+        self._orbit.add(task)
+
+
+def _waits_only_for_time(row: TaskRow) -> bool:
+    wait = row.wait or {}
+    return row.state is TaskState.SCHEDULED and "signals" not in wait and ("until" in wait or "children" not in wait)
+
+
+def _too_many_steps() -> Report:
+    return failure("STEP_LIMIT", f"the task has more than {STEPS_MAX} steps", retryable=False)

@@ -10,6 +10,7 @@ from django.core.checks import run_checks
 from django.test import override_settings
 
 from orbit_sdk import App, Config, RetryPolicy
+from orbit_sdk.app import chain
 from orbit_sdk.contrib.django import task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, package, task_backends
@@ -210,6 +211,22 @@ def test_the_ranges_are_those_of_the_server():
     assert task_options.BACKOFF_MS_MAX == server_limits.RETRY_BACKOFF_MS_MAX
     assert task_options.INTERVAL_MAX == timedelta(milliseconds=server_limits.PLAN_INTERVAL_MS_MAX)
     assert task_options.MULTIPLIER_MAX == server_limits.RETRY_MULTIPLIER_MAX
+
+
+def test_the_parts_of_a_flow_keep_their_options(orbit):
+    app = App(Config(default_queue="email"))
+
+    @app.task(timeout=5, expires_in=60, resource_key=lambda order: f"order-{order}")
+    def pack(ctx, order):
+        return ctx.task.task_id
+
+    handle = chain(pack.s(1)).apply_async(expires_in=3_600)
+    orbit.run_pending(app.worker())
+    row = orbit.get_task(handle.get(timeout=1))
+
+    assert (row.attempt_timeout_ms, lifetime(row), row.resource_key) == (5_000, timedelta(seconds=60), "order-1")
+    with pytest.raises(ConfigError, match="resource_key function needs all arguments"):
+        chain(pack.s(1), pack.s()).delay()
 
 
 # -- Settings

@@ -62,8 +62,19 @@ def _run_stage(ctx: Context, stage: int, parts: Sequence[Mapping[str, Any]], giv
         expires_in_ms = ctx.step(f"time left {stage}", max, 1, left // timedelta(milliseconds=1))
     children = [_child(ctx, part, given) for part in parts]
     return ctx.gather(
-        [replace(one, payload=_with_decimals_marked(ctx, one.payload), expires_in_ms=expires_in_ms) for one in children]
+        [
+            replace(
+                child,
+                payload=_with_decimals_marked(ctx, child.payload),
+                expires_in_ms=_shortest(child.expires_in_ms, expires_in_ms),
+            )
+            for child in children
+        ]
     )
+
+
+def _shortest(*limits_ms: int | None) -> int | None:
+    return min((limit for limit in limits_ms if limit is not None), default=None)
 
 
 def _with_decimals_marked(ctx: Context, value: Any) -> Any:
@@ -83,6 +94,9 @@ def _child(ctx: Context, part: Mapping[str, Any], given: Sequence[Any]) -> Submi
         queue=part["queue"],
         priority=part.get("priority"),
         retry=None if retry is None else RetryPolicy(**retry),
+        attempt_timeout_ms=part.get("attempt_timeout_ms"),
+        expires_in_ms=part.get("expires_in_ms"),
+        resource_key=part.get("resource_key"),
     )
 
 

@@ -148,7 +148,7 @@ def time_fault(request: SubmitRequest, now_us: int) -> InvalidArgument | None:
     """The error in the times of an otherwise valid request, if it were accepted at `now_us`."""
     faults = Faults(request.path)
     if request.available_at is not None and request.available_at > now_us + limits.HORIZON_MS_MAX * US_PER_MS:
-        faults.add("available_at", "must be at most 31 days ahead")
+        faults.add("available_at", f"must be at most {limits.HORIZON_DAYS_MAX:,} days ahead")
     available_at, deadline_at = resolve_times(request, now_us)
     if deadline_at is not None and deadline_at <= available_at:
         faults.add("expires_in_ms", "must end after the task is available")

@@ -216,6 +216,20 @@ def test_retention_is_behind_a_day_after_something_could_have_gone(tenant: Tenan
         assert retention.is_behind(TASKS) is is_behind
 
 
+def test_tasks_that_are_due_in_years_are_kept_and_do_not_hide_that_retention_is_behind(tenant: Tenant, in_days) -> None:
+    distant = {"delay_ms": 3650 * DAY // 1000}
+    first = submit(tenant, key="distant", **distant)
+    factories.submit_many(tenant, retention.ROWS_MIN, **distant)
+    finished(tenant)
+    in_days(3649)
+    assert retention.is_behind(TASKS)
+
+    assert prune()["tasks"] == 1
+
+    assert not retention.is_behind(TASKS)
+    assert submit(tenant, key="distant", **distant) == first
+
+
 # -- batches
 
 

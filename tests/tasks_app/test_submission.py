@@ -77,7 +77,7 @@ def test_work_that_is_due_is_announced_after_the_commit(tenant: Tenant, told: li
     assert [(hint.kind, hint.task_id) for hint in told] == [(HintKind.WORK_ADDED, due)]
 
 
-@in_turn("delay_ms", [None, 0, 1, 31 * DAY_MS])
+@in_turn("delay_ms", [None, 0, 1, 3650 * DAY_MS])
 def test_a_task_that_is_due_is_ready_at_once_and_scheduled_otherwise(tenant: Tenant, delay_ms: int | None):
     task = f.row(f.submit(tenant, delay_ms=delay_ms))
     assert task.state is (TaskState.SCHEDULED if delay_ms else TaskState.READY)
@@ -143,7 +143,7 @@ REFUSALS: dict[str, tuple[type[OrbitError], dict[str, Any]]] = {
     "priority above the range": (InvalidArgument, {"priority": 10}),
     "priority below the range": (InvalidArgument, {"priority": -1}),
     "empty handler": (InvalidArgument, {"handler": ""}),
-    "delay beyond the horizon": (InvalidArgument, {"delay_ms": 31 * DAY_MS + 1}),
+    "delay beyond the horizon": (InvalidArgument, {"delay_ms": 3650 * DAY_MS + 1}),
     "deadline before the start": (InvalidArgument, {"delay_ms": 10, "expires_in_ms": 10}),
     "payload too large": (PayloadTooLarge, {"payload": '"' + "x" * 256 * 1024 + '"'}),
     "unknown queue": (NotFound, {"queue_id": "f" * 32}),

@@ -177,7 +177,7 @@ def test_priority_has_the_range_of_the_policy_and_is_never_clamped(policy: Polic
 
 @pytest.mark.parametrize(
     ("name", "lowest", "highest"),
-    [("delay_ms", 0, 2_678_400_000), ("expires_in_ms", 1, 2_678_400_000), ("attempt_timeout_ms", 100, 86_400_000)],
+    [("delay_ms", 0, 315_360_000_000), ("expires_in_ms", 1, 315_360_000_000), ("attempt_timeout_ms", 100, 86_400_000)],
 )
 def test_durations_have_their_ranges(name: str, lowest: int, highest: int):
     found = [faulty(**{name: value}) for value in (lowest - 1, lowest, highest, highest + 1)]
@@ -237,11 +237,11 @@ def test_a_payload_may_have_256_kib_as_sent_and_not_a_byte_more():
 # -- times
 
 
-def test_available_at_lies_at_most_31_days_ahead():
-    limit = NOW + 31 * DAY_US
-    assert time_fault(request_of(available_at="2026-10-18T00:00:00Z"), NOW) is None
-    assert resolve_times(request_of(available_at="2026-10-18T00:00:00Z"), NOW)[0] == limit
-    fault = time_fault(request_of(available_at="2026-10-18T00:00:00.000001Z"), NOW)
+def test_available_at_lies_at_most_3650_days_ahead():
+    limit = NOW + 3650 * DAY_US
+    assert time_fault(request_of(available_at="2036-09-14T00:00:00Z"), NOW) is None
+    assert resolve_times(request_of(available_at="2036-09-14T00:00:00Z"), NOW)[0] == limit
+    fault = time_fault(request_of(available_at="2036-09-14T00:00:00.000001Z"), NOW)
     assert fault is not None
     assert fault.details[0]["field"] == "available_at"
 

@@ -212,7 +212,7 @@ def _finish_items() -> list[Schema]:
     retry = {"retryable": {"type": "boolean", "default": True}, "retry_after_ms": integer(0, limits.HORIZON_MS_MAX)}
     signals = _array(_text(limits.SIGNAL_NAME_LENGTH_MAX, at_least=1), limits.WAIT_SIGNALS_MAX)
     # Unlike the server's instants, it may have any offset and any number of fractional digits up to six.
-    until = {"type": "string", "format": "date-time", "description": "At most 31 days ahead."}
+    until = {"type": "string", "format": "date-time", "description": f"At most {limits.HORIZON_DAYS_MAX:,} days ahead."}
     wait = exact_object({}, {"until": until, "signals": signals, "children": {"const": True}})
     wait = {"description": "The task resumes when the first of these conditions is met.", **wait, "minProperties": 1}
     return [

@@ -45,6 +45,7 @@ from tasks_app.states import UNFINISHED
 ROWS_MAX: Final = 500  # of one statement
 ROWS_MIN: Final = 20  # of one batch
 FIRST_BATCH_ROWS: Final = 100
+BEHIND_BATCH_ROWS: Final = (ROWS_MIN, *[ROWS_MAX] * 10)  # of each read of `is_behind`
 FIRST_STATEMENT_ROWS: Final = 5  # the speed of this batch's statements is not known yet
 BATCH_SECONDS_MAX: Final = 0.025  # no statement of a batch starts after this time; a batch may hold its locks for 0.1 s
 REST_RATIO: Final = 4  # ratio of pause time to working time
@@ -196,9 +197,16 @@ register(Kind("throughput", lambda: throughput.KEPT_DAYS, _find_spans, _delete_s
 
 
 def is_behind(kind: Kind) -> bool:
-    """Whether one of the oldest few rows could have been deleted a day ago."""
-    with reading() as tx:
-        expired, _ = kind.find(tx, kind.start, cutoff_of(kind.days() + 1), ROWS_MIN)
+    """Whether one of the oldest rows could have been deleted a day ago.
+
+    The very oldest may belong to tasks that are due years later, so it reads past them, up to a limit.
+    """
+    cutoff, after = cutoff_of(kind.days() + 1), kind.start
+    for size in BEHIND_BATCH_ROWS:
+        with reading() as tx:
+            expired, after = kind.find(tx, after, cutoff, size)
+        if expired or after is None:
+            break
     return bool(expired)
 
 

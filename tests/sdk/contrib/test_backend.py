@@ -150,7 +150,7 @@ def test_queue_and_priority_reach_orbit(orbit: InMemoryOrbit, tasks: Any) -> Non
     [
         *(({"priority": priority}, "priority") for priority in (-101, 101, 1.5)),
         ({"run_after": datetime(2030, 1, 1)}, "aware"),  # noqa: DTZ001 (that is the point)
-        ({"run_after": datetime.now(UTC) + timedelta(days=32)}, "31 days"),
+        ({"run_after": datetime.now(UTC) + timedelta(days=3651)}, "3,650 days"),
         ({"key": "with blank"}, "key"),
     ],
 )

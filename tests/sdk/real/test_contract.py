@@ -90,7 +90,7 @@ def test_other_content_under_the_same_key_is_a_conflict(orbit: OrbitClient, queu
         {"handler": " h"},
         {"handler": "h" * 129},
         {"delay_ms": -1},
-        {"delay_ms": 2_678_400_001},
+        {"delay_ms": 315_360_000_001},
         {"expires_in_ms": 0},
         {"expires_in_ms": 10, "delay_ms": 10},
         {"attempt_timeout_ms": 99},

@@ -83,7 +83,7 @@ def test_a_code_is_printable(code: Any) -> None:
         Retry(code=code)
 
 
-@pytest.mark.parametrize("after", [-1, 2_678_401])
+@pytest.mark.parametrize("after", [-1, 315_360_001])
 def test_retry_after_has_a_range(after: float) -> None:
     with pytest.raises(ConfigError, match="after"):
         Retry(after=after)

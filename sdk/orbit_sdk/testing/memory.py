@@ -20,6 +20,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.references import reference_of
 from orbit_sdk.encoding.wire import Request, Response
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.queues import Queue
@@ -224,7 +225,8 @@ class _MemoryTransport:
     def _serve(self, request: Request) -> tuple[int, Json]:
         """The status and the members of the envelope."""
         route = f"{request.method} {_ID.sub('{id}', request.path)}"
-        row_id = "".join(_ID.findall(request.path))
+        asked_id = "".join(_ID.findall(request.path))
+        row_id = self._resolve(asked_id) if request.path.startswith("/v1/tasks/") else asked_id
         try:
             if route == "POST /v1/queues":
                 return 201, {"data": _queue(self._store.add_queue(**decode(request.body or b"")))}
@@ -233,8 +235,18 @@ class _MemoryTransport:
                 raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
         except Refused as refusal:
             return refusal.status, {"error": refusal.error}
+        if row_id != asked_id:
+            data = {**data, "resolved": {"reference": asked_id, "task_id": row_id}}
         is_new = "receipt" in data and not data["receipt"]["deduplicated"]
         return 201 if is_new else 200, {"data": data}
+
+    def _resolve(self, task_id: str) -> str:
+        """The ID of the task that has `task_id` as its reference, or else `task_id` itself."""
+        if task_id not in self._store.tasks:
+            for (operation, key), (_, receipt) in self._store.records.items():
+                if operation == "task.submit" and reference_of(key) == task_id:
+                    return str(receipt["task_id"])
+        return task_id
 
     def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
         store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
@@ -324,6 +336,8 @@ class _MemoryTransport:
 
     def _find_tasks(self, request: Request) -> list[Json]:
         query = dict(request.query)
+        if "parent_task_id" in query:
+            query["parent_task_id"] = self._resolve(query["parent_task_id"])
         states = [value for name, value in request.query if name == "state"]
         equal = ("queue_id", "handler", "priority", "resource_key", "parent_task_id")
         self._store.let_time_pass()

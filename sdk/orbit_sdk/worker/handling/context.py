@@ -15,6 +15,7 @@ from typing import Any, TypeVar, Unpack
 
 from orbit_sdk.driven import adrive, drive
 from orbit_sdk.encoding.instants import parse_instant, seconds_of
+from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError
 from orbit_sdk.limits import PROGRESS_MESSAGE_LENGTH_MAX
 from orbit_sdk.models.batches import BatchItem
@@ -184,8 +185,9 @@ class Context:
         """A logger whose INFO and higher messages also appear on the task's admin page, whatever the logging setup.
 
         Records have `task_id`, `attempt_id`, `attempt` and `handler` attributes. Messages include the first two.
+        For a Django task from the outbox, both also have `result_id`.
         """
-        ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id}
+        ids = {"task_id": self.task.task_id, "attempt_id": self.attempt_id, **result_id_field(self.task.payload)}
         return ContextLog(self._write_log, {**ids, "attempt": self.attempt, "handler": self.task.handler})
 
     # -- Steps

@@ -1,20 +1,25 @@
 """Runs a Django project's tasks on an in-memory Orbit. See `orbit_sdk.testing.orbit_in_memory`."""
 
 from collections.abc import Callable
+from functools import partial
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.schedules import find_schedules
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
+from orbit_sdk.testing.plans import ScheduleClock
 from orbit_sdk.worker.handling.handlers import Handlers
 
 
-def run_project(orbit: OrbitClient, run_pending: Callable[..., int], *, limit: int | None) -> int:
+def run_project(orbit: OrbitClient, run_pending: Callable[..., int], clock: ScheduleClock, *, limit: int | None) -> int:
     """Relay and run tasks like `manage.py orbit` until none are ready. Return the number of attempts run."""
     handlers = Handlers()
-    ProjectTasks().register(handlers)
+    project = ProjectTasks()
+    project.register(handlers)
+    clock.fire(orbit, partial(find_schedules, project, orbit.credentials.policy))
     relays = [Relay(orbit, backend=alias) for alias in (None, *orbit_backends())]
     settled = SettledTasks(orbit)
     ran = 0

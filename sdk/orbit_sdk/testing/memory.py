@@ -11,22 +11,25 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any
 
 from orbit_sdk import in_memory
 from orbit_sdk.app import App
+from orbit_sdk.app.schedules import app_schedules
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
 from orbit_sdk.encoding.references import reference_of
-from orbit_sdk.encoding.wire import Request, Response
+from orbit_sdk.encoding.wire import Request, Response, without_none
 from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import BatchStatus, Policy, TaskState
 from orbit_sdk.testing.handlers import LocalAttempt
+from orbit_sdk.testing.plans import ScheduleClock
 from orbit_sdk.testing.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.testing.submissions import Refused
 from orbit_sdk.worker.handling.context import OfferedTask
@@ -71,6 +74,7 @@ class InMemoryOrbit(OrbitClient):
     ) -> None:
         self.store = Store(policy=Policy(policy), default_priority=default_priority)
         self.faults = _Faults()
+        self._schedule_clock = ScheduleClock()
         known = {name: self.store.add_queue(name).queue_id for name in queues}
         credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
         transport = _MemoryTransport(self.store, self.faults)
@@ -116,8 +120,9 @@ class InMemoryOrbit(OrbitClient):
         self.faults.deaths.append((step, "report"))
 
     def advance(self, seconds: float) -> None:
-        """Advance the clock used for delays, backoff and deadlines."""
+        """Advance the clock used for delays, backoff, deadlines and schedules."""
         with self.store.lock:
+            self._schedule_clock.jump(self.store.now(), timedelta(seconds=seconds))
             self.store.moved += timedelta(seconds=seconds)
             self.store.let_time_pass()
 
@@ -132,7 +137,9 @@ class InMemoryOrbit(OrbitClient):
         if handlers is None:
             from orbit_sdk.testing.django_project import run_project  # not at the top: it needs Django
 
-            return run_project(self, self.run_pending, limit=limit)
+            return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
+        if isinstance(handlers, App):
+            self._schedule_clock.fire(self, partial(app_schedules, handlers))
         known = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         while limit is None or ran < limit:
@@ -172,6 +179,9 @@ class InMemoryOrbit(OrbitClient):
         with self.store.lock:
             task.steps |= attempt.steps  # signals may have come meanwhile
             task.open_step = attempt.open_step
+            if attempt.progress:
+                percent, message = attempt.progress[-1]
+                task.progress = without_none({"percent": percent, "message": message})
             if attempt.has_died and death is not None:
                 self.faults.deaths.remove(death)
                 self.store.lose_worker(task)
@@ -371,7 +381,7 @@ class _MemoryTransport:
 
 
 def _task(task: TaskRow) -> Json:
-    return {"task": as_json(task, Task)}
+    return {"task": without_none({**as_json(task, Task), "progress": task.progress})}
 
 
 def _queue(queue: QueueRow) -> Json:

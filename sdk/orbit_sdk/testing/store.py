@@ -74,6 +74,7 @@ class TaskRow:
     dismissed: bool = False
     steps: dict[str, Any] = field(default_factory=dict)  # results, by step
     open_step: str | None = None
+    progress: dict[str, Any] | None = None
     wait: dict[str, Any] | None = None
     history: list[dict[str, Any]] = field(default_factory=list)  # the attempts, as the API shows them
 

@@ -168,9 +168,8 @@ class Context:
     def progress(self, percent: int, message: str | None = None) -> None:
         """Report progress from 0 to 100.
 
-        The first report is sent immediately. After that, only the latest is sent with each lease renewal, so it is safe
-        to call in a loop. Raises InvalidRequest if the percentage is out of range or the message exceeds 1000
-        characters.
+        The first report is sent immediately. After that, the latest is sent about once a second, so it is safe to call
+        in a loop. Raises InvalidRequest if the percentage is out of range or the message exceeds 1000 characters.
         """
         if type(percent) is not int or not 0 <= percent <= 100:
             raise InvalidRequest("percent", "must be an integer from 0 to 100")

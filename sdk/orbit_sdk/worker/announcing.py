@@ -9,12 +9,20 @@ from orbit_sdk.worker.worker import Worker
 class ExtensibleWorker(Worker):
     """The worker of the Django integration. This is a subclass so that `announce` is not part of the public API."""
 
+    adopts_queues = True  # False if the command line names the queues.
+
+    def may_serve(self, queue_id: str) -> bool:
+        """Whether this worker serves the queue, or is allowed to add it."""
+        return self.adopts_queues or queue_id in self.queue_ids
+
     def announce(self, queue_id: str) -> None:
         """Serve `queue_id` too, with all of `handlers`. Raises ConfigError if the worker has too many queues.
 
         Only `hello` carries queues and handlers, so the worker reconnects. It resumes its session, and running attempts
         keep their leases.
         """
+        if not self.may_serve(queue_id):
+            raise ConfigError("it serves only the queues named with --queue")
         if queue_id not in self.queue_ids:
             if len(self.queue_ids) >= HELLO_QUEUES_MAX:
                 raise ConfigError(f"a worker has at most {HELLO_QUEUES_MAX} queues")

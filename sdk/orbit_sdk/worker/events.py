@@ -36,6 +36,13 @@ _PRINTED = {
         "{handler} {task_id} did not stop after its attempt ended: reusing its slot, {stuck} stuck in total",
     ),
     "restart_needed": (ERROR, "the worker needs a restart: {reason}"),
+    "supervising": (INFO, "supervisor {pid}: {processes} worker processes"),
+    "recycling": (INFO, "replacing worker {name}: {reason}; {running} running"),
+    "process_failed": (ERROR, "{reason}; starting another in {seconds} s"),
+    "memory_limit_too_low": (
+        WARNING,
+        "--max-memory is {limit}, but a new process already uses {used} MiB: each is replaced after its first tasks",
+    ),
     "stopped": (INFO, "stopped: {left} attempts left unfinished"),
 }
 EVENTS = _PRINTED | {

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -32,6 +33,7 @@ from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.handling.steps import Steps
 from orbit_sdk.worker.observers import errors_printed
 from orbit_sdk.worker.outcomes import Report
+from orbit_sdk.worker.recycling import HANDOVER_SECONDS, Recycling
 from orbit_sdk.worker.running.django_connections import DatabaseThreads, fresh_connections
 from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
@@ -73,8 +75,17 @@ class Runtime:
     """One run of a worker. It belongs to the event loop in which it is created."""
 
     def __init__(
-        self, profile: Profile, handlers: Handlers, credentials: Credentials, settings: RuntimeSettings, log: EventLog
+        self,
+        profile: Profile,
+        handlers: Handlers,
+        credentials: Credentials,
+        settings: RuntimeSettings,
+        log: EventLog,
+        recycling: Recycling | None = None,
     ) -> None:
+        self._recycling = recycling
+        self._is_stopping = False
+        self._handover_at = math.inf  # When a process that is being recycled asks for its replacement.
         self._handlers = handlers
         self._credentials = credentials
         self._settings = settings
@@ -131,9 +142,10 @@ class Runtime:
 
     def stop(self) -> None:
         """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
-        if self.protocol.draining:
+        if self._is_stopping:
             self._exit()
             return
+        self._is_stopping = True
         self.log_event(
             "draining", running=self.protocol.slots.running, drain_timeout=f"{self._settings.drain_timeout:g}"
         )
@@ -325,6 +337,8 @@ class Runtime:
             self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
             if self._stuck.watching:
                 self._free_stuck_slots(now)
+            if self._recycling is not None:
+                self._follow_supervisor(self._recycling, now)
             self._frames_due.set()
             cannot_send = self._sending_since is not None and now - self._sending_since > SEND_SECONDS_MAX
             if self._connection is not None and (cannot_send or self.protocol.connection.is_silent(now)):
@@ -349,13 +363,41 @@ class Runtime:
                 self._drain_for_restart("a coroutine blocks the event loop of all coroutine handlers")
         # One outage can make every running handler lose its lease. That alone must not stop the worker.
         if len(self._stuck) > self.protocol.profile.concurrency:
-            self._drain_for_restart(f"{len(self._stuck)} handlers did not stop after their attempts ended")
+            reason = f"{len(self._stuck)} handlers did not stop after their attempts ended"
+            if self._recycling is None:
+                self._drain_for_restart(reason)
+            else:
+                self._recycle(reason)
 
     def _drain_for_restart(self, reason: str) -> None:
-        if self._restart_reason is None and not self.protocol.draining:
+        if self._restart_reason is None and not self._is_stopping:
             self._restart_reason = reason
             self.log_event("restart_needed", reason=reason)
             self.stop()
+
+    def _follow_supervisor(self, recycling: Recycling, now: float) -> None:
+        if recycling.stop_requested and not self._is_stopping:
+            self.stop()
+        self._check_limits()
+        # While every slot is busy, a replacement would only exceed the concurrency.
+        has_idle_slots = now >= self._handover_at and self.protocol.slots.free > 0
+        if has_idle_slots or self._restart_reason is not None:
+            self._handover_at = math.inf
+            recycling.request_replacement()
+
+    def _check_limits(self) -> None:
+        if self._recycling is not None and not self.protocol.draining:
+            reason = self._recycling.reached_limit(self.protocol.slots.started, self._processes.pids)
+            if reason is not None:
+                self._recycle(reason)
+
+    def _recycle(self, reason: str) -> None:
+        """Drain without a time limit: nobody waits for this process, and no running task may be lost."""
+        if not self.protocol.draining:
+            name, running = self.protocol.profile.worker_name, self.protocol.slots.running
+            self.log_event("recycling", name=name, reason=reason, running=running)
+            self.protocol.drain()
+            self._handover_at = elapsed() + HANDOVER_SECONDS
 
     def _wake(self) -> None:
         """Wake the loop from a handler's thread, unless a wake-up is already pending."""
@@ -390,6 +432,7 @@ class Runtime:
             self.log_event("result_discarded", attempt_id=attempt.attempt_id, task_id=attempt.task["task_id"])
             if run_in is RunIn.THREAD:
                 self._threads.retire_one()
+        self._check_limits()  # Before the freed slots are filled.
         self._frames_due.set()
 
     # -- Called by the protocol

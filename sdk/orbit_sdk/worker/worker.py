@@ -6,7 +6,7 @@ import pickle
 import socket
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Self, TypeVar
 
 from orbit_sdk.credentials import Credentials
@@ -15,8 +15,10 @@ from orbit_sdk.errors import ConfigError, InvalidRequest
 from orbit_sdk.limits import CAPACITY_MAX, CAPACITY_MIN, HELLO_QUEUES_MAX, NAME_LENGTH_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.stop_signals import stop_signals
+from orbit_sdk.worker.background import Job, in_background
 from orbit_sdk.worker.events import EventLog
 from orbit_sdk.worker.handling.handlers import Handlers, RunIn
+from orbit_sdk.worker.recycling import Recycling
 from orbit_sdk.worker.running.processes import is_spawned_child
 from orbit_sdk.worker.runtime import Runtime, RuntimeSettings
 from orbit_sdk.worker.session.messages import Profile
@@ -25,6 +27,7 @@ from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10
 DEFAULT_DRAIN_SECONDS = 30.0
+BACKGROUND_JOIN_SECONDS = 5.0
 
 
 class Worker:
@@ -75,6 +78,8 @@ class Worker:
             raise ConfigError("drain_timeout must not be negative")
         self._settings = RuntimeSettings(drain_timeout, tracebacks, decimals)
         self.handlers = Handlers()
+        self.background: list[Job] = []  # Each runs in a thread while the worker runs.
+        self._recycling: Recycling | None = None  # Set in a supervised process.
         self._runtime: Runtime | None = None
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
@@ -152,13 +157,17 @@ class Worker:
             return 0
         if self._runtime is not None:
             raise ConfigError(f"{self!r} is already running")
-        self._runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, log)
+        self._runtime = Runtime(self._profile(), self.handlers, self.credentials, self._settings, log, self._recycling)
+        jobs = ExitStack()
+        jobs.enter_context(in_background(*self.background, join_seconds=BACKGROUND_JOIN_SECONDS))
         ready()
         try:
             with stop_signals(self.stop) if signals else nullcontext():
                 return await self._runtime.run()
         finally:
             self._runtime = None
+            if self.background:
+                await asyncio.to_thread(jobs.close)
 
     def start(self) -> Self:
         """Run in a background thread. Call `close`, or exit the `with` block, to drain. Raises ConfigError."""
@@ -258,6 +267,7 @@ class Worker:
             resource_keys=self.resource_keys,
             normal_reserved_slots=self.normal_reserved_slots,
             steps=any(handler.steps for handler in self.handlers),
+            max_starts=None if self._recycling is None else self._recycling.max_tasks,
         )
 
 

@@ -13,6 +13,11 @@ from orbit_sdk.cli.loading import load_worker_target
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.encoding.terminal_text import escape_text
 from orbit_sdk.reloading import run_reloading
+from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
+from orbit_sdk.worker.worker import BACKGROUND_JOIN_SECONDS
 
 RELOADED = "_ORBIT_WORKER_RELOADED"  # set for the child of --reload
 
@@ -33,30 +38,47 @@ def worker(
         int | None, Option(min=0, help="Slots reserved for priority 0 or lower (App only).")
     ] = None,
     name: Annotated[str | None, Option(help="Worker name shown to operators (App only).")] = None,
+    processes: Annotated[int | None, Option(metavar="N", help="Number of worker processes.")] = None,
+    max_tasks: Annotated[int | None, Option(metavar="N", help="Replace a process after this many tasks.")] = None,
+    max_memory: Annotated[
+        int | None, Option(metavar="MIB", help="Replace a process that uses this much memory.")
+    ] = None,
     reload: Annotated[bool, Option("--reload", help="Restart when a Python file in this directory changes.")] = False,
 ) -> None:
     """Run a worker until SIGTERM or Ctrl-C, then drain. Exits with 1 if any attempts were left unfinished."""
+    options = ProcessOptions(processes, max_tasks, max_memory)
+    command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
     if reload and RELOADED not in os.environ:
-        command = [sys.executable, "-m", "orbit_sdk.cli", *sys.argv[1:]]
         raise Exit(run_reloading(command, Path.cwd(), {RELOADED: "1"}))
+    supervised = SupervisedProcess.attach(options)
     found = load_worker_target(target)
+    _set_up_logging()
+    if isinstance(found, App):
+        found = found.worker(
+            queues=list(dict.fromkeys(queue)) if queue else None,
+            concurrency=concurrency,
+            prefetch=prefetch,
+            normal_reserved_slots=normal_reserved_slots,
+            name=name,
+        )
+    elif queue or concurrency or prefetch or normal_reserved_slots or name:
+        raise BadParameter(f"{target} is a Worker: set its options where it is created")
+    unfinished = 0
+    if supervised is not None:
+        unfinished = supervised.run(found, json=session.json)
+    elif options.need_supervisor:
+        with in_background(*found.background, join_seconds=BACKGROUND_JOIN_SECONDS):
+            Supervisor(command, options.processes or 1, EventLog(quiet=False, as_json=session.json)).run()
+    else:
+        with restarting_when_stuck(command):
+            unfinished = run_unsupervised(found, json=session.json)
+    raise Exit(ExitCode.REFUSED if unfinished else ExitCode.OK)
+
+
+def _set_up_logging() -> None:
     if not logging.getLogger().handlers:  # unless the loaded program has set up logging itself
         handler = logging.StreamHandler()
         handler.setFormatter(_EscapingFormatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
         logging.basicConfig(level=logging.INFO, handlers=[handler])
         for noisy in ("httpx2", "orbit_sdk.worker"):  # they log each request and each connection
             logging.getLogger(noisy).setLevel(logging.WARNING)
-    if isinstance(found, App):
-        left = found.run_worker(
-            queues=queue,
-            concurrency=concurrency,
-            prefetch=prefetch,
-            normal_reserved_slots=normal_reserved_slots,
-            name=name,
-            json=session.json,
-        )
-    elif queue or concurrency or prefetch or normal_reserved_slots or name:
-        raise BadParameter(f"{target} is a Worker: set its options where it is created")
-    else:
-        left = found.run(json=session.json)
-    raise Exit(ExitCode.REFUSED if left else ExitCode.OK)

@@ -159,6 +159,10 @@ class ProcessHandlers:
         child.end()
         return report
 
+    def pids(self) -> list[int]:
+        with self._lock:
+            return [child.process.pid for child in (*self._idle, *self._busy) if child.process.pid is not None]
+
     def _take(self) -> _Child:
         """A child that is ready for a job. Raises _NotStarted."""
         while (child := self._take_idle()) is not None:

@@ -51,6 +51,7 @@ class Profile:
     resource_keys: bool = True
     normal_reserved_slots: int = 0
     steps: bool = False  # A handler records steps, so the server must support them.
+    max_starts: int | None = None  # The worker starts no more attempts than this.
 
     def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
         """The first message on a connection."""
@@ -75,9 +76,10 @@ class Profile:
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
             "sdk": f"orbit-sdk/{VERSION} python",
         }
+        has_slot_for_every_offer = self.capacity <= self.concurrency and self.max_starts is None
         optional = {
             "session_id": session_id,
-            "start_on_offer": self.capacity <= self.concurrency and not for_old_server,  # Every offer has a slot.
+            "start_on_offer": has_slot_for_every_offer and not for_old_server,
             "logs": not for_old_server,
             "steps": self.steps or not for_old_server,
         }

@@ -69,7 +69,7 @@ class WorkerProtocol:
         self._next_renewal_scan_at = 0.0
 
         self.connection = Connection()
-        self.slots = Slots(profile.concurrency)
+        self.slots = Slots(profile.concurrency, profile.max_starts)
         self.leases = LeaseClock()
         self._requests = Requests()
         self._outgoing = Outgoing(self._requests)

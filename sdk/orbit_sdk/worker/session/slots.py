@@ -23,7 +23,9 @@ class Slots:
     server acknowledges its result or its lease is lost.
     """
 
-    def __init__(self, concurrency: int) -> None:
+    def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
+        self.max_starts = max_starts
+        self.started = 0  # All handlers that were ever started.
         self.concurrency = concurrency
         self.policy = Policy.AGED
         self.starting = 0  # Attempts whose `start` is not acknowledged yet.
@@ -77,6 +79,8 @@ class Slots:
     def start_offers(self, limit: int) -> list[Attempt]:
         """Assign free slots to at most `limit` offers and return them. The caller must send their `start`."""
         count = min(limit, self.free)
+        if self.max_starts is not None:
+            count = min(count, self.max_starts - self.started - self.starting)
         attempts: list[Attempt] = []
         while self._offers and len(attempts) < count:
             attempt = heapq.heappop(self._offers).attempt
@@ -106,6 +110,7 @@ class Slots:
     def handler_started(self, attempt: Attempt) -> None:
         attempt.phase = Phase.RUNNING
         self.running += 1
+        self.started += 1
 
     def lease_lost(self, attempt: Attempt) -> None:
         """Remove the attempt. Its handler occupies a slot until `handler_ended`."""

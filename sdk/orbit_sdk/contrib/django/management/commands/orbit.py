@@ -5,35 +5,28 @@ In development it also starts an Orbit node, and restarts the worker when the co
 
 import signal
 import sys
-import threading
-import time
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 from django.utils.autoreload import get_child_arguments
 
-from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.development import USER, DevelopmentNode
-from orbit_sdk.contrib.django.relay import Relay
-from orbit_sdk.contrib.django.settled import SettledTasks
-from orbit_sdk.contrib.django.task_worker import ProjectTasks, orbit_backend
-from orbit_sdk.contrib.django.unknown import UnknownTasks
-from orbit_sdk.contrib.django.unserved import UnservedTasks
+from orbit_sdk.contrib.django.serving import ProjectService
+from orbit_sdk.contrib.django.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
-from orbit_sdk.errors import ConfigError, OrbitError
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.reloading import run_reloading
 from orbit_sdk.worker.announcing import ExtensibleWorker
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
-from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS, Worker
-
-CONNECT_SECONDS = 2.0
+from orbit_sdk.worker.background import in_background
+from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.supervision.process import SupervisedProcess, restarting_when_stuck, run_unsupervised
+from orbit_sdk.worker.supervision.supervisor import ProcessOptions, Supervisor
+from orbit_sdk.worker.worker import DEFAULT_CONCURRENCY, DEFAULT_DRAIN_SECONDS
 
 
 class Command(BaseCommand):
@@ -47,8 +40,14 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="backend alias in TASKS")
+        parser.add_argument("--queue", action="append", metavar="NAME", help="serve only this queue (repeatable)")
         parser.add_argument(
-            "--concurrency", type=int, default=DEFAULT_CONCURRENCY, help="number of tasks to run at once"
+            "--concurrency", type=int, default=DEFAULT_CONCURRENCY, help="number of tasks that a process runs at once"
+        )
+        parser.add_argument("--processes", type=int, metavar="N", help="number of worker processes (default: 1)")
+        parser.add_argument("--max-tasks", type=int, metavar="N", help="replace a process after this many tasks")
+        parser.add_argument(
+            "--max-memory", type=int, metavar="MIB", help="replace a process that uses this much memory"
         )
         parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: concurrency)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
@@ -59,11 +58,18 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         with command_errors():
+            processes = ProcessOptions(options["processes"], options["max_tasks"], options["max_memory"])
+            supervised = SupervisedProcess.attach(processes)
             is_configured = connection.is_configured(orbit_backend(options["backend"]).options)
-            if self.starts_node and settings.DEBUG and not is_configured:
+            if supervised is not None:
+                self._work_for(supervised, options)
+            elif self.starts_node and settings.DEBUG and not is_configured:
                 self._develop()
             else:
-                self._work(options)
+                # After call_command(), the calling program decides what happens to its process.
+                is_program = self._called_from_command_line  # type: ignore[attr-defined]
+                with restarting_when_stuck(_command_line()) if is_program else nullcontext():
+                    self._serve(processes, options)
 
     def _develop(self) -> None:
         """Start a node, and run this command again in a child process that has the node's credentials."""
@@ -74,62 +80,53 @@ class Command(BaseCommand):
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         if not credentials.exists():
-            self.stdout.write(f"orbit: creating a development node in {folder}; this takes a minute or two")
+            self.stdout.write(f"orbit: creating a development node in {folder}")
         with DevelopmentNode(folder.parent.name, self._report) as node:
             self._report(f"node {node.url}; its admin: user {USER}, password {node.password}")
-            command = [sys.executable, *get_child_arguments()[1:]]
-            run_reloading(command, folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
+            run_reloading(_command_line(), folder.parent, {FILE_VARIABLE: str(credentials), URL_VARIABLE: node.url})
 
     def _report(self, message: str) -> None:
         self.stdout.write(f"orbit: {message}")
         self.stdout.flush()
 
-    def _work(self, options: dict[str, Any]) -> None:
-        tasks = ProjectTasks(options["backend"])
-        with OrbitClient.from_credentials(connection.find_credentials(tasks.backend.options)) as client:
-            make_missing_queues(client)
-            relays = [Relay(client, backend=options["backend"]).run] if self._relays(client, options) else []
-            settled = partial(SettledTasks(client).run, is_needed=lambda: tasks.follow_settled)
-            with in_background(*relays, settled):
-                worker = self._worker(client, tasks.queues or ["default"], options)
-                self._register(tasks, worker)
-                unserved = UnservedTasks(client, worker, options["backend"])
-                with in_background(unserved.run, UnknownTasks(client).run):
-                    left = worker.run(json=options["json"])
-        if left:
-            raise CommandError(f"{left} attempts were left unfinished; their leases will expire")
+    def _warn(self, message: str) -> None:
+        self.stderr.write(f"orbit: {message}")
 
-    def _relays(self, client: OrbitClient, options: dict[str, Any]) -> bool:
-        """Whether this process sends the outbox. Orbit would refuse the entries if the credential cannot submit."""
-        if options["no_relay"]:
-            return False
-        actions = client.credentials.actions  # empty if there is no credentials file
-        if actions and "tasks:submit" not in actions:
-            self.stderr.write("orbit: this worker does not send the outbox, because its credential lacks tasks:submit")
-            return False
-        return True
+    def _serve(self, processes: ProcessOptions, options: dict[str, Any]) -> None:
+        """Run the background jobs, and either the worker or the supervisor of the worker processes."""
+        service = ProjectService(options["backend"], self._warn)
+        with service.client, in_background(*service.background_jobs(relay=not options["no_relay"])):
+            worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
+            if processes.need_supervisor:
+                log = EventLog(quiet=False, as_json=options["json"])
+                Supervisor(_command_line(), processes.processes or 1, log).run()
+            else:
+                with service.discovering_tasks(worker):
+                    _require_finished(run_unsupervised(worker, json=options["json"]))
 
-    def _register(self, tasks: ProjectTasks, worker: Worker) -> None:
-        tasks.register(worker.handlers)
-        if not len(worker.handlers):
-            self.stderr.write("orbit: no `tasks` module of an installed app defines a task; waiting for enqueued tasks")
-            # A worker must announce at least one handler, and every worker has this one.
-            worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
+    def _work_for(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
+        service = ProjectService(options["backend"], self._warn)
+        with service.client:
+            worker = _create_worker(service, options)
+            with service.discovering_tasks(worker):
+                _require_finished(supervised.run(worker, json=options["json"]))
 
-    def _worker(self, client: OrbitClient, queues: list[str], options: dict[str, Any]) -> ExtensibleWorker:
-        """Create the worker. This waits until Orbit is reachable, because a worker needs the ids of its queues."""
-        chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
-        has_warned = False
-        while True:
-            try:
-                return ExtensibleWorker.from_credentials(client.credentials, queues=queues, **chosen)
-            except OrbitError as error:
-                if not error.outcome_unknown:
-                    raise
-                if not has_warned:
-                    self.stderr.write(f"orbit: {error}; trying again")
-                has_warned = True
-                time.sleep(CONNECT_SECONDS)
+
+def _create_worker(service: ProjectService, options: dict[str, Any]) -> ExtensibleWorker:
+    chosen = {name: options[name] for name in ("concurrency", "prefetch", "drain_timeout")}
+    try:
+        return service.create_worker(options["queue"] or (), **chosen)
+    except InvalidRequest as error:
+        raise ConfigError(str(error)) from None
+
+
+def _require_finished(unfinished: int) -> None:
+    if unfinished:
+        raise CommandError(f"{unfinished} attempts were left unfinished; their leases will expire")
+
+
+def _command_line() -> list[str]:
+    return [sys.executable, *get_child_arguments()[1:]]
 
 
 @contextmanager
@@ -139,18 +136,3 @@ def command_errors() -> Iterator[None]:
         yield
     except OrbitError as error:
         raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from None
-
-
-@contextmanager
-def in_background(*loops: Callable[[threading.Event], None]) -> Iterator[None]:
-    """Run `loops` in threads for the duration of the block."""
-    stopping = threading.Event()
-    threads = [threading.Thread(target=loop, args=(stopping,), daemon=True) for loop in loops]
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        stopping.set()
-        for thread in threads:
-            thread.join()

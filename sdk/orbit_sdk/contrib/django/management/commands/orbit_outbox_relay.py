@@ -17,11 +17,12 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
 from orbit_sdk.contrib.django.connection import find_credentials
 from orbit_sdk.contrib.django.destinations import orbit_backends
-from orbit_sdk.contrib.django.management.commands.orbit import command_errors, in_background
+from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.relay import KEPT, POLL_SECONDS, Relay, RoundResult
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.stop_signals import stop_signals
+from orbit_sdk.worker.background import in_background
 
 PRUNE_DAYS_MAX = 365_000  # keeps the cutoff within the range of dates
 

@@ -1,0 +1,98 @@
+"""Assembles what `manage.py orbit` runs: the worker, and the background jobs that run once per command."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
+from orbit_sdk.contrib.django import connection
+from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.settled import SettledTasks
+from orbit_sdk.contrib.django.task_worker import ProjectTasks
+from orbit_sdk.contrib.django.unknown import UnknownTasks
+from orbit_sdk.contrib.django.unserved import UnservedTasks
+from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
+from orbit_sdk.worker.announcing import ExtensibleWorker
+from orbit_sdk.worker.background import Job, in_background
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION, run_flow
+
+CONNECT_SECONDS = 2.0
+
+
+class ProjectService:
+    """The tasks of the backend `alias`, with a client for its Orbit. Close `client` after use. Raises ConfigError."""
+
+    def __init__(self, alias: str, warn: Callable[[str], None]) -> None:
+        self._alias = alias
+        self._warn = warn
+        self._tasks = ProjectTasks(alias)
+        credentials = connection.find_credentials(self._tasks.backend.options)
+        self._existing = with_asked_names(credentials)  # Unlike the client, this creates no queue.
+        self.client = OrbitClient.from_credentials(credentials)
+        make_missing_queues(self.client)
+
+    def background_jobs(self, *, relay: bool) -> list[Job]:
+        """The jobs that need no worker. A supervisor runs them, so that they continue while a process is replaced."""
+        jobs: list[Job] = [
+            partial(SettledTasks(self.client).run, is_needed=lambda: self._tasks.follow_settled),
+            UnknownTasks(self.client).run,
+        ]
+        if relay and self._may_submit():
+            jobs.append(Relay(self.client, backend=self._alias).run)
+        return jobs
+
+    def _may_submit(self) -> bool:
+        """Orbit would refuse the outbox entries if the credential cannot submit."""
+        actions = self.client.credentials.actions  # empty if there is no credentials file
+        if actions and "tasks:submit" not in actions:
+            self._warn("this worker does not send the outbox, because its credential lacks tasks:submit")
+            return False
+        return True
+
+    def create_worker(self, only_queues: Sequence[str], **options: Any) -> ExtensibleWorker:
+        """Create a worker for `only_queues`, or for all queues if it is empty. Raises ConfigError.
+
+        This waits until Orbit is reachable, because a worker needs the ids of its queues.
+        """
+        has_warned = False
+        while True:
+            try:
+                queues = self._checked(only_queues) or self._tasks.queues or ["default"]
+                worker = ExtensibleWorker.from_credentials(self.client.credentials, queues=queues, **options)
+                break
+            except OrbitError as error:
+                if not error.outcome_unknown:
+                    raise
+                if not has_warned:
+                    self._warn(f"{error}; trying again")
+                has_warned = True
+                time.sleep(CONNECT_SECONDS)
+        worker.adopts_queues = not only_queues
+        self._tasks.register(worker.handlers)
+        if not len(worker.handlers):
+            self._warn("no `tasks` module of an installed app defines a task; waiting for enqueued tasks")
+            # A worker must announce at least one handler, and every worker has this one.
+            worker.handlers.add(run_flow, name=FLOW_HANDLER, version=FLOW_VERSION, steps=True)
+        return worker
+
+    def _checked(self, queues: Sequence[str]) -> list[str]:
+        """Refuse a name that neither the project nor Orbit knows: a worker would create that queue and stay idle."""
+        declared = self._tasks.queues or ["default"]
+        for name in queues:
+            try:
+                if name not in declared:
+                    self._existing.queue_id(name)
+            except InvalidRequest:
+                known = ", ".join(sorted({*declared, *self._existing.queues}))
+                advice = "To add a queue, list it in QUEUES of TASKS."
+                raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {known}. {advice}") from None
+        return list(dict.fromkeys(queues))
+
+    @contextmanager
+    def discovering_tasks(self, worker: ExtensibleWorker) -> Iterator[None]:
+        """During the block, extend `worker` by the tasks that it did not know at its start."""
+        with in_background(UnservedTasks(self.client, worker, self._alias).run):
+            yield

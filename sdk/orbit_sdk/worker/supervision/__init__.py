@@ -1,0 +1,1 @@
+"""Runs several worker processes, and replaces those that reach a limit or crash."""

@@ -1,0 +1,108 @@
+"""Runs a command's worker in this process, either as a supervisor's child or on its own."""
+
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Self
+
+from orbit_sdk.errors import OrbitError
+from orbit_sdk.stop_signals import STOP_SIGNALS, stop_signals
+from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.recycling import Recycling, resident_mib
+from orbit_sdk.worker.running.forks import keep_from_forks
+from orbit_sdk.worker.runtime import WorkerRefused
+from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
+from orbit_sdk.worker.supervision.supervisor import SOCKET_VARIABLE, Notice, ProcessOptions
+from orbit_sdk.worker.worker import Worker
+
+SIGNAL_AGAIN_SECONDS = 1.0
+
+
+class SupervisedProcess:
+    """The child's side of the link to its supervisor."""
+
+    def __init__(self, link: socket.socket, options: ProcessOptions) -> None:
+        self._link = link
+        self._recycling = Recycling(options.max_tasks, options.max_memory_mib, lambda: self._send(Notice.REPLACE))
+        self._is_working = False
+        self._sent: set[Notice] = set()
+
+    @classmethod
+    def attach(cls, options: ProcessOptions) -> Self | None:
+        """Return None unless a supervisor started this process. Call it early: it begins to watch the supervisor."""
+        descriptor = os.environ.pop(SOCKET_VARIABLE, None)  # Programs that tasks start must not inherit it.
+        if descriptor is None:
+            return None
+        link = socket.socket(fileno=int(descriptor))
+        link.set_inheritable(False)
+        keep_from_forks(link)
+        process = cls(link, options)
+        threading.Thread(target=process._watch_supervisor, name="orbit-supervisor", daemon=True).start()
+        return process
+
+    def run(self, worker: Worker, *, json: bool) -> int:
+        """Run `worker` until it reaches a limit or is stopped. Return the number of attempts left unfinished."""
+        self._is_working = True
+        # A service manager signals every process, so a repeated signal must not cut the drain short.
+        for number in STOP_SIGNALS:
+            signal.signal(number, lambda *_: self._request_stop())
+        self._send(Notice.CONFIGURED)
+        limit, used = self._recycling.max_memory_mib, resident_mib()
+        if limit is not None and used >= limit:
+            EventLog(quiet=False, as_json=json).emit("memory_limit_too_low", limit=limit, used=used)
+        worker._recycling = self._recycling
+        worker.background.clear()  # The supervisor runs these jobs.
+        try:
+            return worker.run(json=json, signals=False)
+        except WorkerRefused:
+            self._send(Notice.REFUSED)
+            raise
+        finally:
+            limit_exit_time()  # A thread that a task left behind must not delay the replacement.
+
+    def _request_stop(self) -> None:
+        self._recycling.stop_requested = True
+
+    def _watch_supervisor(self) -> None:
+        with suppress(ConnectionError):  # A killed supervisor may have left notices unread.
+            self._link.recv(1)
+        self._request_stop()
+        while not self._is_working:  # It may be waiting for Orbit to become reachable.
+            os.kill(os.getpid(), signal.SIGTERM)
+            time.sleep(SIGNAL_AGAIN_SECONDS)
+
+    def _send(self, notice: Notice) -> None:
+        if notice in self._sent:
+            return
+        self._sent.add(notice)
+        with suppress(ConnectionError):  # The supervisor is gone, which `_watch_supervisor` handles.
+            self._link.sendall(notice.value)
+
+
+def run_unsupervised(worker: Worker, *, json: bool) -> int:
+    """Like `worker.run`, but raises WorkerStuck only if no signal has asked the process to stop."""
+    with stop_signals(worker.stop) as signals:
+        try:
+            return worker.run(json=json, signals=False)
+        except WorkerStuck as error:
+            if signals:
+                raise OrbitError(str(error)) from None
+            raise
+
+
+@contextmanager
+def restarting_when_stuck(command: Sequence[str]) -> Iterator[None]:
+    """After WorkerStuck, replace this process with `command`. That ends the stuck threads and keeps the process id."""
+    try:
+        yield
+    except WorkerStuck:
+        if sys.platform == "win32":  # There, the new program would have another process id.
+            raise
+        with suppress(OSError, ValueError):  # Standard output may be closed.
+            sys.stdout.flush()
+        os.execv(command[0], list(command))  # noqa: S606

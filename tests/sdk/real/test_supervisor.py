@@ -1,0 +1,259 @@
+"""`--processes`, `--max-tasks`, `--max-memory` and `--queue`, with real processes and a real node."""
+
+import os
+import signal
+import subprocess
+import sys
+from collections import Counter
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from orbit_sdk import OrbitClient, RetryPolicy, SubmitTask
+from tests.sdk.shell import ORBIT, Shell
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+SECONDS = 90.0
+APP_WORKER = (*ORBIT, "worker", "jobs:worker")
+DJANGO_WORKER = ("-m", "django", "orbit")
+FILES = {
+    "jobs.py": """
+import asyncio, os, pathlib, time
+from orbit_sdk import ConfigError, Worker
+from orbit_sdk.worker import stuck
+
+if os.path.exists("broken"):
+    raise ConfigError("the setting is wrong")
+stuck.GRACE_SECONDS = 0.5
+worker = Worker.from_env(queues=["default"], concurrency=int(os.environ.get("SLOTS", 3)),
+                         drain_timeout=float(os.environ.get("DRAIN", 60)))
+kept = []
+
+@worker.handler("pid")
+def pid(ctx, megabytes):
+    kept.append(b"x" * (megabytes or 0) * 2**20)
+    return os.getpid()
+
+@worker.handler("hold")
+def hold(ctx, payload):
+    pathlib.Path("holding").write_text(str(os.getpid()))
+    while not os.path.exists("release"):
+        time.sleep(0.05)
+    return os.getpid()
+
+@worker.handler("hang")
+def hang(ctx, payload):
+    time.sleep(600)
+""",
+    "settings.py": """
+SECRET_KEY = "test"
+INSTALLED_APPS = ["orbit_sdk.contrib.django", "shop"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
+TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES": ["default", "mail"]}}
+""",
+    "shop/__init__.py": "",
+    "shop/tasks.py": """
+import os
+from orbit_sdk.contrib.django import task
+
+@task
+def pid():
+    return os.getpid()
+""",
+    "shop/late.py": """
+from orbit_sdk.contrib.django import task
+
+@task
+def late():
+    pass
+""",
+}
+
+
+class Site:
+    def __init__(self, folder, node):
+        self.folder = folder
+        self.shell = Shell.in_new_namespace(folder, node, "default", "mail")
+        self.client = OrbitClient.from_credentials_file(folder / "orbit.json", url=node.url)
+        (folder / "shop").mkdir()
+        for name, text in FILES.items():
+            self.shell.write(name, text)
+
+    @contextmanager
+    def running(self, *arguments, **environ):
+        with (self.folder / "log").open("w") as log:
+            process = subprocess.Popen(
+                [sys.executable, *arguments],
+                cwd=self.folder,
+                env=self.shell.environ | environ,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    def wait(self, condition):
+        return eventually(condition, SECONDS, describe=self.log)
+
+    def wait_for_line(self, text, count=1):
+        self.wait(lambda: self.log().count(text) >= count)
+
+    def submit(self, handler, payload=None, **options):
+        task = SubmitTask(queue="default", handler=handler, payload=payload, **options)
+        return self.client.submit_task(os.urandom(8).hex(), task).task_id
+
+    def ended(self, task_id):
+        return self.client.wait_task(task_id, timeout=SECONDS)
+
+    def result(self, task_id):
+        task = self.ended(task_id)
+        assert (task.state, task.attempts) == ("SUCCEEDED", 1), self.log()
+        return task.result
+
+    def hold(self):
+        """Start a task that runs until `release`, and return its id and the id of its process."""
+        task_id, holding = self.submit("hold"), self.folder / "holding"
+        self.wait(lambda: holding.exists() and holding.read_text())
+        return task_id, int(holding.read_text())
+
+    def release(self):
+        (self.folder / "release").touch()
+
+
+@pytest.fixture
+def site(orbit_server, tmp_path):
+    site = Site(tmp_path, orbit_server)
+    with site.client:
+        yield site
+
+
+def is_running(pid):
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def test_a_process_takes_exactly_max_tasks_and_a_long_task_neither_is_lost_nor_blocks_the_queue(site):
+    with site.running(*APP_WORKER, "--max-tasks", "2", DRAIN="0.1") as supervisor:
+        held, first = site.hold()
+        task_ids = [site.submit("pid") for _ in range(4)]
+        pids = Counter(site.result(task_id) for task_id in task_ids)
+        site.release()
+
+        assert site.result(held) == first
+        assert pids.pop(first) == 1 and sorted(pids.values()) == [1, 2]
+        supervisor.terminate()
+        assert supervisor.wait(SECONDS) == 0, site.log()
+
+
+def test_a_process_is_replaced_when_it_exceeds_max_memory(site):
+    with site.running(*APP_WORKER, "--max-memory", "200"):
+        small, large = site.result(site.submit("pid")), site.result(site.submit("pid", 200))
+        site.wait_for_line("--max-memory is 200")
+
+        assert small == large != site.result(site.submit("pid"))
+
+
+def test_a_memory_limit_below_the_initial_size_is_reported_and_restarts_no_idle_process(site):
+    with site.running(*APP_WORKER, "--max-memory", "1"):
+        site.wait_for_line("orbit: worker")
+        pid = site.result(site.submit("pid"))
+
+        assert "a new process already uses" in site.log()
+        assert f"-{pid}: queues" in site.log().split("replacing worker")[0]
+
+
+def test_a_crashed_process_is_replaced_and_a_configuration_error_ends_the_command(site):
+    with site.running(*APP_WORKER, "--processes", "1") as supervisor:
+        os.kill(site.result(site.submit("pid")), signal.SIGKILL)
+        site.wait_for_line("killed by signal 9; starting another in 0.5 s")
+        replacement = site.result(site.submit("pid"))
+        (site.folder / "broken").touch()
+        os.kill(replacement, signal.SIGKILL)
+
+        assert supervisor.wait(SECONDS) == 2
+        assert "the setting is wrong" in site.log()
+
+
+def test_sigterm_for_the_whole_group_drains_every_process(site):
+    with site.running(*APP_WORKER, "--processes", "2") as supervisor:
+        site.wait_for_line("orbit: worker", 2)
+        held, _ = site.hold()
+        os.killpg(supervisor.pid, signal.SIGTERM)
+        site.wait_for_line("draining", 2)
+        site.release()
+
+        assert supervisor.wait(SECONDS) == 0, site.log()
+        site.result(held)
+
+
+def test_a_second_sigterm_stops_at_once(site):
+    with site.running(*APP_WORKER, "--processes", "1", DRAIN="600") as supervisor:
+        _, pid = site.hold()
+        supervisor.terminate()
+        site.wait_for_line("draining")
+        supervisor.terminate()
+
+        assert supervisor.wait(SECONDS) == 1 and not is_running(pid)
+
+
+def test_the_children_of_a_killed_supervisor_finish_their_tasks_and_exit(site):
+    with site.running(*APP_WORKER, "--processes", "1") as supervisor:
+        held, pid = site.hold()
+        supervisor.kill()
+        site.wait_for_line("draining")
+        site.release()
+
+        site.result(held)
+        site.wait(lambda: not is_running(pid))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["alone", "supervised"])
+def test_hanging_tasks_time_out_and_do_not_end_the_command(site, flags):
+    with site.running(*APP_WORKER, *flags, SLOTS="1") as command:
+        retried = site.ended(site.submit("hang", attempt_timeout_ms=100, retry=RetryPolicy.safe(1)))
+        unsafe = site.ended(site.submit("hang", attempt_timeout_ms=100))
+        site.wait_for_line("orbit: worker", 2)
+
+        site.result(site.submit("pid"))
+        assert command.poll() is None
+        assert (retried.state, retried.error.code) == ("FAILED", "ATTEMPT_TIMEOUT")
+        assert (unsafe.state, unsafe.error.code) == ("UNKNOWN", "ATTEMPT_TIMEOUT")
+
+
+def test_a_django_worker_serves_only_its_queues_also_for_tasks_that_it_discovers_late(site):
+    site.shell.environ |= {"DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": f"{site.shell.environ['PYTHONPATH']}:."}
+    site.shell.bash("python -m django migrate").check_returncode()
+    enqueue = "[task.using(queue_name=name).enqueue() for name in ('default', 'mail') for task in (pid, late)]"
+    program = f"import django; django.setup(); from shop.tasks import pid; from shop.late import late; {enqueue}"
+    site.shell.bash(f'python -c "{program}" && python -m django orbit_outbox_relay --once').check_returncode()
+
+    with site.running(*DJANGO_WORKER, "--queue", "mail", "--max-tasks", "1") as supervisor:
+        site.wait_for_line("SUCCEEDED", 2)
+        supervisor.terminate()
+        assert supervisor.wait(SECONDS) == 0, site.log()
+    mistake = site.shell.bash("python -m django orbit --queue mial --processes 2")
+
+    states = Counter(
+        (site.client.credentials.queue_name(task.queue_id), task.state) for task in site.client.list_tasks()
+    )
+    assert states == {("mail", "SUCCEEDED"): 2, ("default", "READY"): 2}
+    assert mistake.returncode == 2 and "no queue 'mial'. The queues are: default, mail." in mistake.stderr
+    assert sorted(queue.name for queue in site.client.list_queues()) == ["default", "mail"]
+
+
+@pytest.mark.parametrize("flag", ["--processes", "--max-tasks", "--max-memory"])
+def test_a_value_below_one_is_refused(tmp_path, flag):
+    assert f"{flag} must be" in Shell(tmp_path, "", "").python(*APP_WORKER, flag, "0", code=2)

@@ -10,6 +10,7 @@ from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.relay import Relay
+from orbit_sdk.contrib.django.schedules import project_schedules
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
@@ -39,6 +40,7 @@ class ProjectService:
         jobs: list[Job] = [
             partial(SettledTasks(self.client).run, is_needed=lambda: self._tasks.follow_settled),
             UnknownTasks(self.client).run,
+            project_schedules(self._tasks, self.client).run,
         ]
         if relay and self._may_submit():
             jobs.append(Relay(self.client, backend=self._alias).run)

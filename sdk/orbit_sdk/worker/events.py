@@ -103,4 +103,5 @@ def _print(line: str) -> None:
 
 def _format(template: str, fields: dict[str, Any]) -> str:
     values = {name: ", ".join(value) if isinstance(value, list) else value for name, value in fields.items()}
-    return escape_line(template.format(**values))  # Error messages often quote a task's payload.
+    result = f" (result {fields['result_id']})" if "result_id" in fields else ""
+    return escape_line(template.format(**values) + result)  # Error messages often quote a task's payload.

@@ -352,9 +352,7 @@ class Runtime:
         is_loop_blocked = self._coroutines.blocked_seconds(now) > stuck.GRACE_SECONDS / 2
         for attempt in self._stuck.newly_stuck(now):
             self.protocol.abandon(attempt)
-            self.log_event(
-                "stuck", handler=attempt.task["handler"], task_id=attempt.task["task_id"], stuck=len(self._stuck)
-            )
+            self.log_event("stuck", handler=attempt.task["handler"], **attempt.task_ids, stuck=len(self._stuck))
             if self._run_in[attempt.attempt_id] is RunIn.THREAD:
                 with errors_printed("replacing a stuck thread"):
                     self._threads.replace_stuck()
@@ -429,7 +427,7 @@ class Runtime:
             if not self._stuck.ended(attempt):
                 self.protocol.report(attempt, report)
                 continue
-            self.log_event("result_discarded", attempt_id=attempt.attempt_id, task_id=attempt.task["task_id"])
+            self.log_event("result_discarded", attempt_id=attempt.attempt_id, **attempt.task_ids)
             if run_in is RunIn.THREAD:
                 self._threads.retire_one()
         self._check_limits()  # Before the freed slots are filled.

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from orbit_sdk.encoding.jsoncodec import encode_text
+from orbit_sdk.encoding.references import result_id_field
 from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.outcomes import Cancelled, Report
 
@@ -55,6 +56,11 @@ class Attempt:
 
     def __repr__(self) -> str:
         return f"<Attempt {self.attempt_id} {self.phase.value}>"
+
+    @property
+    def task_ids(self) -> dict[str, Any]:
+        """The log fields that identify the task."""
+        return {"task_id": self.task.get("task_id"), **result_id_field(self.task.get("payload"))}
 
     def fail_pending_steps(self) -> None:
         """Fail the step reports that wait for a reply, so that the handler stops."""

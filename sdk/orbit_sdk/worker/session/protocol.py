@@ -481,13 +481,13 @@ class WorkerProtocol:
         self._log_attempt(event, attempt)
 
     def _log_attempt(self, event: str, attempt: Attempt) -> None:
-        self._host.log_event(event, attempt_id=attempt.attempt_id, task_id=attempt.task.get("task_id"))
+        self._host.log_event(event, attempt_id=attempt.attempt_id, **attempt.task_ids)
 
     def _log_result(self, attempt: Attempt, task_state: str, now: float) -> None:
         """After a failure, a `task_state` of SCHEDULED or READY means that the task is retried."""
         fields = {
             "handler": attempt.task["handler"],
-            "task_id": attempt.task["task_id"],
+            **attempt.task_ids,
             "state": task_state,
             "seconds": f"{now - attempt.started_at:.3f}",
         }

@@ -95,14 +95,15 @@ class Command(BaseCommand):
     def _serve(self, processes: ProcessOptions, options: dict[str, Any]) -> None:
         """Run the background jobs, and either the worker or the supervisor of the worker processes."""
         service = ProjectService(options["backend"], self._warn)
-        with service.client, in_background(*service.background_jobs(relay=not options["no_relay"])):
+        with service.client:
             worker = _create_worker(service, options)  # For a supervisor, this only checks the configuration.
-            if processes.need_supervisor:
-                log = EventLog(quiet=False, as_json=options["json"])
-                Supervisor(_command_line(), processes.processes or 1, log).run()
-            else:
-                with service.discovering_tasks(worker):
-                    _require_finished(run_unsupervised(worker, json=options["json"]))
+            with in_background(*service.background_jobs(relay=not options["no_relay"])):
+                if processes.need_supervisor:
+                    log = EventLog(quiet=False, as_json=options["json"])
+                    Supervisor(_command_line(), processes.processes or 1, log).run()
+                else:
+                    with service.discovering_tasks(worker):
+                        _require_finished(run_unsupervised(worker, json=options["json"]))
 
     def _work_for(self, supervised: SupervisedProcess, options: dict[str, Any]) -> None:
         service = ProjectService(options["backend"], self._warn)

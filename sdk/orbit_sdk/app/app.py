@@ -94,6 +94,7 @@ class App:
         priority: int | None = None,
         version: str = "v1",
         name: str | None = None,
+        takes_context: bool = False,
         **options: Unpack[DefinitionOptions],
     ) -> Callable[[Callable[P, R]], AppTask[P, R]]: ...
 
@@ -106,6 +107,7 @@ class App:
         priority: int | None = None,
         version: str = "v1",
         name: str | None = None,
+        takes_context: bool = False,
         **options: Unpack[DefinitionOptions],
     ) -> Any:
         """Register a function as a task. Use as `@app.task`, or as `@app.task(…)` with options.
@@ -119,9 +121,21 @@ class App:
         """
 
         def make(function: Callable[P, R]) -> AppTask[P, R]:
-            task = AppTask(self, function, name=name, queue=queue, priority=priority, version=version, **options)
-            if f"{task.name}@{task.version}" in self.tasks:
-                raise ConfigError(f"task {task.name!r} version {task.version!r} is already registered")
+            task = AppTask(
+                self,
+                function,
+                name=name,
+                queue=queue,
+                priority=priority,
+                version=version,
+                takes_context=takes_context,
+                **options,
+            )
+            taken = {one for other in self.tasks.values() if other.version == version for one in other.names}
+            for one in task.names:
+                if one in taken:
+                    as_alias = "" if one == task.name else f", so it cannot be in the aliases of {task.name!r}"
+                    raise ConfigError(f"task {one!r} version {version!r} is already registered{as_alias}")
             self.tasks[f"{task.name}@{task.version}"] = task
             return task
 
@@ -196,7 +210,7 @@ class App:
     def register(self, handlers: Handlers) -> None:
         """Add every task of the app to `handlers`."""
         for task in self.tasks.values():
-            handlers.add(task.handler(), name=task.name, version=task.version, steps=task.steps)
+            task.register(handlers)
 
     def run_worker(self, *, json: bool = False, **options: Unpack[WorkerOptions]) -> int:
         """Run `worker(**options)` until a signal stops it. Return the number of attempts left unfinished."""

@@ -1,6 +1,6 @@
 """App settings. An out-of-range value raises an error when the App is created; it is never clamped."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
@@ -60,6 +60,8 @@ class Config:
     being sent directly.
 
     `schedule_source` is the name under which the app owns the plans of its scheduled tasks.
+
+    `middleware` lists context managers, or their dotted paths, that wrap each attempt. The first is the outermost.
     """
 
     credentials: Credentials | None = None
@@ -72,6 +74,7 @@ class Config:
     submit_seconds: float = 30.0
     outbox: bool = False
     schedule_source: str | None = None
+    middleware: Sequence[Any] = ()
 
     @classmethod
     def from_env(cls, **settings: Any) -> Self:
@@ -98,6 +101,8 @@ class Config:
         _check_switch(self.outbox, "Config.outbox")
         if self.schedule_source is not None:
             checked_name(self.schedule_source, "Config.schedule_source")
+        if not isinstance(self.middleware, list | tuple):  # Its items are imported when a worker starts.
+            raise ConfigError(f"Config.middleware must be a list, not {self.middleware!r}")
         _check_mapping(self.queues, "Config.queues")
         for name, queue in self.queues.items():
             checked_name(name, "a queue's name")

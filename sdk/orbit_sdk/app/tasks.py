@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 
@@ -20,8 +22,10 @@ from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks import execution
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.worker.handling.context import Context
+from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail
 
 if TYPE_CHECKING:
@@ -35,7 +39,8 @@ _NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONL
 class AppTask(Generic[P, R]):
     """A function registered as a task. Calling it directly runs the function in the current process.
 
-    If the first parameter is named `ctx`, it receives the attempt's context and is not a task argument.
+    With `takes_context=True`, or if it is named `ctx`, the first parameter receives the attempt's context and is not a
+    task argument.
     """
 
     def __init__(
@@ -47,6 +52,7 @@ class AppTask(Generic[P, R]):
         queue: str | None,
         priority: int | None,
         version: str,
+        takes_context: bool = False,
         **options: Unpack[DefinitionOptions],
     ) -> None:
         self.function = function
@@ -57,13 +63,17 @@ class AppTask(Generic[P, R]):
         self.app = app
         signature = inspect.signature(function)
         parameters = list(signature.parameters.values())
-        self._takes_context = bool(parameters) and parameters[0].name == "ctx"
+        if takes_context and not (parameters and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD):
+            raise ConfigError(f"task {self.name!r}: takes_context needs a first parameter for the context")
+        self._takes_context = takes_context or (bool(parameters) and parameters[0].name == "ctx")
         self._signature = signature.replace(parameters=parameters[1:]) if self._takes_context else signature
         if "priority" in signature.parameters:
             # `delay(priority=…)` would be ambiguous: it could set the task's priority or the argument.
             raise ConfigError(f"{self.name}: a parameter cannot be called priority, which is an option of delay()")
         try:
-            self.options = TaskOptions.of(options, other_names=("queue", "priority", "version", "name"))
+            self.options = TaskOptions.of(
+                options, other_names=("queue", "priority", "version", "name", "takes_context")
+            )
             self.options.check_for(function, takes_context=self._takes_context)
         except ConfigError as error:
             raise type(error)(f"task {self.name!r}: {error}") from None
@@ -165,18 +175,36 @@ class AppTask(Generic[P, R]):
         self._signature.bind(*args, **(kwargs or {}))
         return {"args": marked(list(args)), "kwargs": marked(dict(kwargs or {}))}
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The task's name and its aliases."""
+        return (self.name, *(self.options.aliases or ()))
+
+    def register(self, handlers: Handlers) -> None:
+        """Add the task to `handlers`, under each of its names. Raises ConfigError."""
+        if self.options.process and "<locals>" in self.function.__qualname__:
+            raise ConfigError(f"task {self.name!r}: process needs a function at the top level of a module")
+        load = partial(_load_handler, self.function.__module__, self.name, self.version)
+        execution.register(
+            handlers, self.handler(), name=self.name, version=self.version, options=self.options, load=load
+        )
+
     def handler(self) -> Callable[[Context, Any], Any]:
-        """The function wrapped as a worker handler."""
+        """The function wrapped as a worker handler. Raises ConfigError."""
+        middleware = execution.load_middleware(self.app.config.middleware, "Config.middleware")
 
         async def run_coroutine(ctx: Context, payload: Any) -> Any:
-            return marked(await self._run(ctx, payload))
+            with self._attempt(ctx, payload, middleware) as call:
+                return marked(await call())
 
         def run(ctx: Context, payload: Any) -> Any:
-            return marked(self._run(ctx, payload))
+            with self._attempt(ctx, payload, middleware) as call:
+                return marked(call())
 
         return run_coroutine if inspect.iscoroutinefunction(self.function) else run
 
-    def _run(self, ctx: Context, payload: Any) -> Any:
+    @contextmanager
+    def _attempt(self, ctx: Context, payload: Any, middleware: Sequence[Any]) -> Iterator[Callable[[], Any]]:
         shaped = isinstance(payload, dict) and payload.keys() == {"args", "kwargs"}
         if not shaped or not isinstance(payload["args"], list) or not isinstance(payload["kwargs"], dict):
             raise Fail("INVALID_PAYLOAD", 'the payload must be {"args": […], "kwargs": {…}}')
@@ -185,7 +213,8 @@ class AppTask(Generic[P, R]):
         except TypeError as error:
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
         args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
-        return self.function(*([ctx, *args] if self._takes_context else args), **kwargs)
+        with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
+            yield partial(self.function, *([ctx] if self._takes_context else []), *ctx.args, **ctx.kwargs)
 
     @cached_property
     def _annotations(self) -> dict[str, Any]:
@@ -209,11 +238,21 @@ class AppTask(Generic[P, R]):
         )
 
 
+def _load_handler(module: str, name: str, version: str) -> Callable[[Context, Any], Any]:
+    """In a child process, find a task through the tasks and Apps that its function's module defines or imports."""
+    for value in list(vars(import_module(module)).values()):
+        app = value.app if isinstance(value, AppTask) else value
+        tasks = getattr(app, "__dict__", {}).get("tasks")
+        if isinstance(tasks, dict) and isinstance(task := tasks.get(f"{name}@{version}"), AppTask):
+            return task.handler()
+    raise ConfigError(f"the module {module} has no task {name!r}")
+
+
 def default_name(function: Callable[..., Any]) -> str:
     """Return `module.qualname`. For a script, the file name replaces `__main__`."""
     module = function.__module__
-    if module == "__main__":
-        main = sys.modules["__main__"]
+    if module in ("__main__", "__mp_main__"):  # The second is its name in a child process.
+        main = sys.modules[module]
         spec = getattr(main, "__spec__", None)
         path = getattr(main, "__file__", None)
         module = spec.name if spec is not None else Path(path).stem if path else module

@@ -28,6 +28,7 @@ def check_tasks(app_configs: Any, **kwargs: Any) -> Iterator[CheckMessage]:
         project = ProjectTasks(backend.alias)
         yield from _check_worker(project)
         yield from _check_task_options(project)
+        yield from _check_execution(project)
 
 
 @register(deploy=True)
@@ -72,6 +73,14 @@ def _check_task_options(project: Any) -> Iterator[CheckMessage]:
             "outside the `tasks` module of an installed app, import it in one.",
             id="orbit_sdk.W012",
         )
+
+
+def _check_execution(project: Any) -> Iterator[CheckMessage]:
+    """Report middleware that cannot be loaded, and names that two tasks claim."""
+    from orbit_sdk.contrib.django.execution import configuration_errors
+
+    for problem in configuration_errors(project.backend, project.tasks):
+        yield Error(f"TASKS[{project.backend.alias!r}]: {problem}", id="orbit_sdk.E001")
 
 
 def _check_worker(project: Any) -> Iterator[CheckMessage]:

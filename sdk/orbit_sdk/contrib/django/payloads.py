@@ -12,7 +12,10 @@ only while its payload is equal. What else a worker needs, it reads from the out
 from dataclasses import dataclass
 from typing import Any
 
-from django.utils.module_loading import import_string
+from django.conf import settings
+from django.utils.module_loading import autodiscover_modules, import_string
+
+from orbit_sdk.contrib.django.options import options_of
 
 VERSION = "v1"  # of the handler of every Django task
 EXPECTED = 'the payload must be {"args": […], "kwargs": {…}, "priority": …}, with or without "id"'
@@ -60,7 +63,8 @@ def known_task(path: str) -> Any:
     try:
         found = import_string(path)
     except ImportError:
-        return None
+        autodiscover_modules("tasks")  # The path may be an alias of a task that is not imported yet.
+        return _renamed_task(path)
     if isinstance(found, compat.Task):
         return found
     # After `later = task(function)`, the path names the plain function.
@@ -68,5 +72,12 @@ def known_task(path: str) -> Any:
 
 
 def declared_task(path: str) -> Any:
-    """The task with this module path among those that are imported already, or None."""
-    return next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)
+    """The task with this module path or alias among those that are imported already, or None."""
+    task = next((task for (_alias, known), task in DECLARED_TASKS.copy().items() if known == path), None)
+    return task or _renamed_task(path)
+
+
+def _renamed_task(path: str) -> Any:
+    configured = getattr(settings, "TASKS", {})
+    tasks = [task for task in DECLARED_TASKS.copy().values() if task.backend in configured]
+    return next((task for task in tasks if path in (options_of(task).aliases or ())), None)

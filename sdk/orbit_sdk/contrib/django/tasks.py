@@ -104,6 +104,12 @@ def as_invalid_task(task: Any) -> Iterator[None]:
 
 
 def let_other_backends_take_our_options() -> None:
-    """Make Django's ImmediateBackend and DummyBackend accept and ignore options such as `@task(retry=3)`."""
+    """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
     for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
         getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask
+    import_module(f"{package}.backends.immediate").ImmediateBackend.enqueue = _enqueue_immediately
+
+
+def _enqueue_immediately(self: Any, task: Any, args: Any, kwargs: Any) -> Any:
+    # Imported on first use, so that only projects which use this backend load the test helpers.
+    return import_module("orbit_sdk.testing.immediate").enqueue(self, task, args, kwargs)

@@ -34,6 +34,8 @@ def _show(plan: Plan) -> None:
         "missed": plan.missed,
         "next": ", ".join(cell_text(moment) for moment in plan.next_fire_times) or "-",
     }
+    if plan.source is not None:
+        lines["source"] = plan.source + (" (removed from its code)" if plan.removed else "")
     session.show("\n".join(f"{name + ':':<12}{cell_text(value)}" for name, value in lines.items()))
 
 

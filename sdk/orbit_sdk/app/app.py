@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
@@ -9,6 +10,7 @@ from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
 from orbit_sdk import in_memory
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.schedules import app_schedules, app_source
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import with_asked_names
@@ -17,6 +19,7 @@ from orbit_sdk.errors import AlreadyExists, ConfigError
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks.options import DefinitionOptions
+from orbit_sdk.tasks.schedules import ScheduleSync
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.worker import Worker
 
@@ -52,6 +55,7 @@ class App:
         self.config.check()
         self.tasks: dict[str, AppTask[Any, Any]] = {}
         self._client = client
+        self._module_name = sys._getframe(1).f_globals.get("__name__", "")
         self._locks: dict[int, threading.Lock] = {}
 
     @property
@@ -198,6 +202,8 @@ class App:
             drain_timeout=self.config.drain_timeout,
         )
         self.register(worker.handlers)
+        schedules = ScheduleSync(self.credentials, app_source(self, self._module_name), lambda: app_schedules(self))
+        worker.background.append(schedules.run)
         return worker
 
     @property

@@ -204,6 +204,10 @@ def test_a_task_that_would_expire_before_its_start_is_refused_at_the_call(kind):
     assert kind.submit(defined, delay=timedelta(seconds=30)).state == "SCHEDULED"
 
 
+def test_a_task_can_start_ten_years_ahead(kind):
+    assert kind.submit(kind.define(purge), delay=timedelta(days=3_649)).state == "SCHEDULED"
+
+
 def test_the_ranges_are_those_of_the_server():
     timeouts = [limit // timedelta(milliseconds=1) for limit in (task_options.TIMEOUT_MIN, task_options.TIMEOUT_MAX)]
 

@@ -122,15 +122,19 @@ _SHOWN_TASK: Final[Mapping[str, Schema]] = {
     "yields": _POSITIVE,
     "retry": ref("Retry"),
     "waiting": ref("Waiting"),
+    "progress": described(
+        shown(["message"], percent=integer(0, 100), message=STRING),
+        "The last progress that an attempt reported. Only `GET /v1/tasks/{task_id}` returns it.",
+    ),
     "contents_hidden": described(
         BOOLEAN, "If the credential lacks `tasks:read`, `payload` is null, and `result` and `error` are omitted."
     ),
 }
 _OPTIONAL_OF_TASK: Final = (
     "priority losses deadline_at attempt_timeout_ms resource_key finished_at result error cancel_requested"
-    " replayed_from replayed_as plan_id parent_task_id yields waiting contents_hidden"
+    " replayed_from replayed_as plan_id parent_task_id yields waiting progress contents_hidden"
 ).split()
-_NOT_IN_SUMMARY: Final = ("payload", "waiting", "contents_hidden")
+_NOT_IN_SUMMARY: Final = ("payload", "waiting", "progress", "contents_hidden")
 _PAYLOAD_HIDDEN: Final = described(BOOLEAN, "If the credential lacks `plans:read`, `definition.task.payload` is null.")
 
 _WAITING: Final[Mapping[str, Schema]] = {

@@ -111,7 +111,7 @@ OUT_OF_RANGE = [
     ({"schedule": {"cron": "* * * * *", "timezone": "U" * 300_000}}, "definition.schedule.timezone"),
     ({"task": {"priority": 10}}, "definition.task.priority"),
     ({"task": {"handler": ""}}, "definition.task.handler"),
-    ({"task": {"delay_ms": 31 * 86_400_000 + 1}}, "definition.task.delay_ms"),
+    ({"task": {"delay_ms": 3650 * 86_400_000 + 1}}, "definition.task.delay_ms"),
     ({"task": {"delay_ms": 5000, "expires_in_ms": 5000}}, "definition.task.expires_in_ms"),
     ({"task": {"retry": {"mode": "SAFE", "max_attempts": 101}}}, "definition.task.retry.max_attempts"),
 ]

@@ -201,7 +201,11 @@ class Task(Endpoint):
         seen = self.query.integer("revision", minimum=0, maximum=_REVISION_MAX)
         task = reads.get(self.principal, task_id)
         reason = wait_reasons.why(task_id) if task.state in WAITING else None
-        response = self.answer_with_etag({"task": visibility.task(self.principal, task, why=reason)})
+        document = visibility.task(self.principal, task, why=reason)
+        if task.attempts and (progress := attempt_history.latest_progress(task_id)):
+            percent, message = progress
+            document["progress"] = {"percent": percent} | ({} if message is None else {"message": message})
+        response = self.answer_with_etag({"task": document})
         if seen is None:
             seen = long_polling.earlier_wait(self.http).get("baseline", task.revision)
         if task.revision <= seen:

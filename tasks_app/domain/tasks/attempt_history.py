@@ -12,6 +12,12 @@ from tasks_app.models import Attempt
 PAGE_REPORTS_LENGTH_MAX: Final = 1024 * KIB  # a page ends after the attempt whose reports reach this many characters
 
 
+def latest_progress(task_id: str) -> tuple[int | None, str | None] | None:
+    """The percentage and message of the last attempt that reported progress. The caller must have checked the scope."""
+    reported = Attempt.objects.filter(task_id=task_id, progress_percent__isnull=False)
+    return reported.order_by("-number").values_list("progress_percent", "progress_message").first()
+
+
 def page(principal: Principal, task_id: str, *, limit: int, after: int | None) -> tuple[list[Attempt], int | None]:
     """Up to `limit` attempts, oldest first, and the number to continue after (None at the end).
 

@@ -100,7 +100,7 @@ def test_every_index_of_a_task_is_named_after_what_it_serves(database: None):
                 " AND table_name = 'orbit_task' AND index_name <> 'PRIMARY'"
             )
         named = {name for (name,) in cursor.fetchall()}
-    served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention")
+    served = ("to_claim", "to_wake", "waiting_for_resource", "in_namespace", "needing_attention", "by_reference")
     assert named == {f"task_{what}" for what in served}
 
 

@@ -185,6 +185,14 @@ def test_an_unknown_option_is_refused_with_the_valid_ones(kind):
         kind.submit(kind.define(purge), countdown=3)
 
 
+def test_the_decorator_of_django_takes_the_options_too():
+    django_task = import_module(package).task
+
+    assert options_of(django_task(timeout=5)(purge)).timeout == timedelta(seconds=5)
+    with pytest.raises(TypeError, match="'time_limit'. Valid options are .*timeout"):
+        django_task(time_limit=5)(purge)
+
+
 def test_a_call_cannot_set_what_workers_read_from_the_definition(kind):
     defined = kind.define(purge, retry=2)
     options = {"retry_on": OSError, "process": True, "steps": True, "aliases": ["a"], "schedule": "* * * * *"}

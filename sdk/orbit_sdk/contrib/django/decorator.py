@@ -5,9 +5,8 @@ from typing import Any, Unpack
 
 from orbit_sdk.contrib.django import compat
 from orbit_sdk.contrib.django.tasks import OrbitTask
-from orbit_sdk.tasks.options import NAMES, DefinitionOptions, refuse_unknown
+from orbit_sdk.tasks.options import DefinitionOptions
 
-_DJANGO_NAMES = ("priority", "queue_name", "backend", "takes_context")
 _TEST_BACKEND_MODULES = frozenset(
     f"{package}.backends.{module}" for package in ("django.tasks", compat.BACKPORT) for module in ("immediate", "dummy")
 )
@@ -44,10 +43,7 @@ def task(
         raise TypeError("run_after is not an option of @task. Set it for one call with .using(run_after=...).")
 
     def define(func: Callable[..., Any]) -> Any:
-        task_class = _task_class(compat.task_backends[backend])
-        if task_class is OrbitTask:
-            refuse_unknown(options, [*_DJANGO_NAMES, *NAMES])
-        return task_class(
+        return _task_class(compat.task_backends[backend])(
             func=func,
             priority=priority,
             queue_name=queue_name,

@@ -4,15 +4,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from importlib import import_module
-from typing import Any
+from typing import Any, Self
 
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch, package
 from orbit_sdk.contrib.django.options import own_options
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
 from orbit_sdk.errors import ConfigError
-from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption
+from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
+_SET_BY_DECORATOR = ("func", "run_after")
 
 
 class OrbitTaskFailed(Exception):
@@ -47,6 +48,12 @@ class OrbitTask(Task):
     aliases: Any = None
     schedule: Any = None
     timezone: Any = None
+
+    def __new__(cls, *args: Any, **given: Any) -> Self:
+        # Django's own decorator passes its keywords on, and Python's error would not list the valid ones.
+        names = [member.name for member in fields(cls) if member.name not in _SET_BY_DECORATOR]
+        refuse_unknown([name for name in given if name not in _SET_BY_DECORATOR], names)
+        return object.__new__(cls)
 
     def __post_init__(self) -> None:
         with as_invalid_task(self):

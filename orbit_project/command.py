@@ -26,3 +26,7 @@ def _only_explains(arguments: list[str]) -> bool:
     """Whether the arguments only request help. Arguments after `--` belong to another program."""
     own = arguments[: arguments.index("--")] if "--" in arguments else arguments
     return not own or own[0] == "help" or not {"-h", "--help"}.isdisjoint(own)
+
+
+if __name__ == "__main__":
+    main()

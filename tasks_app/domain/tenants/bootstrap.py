@@ -4,9 +4,9 @@ Existing objects are left unchanged. If one has different values than requested,
 relies on a limit or policy that is not in effect.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from django.contrib.auth import get_user_model
 from django.contrib.auth.password_validation import validate_password
@@ -26,6 +26,7 @@ from tasks_app.models import Application, Namespace
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy
 
+T = TypeVar("T")
 _TRIES_MAX: Final = 5
 _NAMES: Final = ("application_name_unique", "namespace_name_unique", "queue_name_unique", "username")
 
@@ -77,6 +78,11 @@ def bootstrap(order: BootstrapOrder, *, actor: Actor) -> dict[str, Any]:
                 queues.create_in(tx, namespace.namespace_id, QueueSettings(name), actor=actor)
         return issue_for_file(tx, namespace, order.actions, order.queue_scope, order.expires_in_seconds, actor=actor)
 
+    return run_creating(run)
+
+
+def run_creating(run: Callable[[Tx], T]) -> T:
+    """Runs a transaction that creates missing rows, and repeats it if another process creates one of them first."""
     for _ in range(_TRIES_MAX - 1):
         try:
             return run_transaction(run)

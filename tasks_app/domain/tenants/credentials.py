@@ -203,10 +203,12 @@ def issue_credential(
     actor: Actor,
     credential_id: str | None = None,
     name: str = "",
+    token: str | None = None,
 ) -> IssuedCredential:
     """Issues a credential. Only the result contains the plaintext token. `queue_ids=None` means every queue.
 
     Pass `credential_id` to avoid issuing two credentials for a repeated request: the second insert fails.
+    The token is random unless the caller passes one.
     """
     wanted = tuple(sorted(set(actions)))
     for action in wanted:
@@ -219,7 +221,7 @@ def issue_credential(
         raise InvalidArgument.field("name", reason, maximum=CREDENTIAL_NAME_LENGTH_MAX)
     if expires_in_seconds is not None:
         expires_at = _end_after(tx, expires_in_seconds)
-    token = TOKEN_MARK + secrets.token_urlsafe(TOKEN_BYTES)
+    token = token or TOKEN_MARK + secrets.token_urlsafe(TOKEN_BYTES)
     credential_id = credential_id or ids.new_id(tx.now_us)
     Credential.objects.create(
         credential_id=credential_id,

@@ -1,0 +1,14 @@
+"""`python -m orbit_project.config`: validates the settings in the environment without loading Django.
+
+The SDK runs it for `manage.py check`. It prints one line for each problem and exits with status 1.
+"""
+
+import os
+
+from orbit_project.config.configuration import ConfigurationError, load
+
+if __name__ == "__main__":
+    try:
+        load(os.environ)
+    except ConfigurationError as error:
+        raise SystemExit(str(error)) from None

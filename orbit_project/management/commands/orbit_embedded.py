@@ -1,0 +1,119 @@
+"""`manage.py orbit_embedded`: the node that a Django project's `manage.py orbit` runs as its child process.
+
+It migrates, sets up the project's namespace and serves, all in one process. Its standard input is a socket, on which
+the parent sends one line of JSON:
+
+    listener    the file descriptor of the listening socket
+    parent      the parent's process id
+    tenant      in production: `application`, `namespace`, `policy` and `tokens`
+    bootstrap   in development: `credentials`, a path, and the `arguments` of `orbit_bootstrap` if it is missing
+
+The node answers with one line when it is ready. It stops when the socket is shut down or the parent dies.
+"""
+
+import json
+import os
+import select
+import signal
+import socket
+import stat
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from django.core.management import call_command
+from django.core.management.base import BaseCommand, CommandError
+from django.db import connection
+
+from orbit_project.config.traces import start_if_wanted
+from orbit_project.management.commands.migrate import Command as Migrate
+from orbit_project.serving.roles import ROLES, compose
+from tasks_app.domain import audit
+from tasks_app.domain.tenants.project_credentials import set_up_project
+from tasks_app.management.arguments import as_command_errors
+
+POLL_SECONDS = 0.2
+DRAIN_SECONDS = 5.0  # The parent's worker has already drained, so this is only for the requests of other processes.
+EXIT_SECONDS = 10.0
+
+
+class Command(BaseCommand):
+    help = "Run a node for `manage.py orbit` in a Django project. To run a node yourself, use orbit_serve."
+    requires_system_checks: list[str] = []
+
+    def handle(self, *args: Any, **options: Any) -> None:
+        if not stat.S_ISSOCK(os.fstat(sys.stdin.fileno()).st_mode):
+            raise CommandError("only `manage.py orbit` can run this command; use orbit_serve")
+        # systemd sends SIGTERM to every process of a service, but the worker needs its node until it has drained.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # `Parent` uses it, and it may have been ignored.
+        line = sys.stdin.readline()
+        if not line:
+            return  # The parent has already stopped.
+        setup = json.loads(line)
+        parent = Parent(setup["parent"])
+        threading.Thread(target=parent.watch, name="orbit-parent", daemon=True).start()
+        call_command(UninterruptedMigrate(parent), verbosity=0, interactive=False)
+        with parent.uninterrupted:
+            _set_up(setup)
+        connection.close()
+        try:
+            start_if_wanted()
+        except CommandError as error:  # The OTEL_ variables may be meant for the project alone.
+            self.stderr.write(f"the node does not export traces: {error}")
+        listener = socket.socket(fileno=setup["listener"])
+        compose(ROLES, is_one_of_several=False).run(listener, drain_seconds=DRAIN_SECONDS, on_ready=parent.report_ready)
+
+
+def _set_up(setup: dict[str, Any]) -> None:
+    if "tenant" in setup:
+        with as_command_errors():
+            set_up_project(**setup["tenant"], actor=audit.command("orbit"))
+    elif not Path(setup["bootstrap"]["credentials"]).exists():
+        call_command("orbit_bootstrap", *setup["bootstrap"]["arguments"])
+
+
+class Parent:
+    """Ends this process when the parent asks for it or dies, but not while `uninterrupted` is held."""
+
+    def __init__(self, pid: int) -> None:
+        self.uninterrupted = threading.Lock()
+        self.has_left = False
+        self._pid = pid
+        self._is_serving = False
+
+    def report_ready(self) -> None:
+        self._is_serving = True
+        with suppress(ConnectionError):  # The parent is gone, which `watch` handles.
+            os.write(sys.stdin.fileno(), b"ready\n")
+
+    def watch(self) -> None:
+        # The socket alone is not enough: a process that the parent has forked may keep it open.
+        while os.getppid() == self._pid:
+            if select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
+                break
+        self.has_left = True
+        if self._is_serving:
+            os.kill(os.getpid(), signal.SIGINT)
+            time.sleep(DRAIN_SECONDS + EXIT_SECONDS)
+        with self.uninterrupted:
+            os._exit(0)
+
+
+class UninterruptedMigrate(Migrate):
+    """Stops only between migrations. MySQL cannot roll one back, and half of one would block every other node."""
+
+    def __init__(self, parent: Parent) -> None:
+        super().__init__()
+        self._parent = parent
+
+    def migration_progress_callback(self, action: str, migration: Any = None, fake: bool = False) -> None:
+        if action == "apply_start":
+            if self._parent.has_left:
+                raise SystemExit(0)
+            self._parent.uninterrupted.acquire()
+        elif action == "apply_success":
+            self._parent.uninterrupted.release()

@@ -97,6 +97,7 @@ class Credentials:
 
     `queues` maps names to ids, `policy` is that of the namespace; both are known only from a credentials file. `path`
     is that file: a worker reads it again when the token is refused, to pick up a rotated token.
+    With `use_proxy=False`, connections ignore `HTTP_PROXY` and the related variables.
     """
 
     url: str
@@ -108,6 +109,7 @@ class Credentials:
     credential_id: str | None = None
     actions: tuple[str, ...] = ()
     path: Path | None = None
+    use_proxy: bool = True
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "url", _checked_url(self.url))

@@ -53,7 +53,7 @@ class _Address:
             raise ConfigError(f"{self._url!r} is not a URL: {error}") from None
         self._origin = f"{first.url.scheme}://{first.url.netloc.decode()}"  # without user and password
         self._headers = first.headers.raw  # with Host
-        self.proxy = proxy_for(self._url)
+        self.proxy = proxy_for(self._url) if credentials.use_proxy else None
         # Loading the trusted certificates takes some 50 ms. Plain HTTP never uses the context, so it gets an empty one.
         self.verify = True if first.url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 

@@ -61,7 +61,7 @@ class Project:
         return [line.split(" --no-input ")[1] for line in self.calls.read_text().splitlines() if " -m pip " in line]
 
     def server(self) -> str:
-        return self.calls.read_text().splitlines()[-1].removesuffix(" migrate --verbosity 0")
+        return self.calls.read_text().splitlines()[-1].removesuffix(" orbit_embedded")
 
 
 @pytest.fixture

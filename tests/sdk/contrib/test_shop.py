@@ -143,16 +143,16 @@ def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_shop_is_no
 
 @pytest.mark.slow
 @pytest.mark.database
-@pytest.mark.parametrize("step", ["migrate", "orbit_serve"])
-def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, step: str) -> None:
+@pytest.mark.parametrize("is_first_start", [True, False])
+def test_a_sigterm_during_the_start_leaves_nothing_running(tmp_path: Path, is_first_start: bool) -> None:
     shop = Shop(tmp_path / "shop")
     with ExitStack() as stack:
-        if step == "orbit_serve":  # as on a later start, without migrations and a bootstrap to wait for
+        if not is_first_start:  # There are no migrations and no bootstrap to wait for.
             (shop.folder / ".orbit").mkdir()
             (shop.folder / ".orbit/credentials.json").write_text(f'{{"url": "http://127.0.0.1:{shop.port}"}}')
             shop.environ["ORBIT_DATABASE_URL"] = stack.enter_context(migrated_database("shop"))
         process = stack.enter_context(shop.start("orbit"))
-        eventually(lambda: shop.running(step), SECONDS, describe=shop.said)
+        eventually(lambda: shop.running("orbit_embedded"), SECONDS, describe=shop.said)
         process.terminate()
         assert process.wait(SECONDS) == 128 + signal.SIGTERM, shop.said()
     assert shop.running() == []

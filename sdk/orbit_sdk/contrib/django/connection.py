@@ -1,4 +1,4 @@
-"""Finds a Django project's Orbit server: in TASKS, in the environment, or the development node."""
+"""Finds a Django project's Orbit server: in TASKS, in the environment, or a node that the project runs."""
 
 import os
 from collections.abc import Mapping
@@ -7,6 +7,11 @@ from typing import Any
 
 from django.conf import settings
 
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.queue_names import make_missing_queues
+from orbit_sdk.contrib.django.nodes.discovery import NodeTransport, known_url, node_urls
+from orbit_sdk.contrib.django.nodes.options import DEFAULT_PORT, node_options, project_folder
+from orbit_sdk.contrib.django.nodes.server import local_url
 from orbit_sdk.credentials import FILE_VARIABLE, TOKEN_VARIABLE, URL_VARIABLE, Credentials
 from orbit_sdk.errors import ConfigError
 
@@ -14,7 +19,7 @@ FOLDER = ".orbit"  # in the project; holds the development node's database, cred
 
 
 def development_folder() -> Path:
-    return Path(getattr(settings, "BASE_DIR", None) or Path.cwd()) / FOLDER
+    return project_folder() / FOLDER
 
 
 def development_credentials() -> Path:
@@ -24,11 +29,28 @@ def development_credentials() -> Path:
 def is_configured(options: Mapping[str, Any]) -> bool:
     """Whether the options or the environment configure a server, so that no development node is needed."""
     in_environment = any(os.environ.get(name, "").strip() for name in (FILE_VARIABLE, TOKEN_VARIABLE))
-    return "CLIENT" in options or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
+    is_given = "CLIENT" in options or options.get("NODE") is not None
+    return is_given or bool(options.get("URL") or options.get("CREDENTIALS_FILE") or in_environment)
+
+
+def create_client(options: Mapping[str, Any]) -> OrbitClient:
+    """Create a client, without any query or request. With NODE it finds a node for each request. Raises ConfigError."""
+    node = node_options(options)
+    if node is None:
+        return OrbitClient.from_credentials(find_credentials(options))
+    credentials = node.credentials(known_url(node) or local_url(node, node.port or DEFAULT_PORT))
+    client = OrbitClient.from_credentials(credentials, transport=NodeTransport(node))
+    make_missing_queues(client)
+    return client
 
 
 def find_credentials(options: Mapping[str, Any]) -> Credentials:
-    """Read credentials from OPTIONS, the environment or the development node, in that order. Raises ConfigError."""
+    """Read credentials from OPTIONS, the environment or the development node, in that order. Raises ConfigError.
+
+    With NODE, they name one node that is running now, and ConnectionLost is raised if there is none.
+    """
+    if node := node_options(options):
+        return node.credentials(node_urls(node)[0])
     if "CLIENT" in options:
         given: Credentials = options["CLIENT"].credentials
         return given
@@ -42,6 +64,6 @@ def find_credentials(options: Mapping[str, Any]) -> Credentials:
         return Credentials.from_file(path)
     started = "start `manage.py orbit`, or " if settings.DEBUG else ""
     raise ConfigError(
-        f"no Orbit server is configured: {started}set URL and CREDENTIALS_FILE in the OPTIONS of TASKS, "
+        f"no Orbit server is configured: {started}set NODE, or URL and CREDENTIALS_FILE, in the OPTIONS of TASKS, "
         f"or {URL_VARIABLE} and {FILE_VARIABLE} in the environment"
     )

@@ -36,5 +36,6 @@ def destination_of(alias: str | None) -> str:
     return MAIN if first_alike == next(iter(connections)) else first_alike
 
 
-def _connection(options: dict[str, Any]) -> tuple[object, str, str]:
-    return options.get("CLIENT"), str(options.get("URL") or ""), str(options.get("CREDENTIALS_FILE") or "")
+def _connection(options: dict[str, Any]) -> tuple[object, ...]:
+    url, file = str(options.get("URL") or ""), str(options.get("CREDENTIALS_FILE") or "")
+    return options.get("CLIENT"), options.get("NODE"), url, file

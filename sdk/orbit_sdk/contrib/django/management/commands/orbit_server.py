@@ -1,0 +1,39 @@
+"""`manage.py orbit_server COMMAND …`: runs a command of the Orbit server with the settings from `OPTIONS["NODE"]`."""
+
+import os
+from argparse import REMAINDER, ArgumentParser
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.nodes.options import node_options
+from orbit_sdk.contrib.django.nodes.server import SERVER, server_environment
+from orbit_sdk.errors import ConfigError
+
+
+class Command(BaseCommand):
+    help = 'Run a command of the Orbit server, such as createsuperuser, on the database in OPTIONS["NODE"].'
+    requires_system_checks: list[str] = []  # The server reports invalid settings itself.
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("--backend", default="default", help="backend alias in TASKS")
+        parser.add_argument("server_arguments", nargs=REMAINDER, metavar="COMMAND ...", help="the server's command")
+
+    def handle(self, *args: Any, backend: str, server_arguments: list[str], **options: Any) -> None:
+        try:
+            environ = _environment(backend)
+        except ConfigError as error:
+            raise CommandError(str(error), returncode=2) from None
+        # The server replaces this process, so that it gets the terminal, the signals and the exit status.
+        os.execve(SERVER[0], [*SERVER, *server_arguments], environ)  # noqa: S606
+
+
+def _environment(alias: str) -> dict[str, str]:
+    backend = orbit_backends().get(alias)
+    if backend is None:
+        raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
+    node = node_options(backend.options)
+    if node is None or not node.database_url:
+        raise ConfigError(f'TASKS[{alias!r}] has no NODE["DATABASE_URL"] in its OPTIONS')
+    return server_environment(node, node.port)

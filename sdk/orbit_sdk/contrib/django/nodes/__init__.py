@@ -1,0 +1,1 @@
+"""Runs an Orbit node from a Django project, and finds the nodes that its other processes run."""

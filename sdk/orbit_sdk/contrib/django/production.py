@@ -1,0 +1,69 @@
+"""Runs the production node that `OPTIONS["NODE"]` describes, while `manage.py orbit` runs."""
+
+import json
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.nodes import discovery, server
+from orbit_sdk.contrib.django.nodes.options import NodeOptions, node_options
+from orbit_sdk.contrib.django.nodes.process import NodeProcess, listen
+from orbit_sdk.errors import ConfigError
+
+PORTS_TRIED = 16  # Copies on one machine have the same settings, so each takes the next free port.
+
+
+@contextmanager
+def production_node(alias: str, report: Callable[[str], None], *, starts: bool = True) -> Iterator[None]:
+    """Run a node for the duration of the block, if the backend's NODE has a database. Raises ConfigError.
+
+    The node is ready when the block begins. This process and its children then connect to it.
+    """
+    backend = orbit_backends().get(alias)
+    node = node_options(backend.options) if starts and backend is not None else None
+    if node is None or not node.database_url or discovery.known_url(node) != node.url:
+        yield
+        return
+    if sys.platform == "win32":
+        raise ConfigError("a node does not run on Windows; use WSL 2 or a container")
+    discovery.require_table()
+    ports = range(node.port, min(node.port + PORTS_TRIED, 65_536))
+    with ExitStack() as stack:
+        stack.enter_context(_exit_on_sigterm())
+        listener = stack.enter_context(listen(node.host, ports))
+        port = listener.getsockname()[1]
+        environ = server.server_environment(node, port)
+        tenant = {"application": node.application, "namespace": node.namespace, "policy": node.policy}
+        setup = {"tenant": {**tenant, "tokens": node.tokens}}
+        process = stack.enter_context(NodeProcess(server.SERVER, environ, listener, setup))
+        url = server.http_url(server.published_host(node), port)
+        stack.enter_context(discovery.published(node, url, lambda: process.is_ready))
+        stack.enter_context(_as_own_node(node, server.local_url(node, port)))
+        report(f"node ready on {url}; admin site: {node.url or url}/admin/")
+        yield
+
+
+@contextmanager
+def _as_own_node(node: NodeOptions, url: str) -> Iterator[None]:
+    os.environ[discovery.OWN_NODE_VARIABLE] = json.dumps({node.name: url})
+    try:
+        yield
+    finally:
+        del os.environ[discovery.OWN_NODE_VARIABLE]
+
+
+@contextmanager
+def _exit_on_sigterm() -> Iterator[None]:
+    """Stop the node in an orderly way if SIGTERM arrives before the worker has installed its own handler."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    previous = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)

@@ -22,7 +22,7 @@ class _Jump:
 
 
 class ScheduleClock:
-    """Fires the times that `advance` has skipped. Real time fires nothing, so a test does not depend on when it runs."""
+    """Fires the times that `advance` has skipped. Real time fires nothing, which keeps tests repeatable."""
 
     def __init__(self) -> None:
         self._jumps: list[_Jump] = []

@@ -1,0 +1,284 @@
+"""The context of a Django task, on the in-memory Orbit and under Django's ImmediateBackend."""
+
+from contextlib import contextmanager
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+from django.contrib.auth.models import Group
+from django.test import override_settings
+
+from orbit_sdk import App, Config, ConfigError, Retry, SubmitTask, Unknown
+from orbit_sdk.contrib.django import compat, task
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.checks import check_tasks
+from orbit_sdk.contrib.django.tasks import let_other_backends_take_our_options
+from orbit_sdk.testing import orbit_in_memory
+
+pytestmark = pytest.mark.django_db
+ORBIT = "orbit_sdk.contrib.django.OrbitBackend"
+IMMEDIATE = f"{compat.package}.backends.immediate.ImmediateBackend"
+app = App(Config(default_queue="plain"))
+defined = {}
+seen = []
+
+
+@contextmanager
+def record(context):
+    try:
+        yield
+    except BaseException as error:
+        seen.append(type(error))
+        raise
+    seen.append("left")
+
+
+@contextmanager
+def swallow():
+    try:
+        yield
+    except BaseException:
+        seen.append("swallowed")
+
+
+@contextmanager
+def break_on_exit():
+    try:
+        yield
+    finally:
+        raise RuntimeError("broken middleware")
+
+
+def undecorated(context):
+    yield
+
+
+@contextmanager
+def project(backend=ORBIT, middleware=("record",)):
+    options = {"MIDDLEWARE": [f"{__name__}.{name}" for name in middleware]}
+    tasks = {"default": {"BACKEND": backend, "QUEUES": [], "OPTIONS": options}}
+    let_other_backends_take_our_options()
+    seen.clear()
+    known = OrbitBackend.known_tasks.copy()
+    OrbitBackend.known_tasks.clear()
+    finished = []
+
+    def receive(task_result, **kwargs):
+        finished.append((task_result.task.name, task_result.status, task_result.metadata.get("will_retry")))
+
+    def run(result):
+        if backend == ORBIT:
+            orbit.run_pending()
+        result.refresh()
+        return result
+
+    def signal(result, name, payload):
+        if backend == ORBIT:
+            orbit.signal_task(name, result.metadata["task_id"], name, payload)
+        else:
+            result.signal(name, payload)
+
+    compat.task_finished.connect(receive)
+    try:
+        with orbit_in_memory() as orbit, override_settings(TASKS=tasks):
+            yield SimpleNamespace(orbit=orbit, run=run, signal=signal, finished=finished)
+    finally:
+        compat.task_finished.disconnect(receive)
+        OrbitBackend.known_tasks.clear()
+        OrbitBackend.known_tasks.update(known)
+
+
+@pytest.fixture
+def memory():
+    with project() as running:
+        yield running
+
+
+@pytest.fixture(params=[ORBIT, IMMEDIATE], ids=["memory", "immediate"])
+def either(request):
+    with project(request.param) as running:
+        yield running
+
+
+def charge(order):
+    return Group.objects.create(name=f"charge of order {order}").name
+
+
+def print_label(item):
+    return f"label {item}"
+
+
+@app.task(takes_context=True)
+def pack(context, item):
+    return f"box {item} of attempt {context.attempt}"
+
+
+def fulfil(context, order):
+    assert isinstance(context, compat.TaskContext)
+    payment = context.step("charge", charge, order, once=True)
+    labels = context.gather([context.child(defined["label"], args=(1,)), context.child(pack, args=(2,))])
+    context.progress(50, "packed")
+    return [payment, labels, context.wait_for("approved", timeout=timedelta(days=2))]
+
+
+async def afulfil(context, order):
+    payment = await context.step("charge", charge, order, once=True)
+    labels = await context.gather([context.child(defined["label"], args=(1,)), context.child(pack, args=(2,))])
+    await context.sleep("short", 0)
+    return [payment, labels, await context.wait_for("approved", timeout=timedelta(days=2))]
+
+
+@pytest.mark.parametrize("function", [fulfil, afulfil])
+def test_a_task_charges_once_runs_children_and_waits_for_a_signal(either, function):
+    defined["label"] = task(print_label, queue_name="labels")
+    result = either.run(task(function, takes_context=True, steps=True).enqueue(7))
+    assert (result.status, result.errors) == ("READY", [])
+
+    either.signal(result, "approved", "ada")
+    either.run(result)
+
+    assert result.return_value == ["charge of order 7", ["label 1", "box 2 of attempt 1"], "ada"]
+    assert result.errors == []  # A second charge would violate the unique name.
+    assert either.finished == [("print_label", "SUCCESSFUL", None), (function.__name__, "SUCCESSFUL", None)]
+    assert seen == ["left"] * 4
+
+
+def publish_label(context):
+    return context.publish(defined["label"], kwargs={"item": (1, 2)}).task_id
+
+
+def test_a_child_has_its_own_queue_options_and_result(memory):
+    label = defined["label"] = task(print_label, queue_name="labels", retry=4, timeout=5, resource_key="printer")
+
+    child = label.get_result(memory.run(task(publish_label, takes_context=True).enqueue()).return_value)
+
+    row = memory.orbit.get_task(child.id)
+    assert (child.return_value, child.task.queue_name) == ("label [1, 2]", "labels")
+    assert (row.max_attempts, row.attempt_timeout_ms, row.resource_key) == (4, 5000, "printer")
+
+
+def sleep_and_fail(context):
+    context.sleep("first", timedelta(days=1))
+    context.sleep("second", timedelta(days=1))
+    raise ConnectionError
+
+
+def test_waits_do_not_use_up_the_retries(memory):
+    result = task(sleep_and_fail, takes_context=True, steps=True, retry=2).enqueue()
+    for _ in range(4):
+        memory.run(result)
+        memory.orbit.advance(86_400)
+
+    assert [will_retry for _, _, will_retry in memory.finished] == [True, False]
+    assert [error.exception_class for error in result.errors] == [ConnectionError] * 2
+
+
+def test_the_immediate_backend_skips_sleeps_and_does_not_retry():
+    with project(IMMEDIATE):
+        result = task(sleep_and_fail, takes_context=True, steps=True, retry=2).enqueue()
+
+    assert (result.status, [error.exception_class for error in result.errors]) == ("FAILED", [ConnectionError])
+
+
+def poll_forever(context):
+    for number in range(10_000):
+        context.sleep(str(number), 60)
+
+
+def test_the_immediate_backend_ends_a_loop_of_sleeps(monkeypatch):
+    monkeypatch.setattr("orbit_sdk.testing.immediate.STEPS_MAX", 5)
+    with project(IMMEDIATE):
+        result = task(poll_forever, takes_context=True, steps=True).enqueue()
+
+    assert "STEP_LIMIT" in result.errors[0].traceback
+
+
+def test_steps_need_the_option_in_tests_too(either):
+    result = either.run(task(fulfil, takes_context=True).enqueue(7))
+
+    assert "steps=True" in result.errors[0].traceback
+
+
+async def forget_await(context):
+    context.step("charge", charge, 1)
+
+
+def test_a_step_that_is_not_awaited_fails_the_task(either):
+    result = either.run(task(forget_await, takes_context=True, steps=True).enqueue())
+
+    assert (result.status, "NOT_AWAITED" in result.errors[0].traceback) == ("FAILED", True)
+
+
+def fail_with(name):
+    raise {"reset": ConnectionResetError(), "value": ValueError(), "retry": Retry(), "unknown": Unknown()}[name]
+
+
+async def afail_with(name):
+    fail_with(name)
+
+
+@pytest.mark.parametrize("function", [fail_with, afail_with])
+@pytest.mark.parametrize(("name", "state"), [("reset", "SCHEDULED"), ("retry", "SCHEDULED"), ("value", "FAILED")])
+def test_only_the_listed_exceptions_are_retried(memory, function, name, state):
+    options = {"retry": 3, "retry_on": (ConnectionError,)}
+    other = App(Config(middleware=[record]))
+    handle = other.task(name="other", **options)(function).delay(name)
+    memory.orbit.run_pending(other)
+
+    result = memory.run(task(function, **options).enqueue(name))
+
+    assert (handle.state, result.metadata["orbit_state"]) == (state, state)
+    assert memory.finished[0][2] is (state == "SCHEDULED")
+    assert seen == [{"reset": ConnectionResetError, "retry": Retry, "value": ValueError}[name]] * 2
+
+
+def test_middleware_cannot_suppress_an_exception():
+    with project(middleware=["record", "swallow"]) as running:
+        result = running.run(task(fail_with).enqueue("value"))
+
+    assert (result.errors[0].exception_class, seen) == (ValueError, ["swallowed", ValueError])
+
+
+@pytest.mark.parametrize(("name", "state"), [("unknown", "UNKNOWN"), ("value", "SCHEDULED")])
+def test_a_failing_middleware_does_not_hide_an_unknown_outcome(name, state):
+    with project(middleware=["break_on_exit"]) as running:
+        assert running.run(task(fail_with, retry=2).enqueue(name)).metadata["orbit_state"] == state
+
+
+@pytest.mark.parametrize(
+    ("name", "fault"), [("missing", "cannot be imported"), ("undecorated", "@contextmanager"), ("ORBIT", "a function")]
+)
+def test_check_reports_wrong_middleware(name, fault):
+    with project(middleware=["record", name]):
+        (error,) = [message.msg for message in check_tasks(None) if message.is_serious()]
+
+    assert "MIDDLEWARE[1]" in error
+    assert fault in error
+
+
+def test_a_task_that_was_queued_under_a_former_name_runs_and_has_a_result(memory):
+    label = task(print_label, aliases=["old.tasks.label"])
+    queued = SubmitTask("default", "old.tasks.label", {"args": [1], "kwargs": {}, "priority": 0})
+    task_id = memory.orbit.submit_task("old", queued).task_id
+
+    assert memory.run(label.get_result(task_id)).return_value == "label 1"
+
+
+def test_check_reports_an_alias_that_names_another_task(memory):
+    task(charge)
+    task(print_label, aliases=[f"{__name__}.charge"])
+
+    (error,) = [message.msg for message in check_tasks(None) if message.is_serious()]
+
+    assert "print_label: aliases contains" in error
+
+
+def test_an_app_task_runs_under_its_aliases_and_refuses_a_clash(memory):
+    renamed = App()
+    renamed.task(aliases=["old"])(print_label)
+    task_id = memory.orbit.submit_task("k", SubmitTask("default", "old", {"args": [1], "kwargs": {}})).task_id
+    memory.orbit.run_pending(renamed)
+
+    assert memory.orbit.get_task(task_id).result == "label 1"
+    with pytest.raises(ConfigError, match="aliases"):
+        renamed.task(aliases=["old"])(charge)

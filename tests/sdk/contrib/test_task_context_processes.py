@@ -1,0 +1,144 @@
+"""Steps, child processes and the recipes of the middleware guide, in a Django project with a real worker and node."""
+
+import json
+import os
+import re
+import signal
+
+import pytest
+
+from tests.sdk.contrib.test_discovery import SECONDS, Project
+from tests.sdk.shell import Shell
+from tests.support.server import ROOT
+
+pytestmark = pytest.mark.processes
+GUIDE = (ROOT / "docs/guides/middleware.md").read_text()
+RECIPES = dict(re.findall(r"```python\n# (shop/\w+\.py)\n(.*?)```", GUIDE, re.DOTALL))
+SETTINGS = """
+import json, sentry_sdk
+from sentry_sdk.transport import Transport
+
+class ToFile(Transport):
+    def capture_envelope(self, envelope):
+        if (event := envelope.get_event()) is not None:
+            with open("sentry", "a") as events:
+                events.write(json.dumps(event) + "\\n")
+
+sentry_sdk.init(dsn="http://key@sentry.invalid/1", transport=ToFile)
+TASKS["default"]["BACKEND"] = "shop.backend.CallerBackend"
+TASKS["default"]["OPTIONS"] = {
+    "MIDDLEWARE": ["shop.middleware.log_duration", "shop.reporting.report_to_sentry", "shop.caller.restore_caller"]
+}
+"""
+TASKS = """
+import os, time
+from datetime import timedelta
+from django.utils import translation
+from orbit_sdk import App
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.models import OutboxEntry
+from shop.caller import current_tenant
+
+app = App()
+
+def charge(order):
+    with open("charges", "a") as charges:
+        charges.write(f"{os.getpid()}\\n")
+    time.sleep(600)
+
+@task
+def print_label(item):
+    return f"label {item}"
+
+@task(takes_context=True, steps=True)
+def fulfil(context, order):
+    payment = context.step("charge", charge, order, once=True)
+    approval = context.wait_for("approved", timeout=timedelta(days=2))
+    label = print_label.using(queue_name="labels")
+    return [payment, approval, context.gather([context.child(label, args=(item,)) for item in range(3)])]
+
+@task(takes_context=True, steps=True)
+async def count(context):
+    entries = await context.step("count", OutboxEntry.objects.exists)
+    return [entries, await context.gather([context.child(in_app_process)])]
+
+@task(process=True)
+def in_process():
+    return [os.getpid(), OutboxEntry.objects.exists(), current_tenant.get(), translation.get_language()]
+
+@app.task(process=True)
+def in_app_process():
+    return [os.getpid(), OutboxEntry.objects.exists()]
+
+@task(retry=3, retry_on=ConnectionError)
+def broken():
+    raise ValueError("no such order")
+"""
+ENQUEUE = """
+from django.utils import translation
+from shop import caller, tasks
+caller.current_tenant.set("acme")
+translation.activate("de")
+tasks.in_process.enqueue(); tasks.count.enqueue(); tasks.broken.enqueue(); tasks.fulfil.enqueue(7)
+"""
+READ_RESULT = """
+from shop import tasks
+result = tasks.fulfil.get_result({reference!r})
+assert result.status == "SUCCESSFUL" and len(result.errors) == 1, result  # Only the lost attempt has an error.
+assert tasks.print_label.get_result({child!r}).return_value.startswith("label")
+"""
+
+
+@pytest.fixture
+def project(orbit_server, tmp_path):
+    Shell.in_new_namespace(tmp_path, orbit_server, "default")
+    project = Project(tmp_path, orbit_server.url)
+    for name, text in {**RECIPES, "shop/tasks.py": TASKS}.items():
+        (tmp_path / name).write_text(text)
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(SETTINGS)
+    project.manage("migrate", "--verbosity", "0")
+    with project.client:
+        yield project
+
+
+def settled(project, name):
+    def find():
+        return list(project.client.list_tasks(handler=f"shop.tasks.{name}"))
+
+    project.wait(find)
+    return project.client.wait_task(find()[0].task_id, timeout=SECONDS)
+
+
+def test_a_project_uses_processes_and_middleware_and_charges_once_although_its_worker_is_killed(project):
+    client, charges = project.client, project.folder / "charges"
+    project.manage("shell", "-c", ENQUEUE)
+
+    with project.worker():
+        in_process, count, broken = (settled(project, name) for name in ("in_process", "count", "broken"))
+        project.wait(lambda: charges.exists() and charges.read_text())
+        worker = int(charges.read_text())
+        os.kill(worker, signal.SIGKILL)
+    with project.worker():
+        unknown = settled(project, "fulfil")
+        assert (unknown.state, unknown.error.details["step"]) == ("UNKNOWN", "charge")
+        client.reconcile_task(unknown.task_id, unknown.revision, "CONTINUE", reason="seen", step="charge", result="R-7")
+        project.wait(lambda: any(item.state == "WAITING" for item in client.task_attempts(unknown.task_id)))
+        client.signal_task("approval", unknown.task_id, "approved", "ada")
+        done = settled(project, "fulfil")
+
+    assert done.result == ["R-7", "ada", ["label 0", "label 1", "label 2"]]
+    assert charges.read_text() == f"{worker}\n"
+    child = next(client.list_tasks(parent_task_id=done.task_id))
+    project.manage("shell", "-c", READ_RESULT.format(reference=done.payload["id"], child=child.task_id))
+
+    assert in_process.result[1:] == [True, "acme", "de"]
+    entries, [[app_process, app_entries]] = count.result
+    assert entries
+    assert app_entries
+    assert worker not in (in_process.result[0], app_process)
+
+    assert (broken.state, broken.attempts) == ("FAILED", 1)
+    events = [json.loads(line) for line in (project.folder / "sentry").read_text().splitlines()]
+    (event,) = [event for event in events if "exception" in event]
+    assert (event["exception"]["values"][-1]["type"], event["tags"]["task"]) == ("ValueError", "shop.tasks.broken")

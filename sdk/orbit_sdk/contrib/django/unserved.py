@@ -60,7 +60,7 @@ class UnservedTasks:
             return CONNECT_SECONDS
         for summary in self._next_tasks():
             kind = (summary.handler, summary.handler_version, summary.queue_id)
-            if self._is_served(summary):
+            if self._is_served(summary) or not self._worker.may_serve(summary.queue_id):
                 continue
             samples = self._samples.setdefault(kind, [])
             if len(samples) < SAMPLES_PER_KIND:

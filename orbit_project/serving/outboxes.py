@@ -7,6 +7,7 @@ idempotency key prevents duplicates when it is sent again.
 Only the entries of the project's main `TASKS` alias are sent. The project may use any release of the SDK.
 """
 
+import enum
 import itertools
 import json
 import time
@@ -14,10 +15,13 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
 from django.conf import settings
+from django.db import Error as DatabaseError
 from django.db.utils import ConnectionHandler
 
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving.outbox_commands import COMMAND_TABLE, LONGEST_DELAY_SECONDS, Commands
+from orbit_project.serving.outbox_commands import ENTRY_TABLE as TABLE
 from orbit_project.serving.outbox_forms import equivalent_forms
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
@@ -45,14 +49,12 @@ from tasks_app.wire.strict_json import parse_document
 
 ENTRIES: Final = 32
 POLL_SECONDS: Final = 0.2
-LONGEST_DELAY_SECONDS: Final = 60
 KEPT: Final = timedelta(days=30)
 PRUNE_SECONDS: Final = 60.0
 PRUNE_ENTRIES: Final = 500
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
 ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches, so that no entry starves
-TABLE: Final = "orbit_outbox_outboxentry"
 # Errors that a retry would not fix. The entry becomes REFUSED.
 _PERMANENT: Final = (
     InvalidArgument,
@@ -62,6 +64,14 @@ _PERMANENT: Final = (
     IdempotencyConflict,
     FailedPrecondition,
 )
+
+
+class Schema(enum.IntEnum):
+    """The last of the SDK's migrations that is known to be applied to a project's database."""
+
+    FIRST = 1
+    DESTINATIONS = 3
+    COMMANDS = 4
 
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
@@ -83,28 +93,49 @@ class Outbox:
         self._databases = ConnectionHandler({"default": database})
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
+        self._schema = Schema.FIRST
+        self._commands = Commands(self, self._principal)
 
     def send(self) -> bool:
         """Send some of what is due and delete some of what has expired. Return whether there may be more."""
         # Django does not manage this connection, because it is not in DATABASES.
         self._databases["default"].close_if_unusable_or_obsolete()
-        if self._has_destinations():
+        try:
+            return self._send()
+        except DatabaseError:
+            self._schema = Schema.FIRST  # A migration may have been reversed.
+            raise
+
+    def _send(self) -> bool:
+        self._notice_migrations()
+        if self._schema >= Schema.DESTINATIONS:
             own, order = "AND destination = ''", next(self._orders)
         else:
             own, order = "", BY_AGE
-        name = self._databases["default"].ops.quote_name("key")
-        entries = self._execute(
+        name = self.quoted("key")
+        entries = self.execute(
             f"SELECT id, {name}, request, attempts FROM {TABLE} WHERE state = 'PENDING' {own} AND next_attempt_at <= %s"
             f" ORDER BY {order} LIMIT {ENTRIES}",
-            self._moment(),
+            self.moment(),
         )
         if entries:
             self._submit(entries)
+        had_commands = self._schema is Schema.COMMANDS and self._commands.deliver_due()
         has_more_to_prune = self._prune_if_due(own)
-        return has_more_to_prune or bool(entries)
+        return has_more_to_prune or had_commands or bool(entries)
+
+    def _notice_migrations(self) -> None:
+        """Look for the SDK's next migration, which can be applied at any moment."""
+        if self._schema is Schema.FIRST and self._has_destinations():
+            self._schema = Schema.DESTINATIONS
+        if (
+            self._schema is Schema.DESTINATIONS
+            and COMMAND_TABLE in self._databases["default"].introspection.table_names()
+        ):
+            self._schema = Schema.COMMANDS
 
     def _has_destinations(self) -> bool:
-        """Whether the table has the columns of the SDK's migration 0003, which can be applied at any moment."""
+        """Whether the table has the columns of the SDK's migration 0003."""
         with self._databases["default"].cursor() as cursor:
             cursor.execute(f"SELECT * FROM {TABLE} LIMIT 0")
             return {"priority", "destination"} <= {column[0] for column in cursor.description}
@@ -113,9 +144,9 @@ class Outbox:
         """Delete one batch of the entries that were sent more than KEPT ago. Return whether there may be more."""
         if time.monotonic() < self._prune_at:
             return False
-        cutoff = self._moment(seconds=-KEPT.total_seconds())
+        cutoff = self.moment(seconds=-KEPT.total_seconds())
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
-        expired = self._execute(
+        expired = self.execute(
             f"SELECT id FROM {TABLE} WHERE state = 'SENT' {own} AND next_attempt_at < %s AND updated_at < %s"
             f" ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}",
             cutoff,
@@ -123,7 +154,9 @@ class Outbox:
         )
         if expired:
             placeholders = ", ".join(["%s"] * len(expired))
-            self._execute(f"DELETE FROM {TABLE} WHERE id IN ({placeholders})", *(entry_id for (entry_id,) in expired))
+            self.execute(f"DELETE FROM {TABLE} WHERE id IN ({placeholders})", *(entry_id for (entry_id,) in expired))
+            if self._schema is Schema.COMMANDS:
+                self._commands.prune_refused(cutoff)
         if len(expired) == PRUNE_ENTRIES:
             return True
         self._prune_at = time.monotonic() + PRUNE_SECONDS
@@ -145,6 +178,14 @@ class Outbox:
                 is_conflict = isinstance(outcome, IdempotencyConflict)
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
                 self._record(entry_id, attempts, outcome if same_call is None else same_call)
+
+    def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
+        """Submit one request. With `any_form`, the same call in another form is no conflict. Raises OrbitError."""
+        known = queues_by_name(principal.namespace_id)
+        (outcome,) = accept_some(principal, [self._submission(principal, known, key, request)])
+        is_conflict = any_form and isinstance(outcome, IdempotencyConflict)
+        same_call = self._same_call(principal, known, key, request) if is_conflict else None
+        return outcome if same_call is None else same_call
 
     def _same_call(self, principal: Principal, known: dict[str, str], key: str, request: str) -> Outcome | None:
         """After a key conflict, return the outcome if the key was used for the same call in another form, else None."""
@@ -190,18 +231,21 @@ class Outbox:
         else:
             telemetry.outbox_entry("later")
             backoff = min(2**attempts, LONGEST_DELAY_SECONDS)
-            later = self._moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
+            later = self.moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
             changes = {"attempts": attempts + 1, "next_attempt_at": later}
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
-        changes["updated_at"] = self._moment()
+        changes["updated_at"] = self.moment()
         columns = ", ".join(f"{name} = %s" for name in changes)
-        self._execute(f"UPDATE {TABLE} SET {columns} WHERE id = %s AND state = 'PENDING'", *changes.values(), entry_id)
+        self.execute(f"UPDATE {TABLE} SET {columns} WHERE id = %s AND state = 'PENDING'", *changes.values(), entry_id)
 
-    def _moment(self, *, seconds: float = 0.0) -> Any:
+    def quoted(self, column: str) -> str:
+        return self._databases["default"].ops.quote_name(column)
+
+    def moment(self, *, seconds: float = 0.0) -> Any:
         moment = datetime.now(UTC) + timedelta(seconds=seconds)
         return self._databases["default"].ops.adapt_datetimefield_value(moment)
 
-    def _execute(self, statement: str, *values: Any) -> list[Any]:
+    def execute(self, statement: str, *values: Any) -> list[Any]:
         with self._databases["default"].cursor() as cursor:
             cursor.execute(statement, values)
             return list(cursor.fetchall()) if cursor.description else []

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from orbit_sdk.errors import OrbitError, RevisionConflict, WaitTimeout
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.errors import OrbitError
 from orbit_sdk.models.tasks import Accepted, Task
 from orbit_sdk.states import TaskState
-from orbit_sdk.worker.handling.flows import FLOW_HANDLER
+from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
 
 R = TypeVar("R")
-_FLOW_STOP_SECONDS = 5.0  # an attempt of a flow only submits parts or reads their results
 
 
 class TaskNotSucceeded(OrbitError):
@@ -48,7 +47,7 @@ class TaskOutcomeUnknown(TaskNotSucceeded):
     """The task may or may not have taken effect. Call `get` again after an operator has reconciled it."""
 
 
-class TaskHandle(Generic[R]):
+class TaskHandle(Controls, Generic[R]):
     """A reference to a submitted task, similar to Celery's `AsyncResult`."""
 
     _restore: Callable[[Any], Any] | None = None  # gives the result the types that the task's annotation names
@@ -61,6 +60,11 @@ class TaskHandle(Generic[R]):
         return f"<TaskHandle {self.task_id}>"
 
     @property
+    def id(self) -> str:
+        """An ID that the client, the CLI and the admin site accept. It is known as soon as the handle exists."""
+        return self.task_id
+
+    @property
     def task_id(self) -> str:
         return self.accepted.task_id
 
@@ -71,7 +75,7 @@ class TaskHandle(Generic[R]):
 
     def task(self) -> Task:
         """Fetch the task's current state."""
-        return self._app.client.get_task(self.task_id)
+        return self._client.get_task(self.task_id)
 
     @property
     def state(self) -> TaskState:
@@ -82,7 +86,7 @@ class TaskHandle(Generic[R]):
 
         Raises WaitTimeout, TaskFailed, TaskCanceled, TaskExpired or TaskOutcomeUnknown.
         """
-        task = self._app.client.wait_task(self.task_id, timeout=timeout)
+        task = self._client.wait_task(self.task_id, timeout=timeout)
         if task.state is TaskState.SUCCEEDED:
             return cast(R, task.result if self._restore is None else self._restore(task.result))
         if task.state is TaskState.CANCELED:
@@ -93,23 +97,9 @@ class TaskHandle(Generic[R]):
             raise TaskOutcomeUnknown(task, "has an unknown outcome, which an operator must reconcile")
         raise TaskFailed(task)
 
-    def cancel(self, reason: str | None = None) -> Task:
-        """Cancel the task at any revision, including the parts of a flow. A running task is asked to stop.
+    @property
+    def _client(self) -> OrbitClient:
+        return self._app.client
 
-        Raises FailedPrecondition if the task has finished in another state or its outcome is unknown.
-        """
-        task = self._cancel(reason)
-        if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
-            # The running attempt can still submit parts. Cancel those too, once it has ended.
-            with suppress(WaitTimeout):
-                task = self._app.client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
-            if task.state is TaskState.CANCELED:
-                return self._cancel(reason)
-        return task
-
-    def _cancel(self, reason: str | None) -> Task:
-        while True:
-            task = self.task()
-            is_flow = task.handler == FLOW_HANDLER
-            with suppress(RevisionConflict):  # it changed since it was read: read it again
-                return self._app.client.cancel_task(task.task_id, task.revision, reason=reason, children=is_flow)
+    def _control(self) -> Control:
+        return DirectControl(self._client, self.task_id)

@@ -1,16 +1,27 @@
 """Tasks of an App that go through the outbox of a Django project (`Config(outbox=True)`)."""
 
-from typing import Any
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
 
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.controls import OutboxControl
+from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.errors import ConfigError, NotFound, OutcomeUnknown, Unavailable
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.tasks.controls import Control, DirectControl
+
+T = TypeVar("T")
 
 
 class OutboxHandle(TaskHandle[Any]):
-    """A task that is sent after the transaction commits. Until it is sent, only `get` works, by waiting for it."""
+    """A task that is sent after the transaction commits. `task_id`, `task` and `state` need it to have been sent."""
 
     def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
         """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
@@ -24,9 +35,13 @@ class OutboxHandle(TaskHandle[Any]):
         return f"<OutboxHandle {self.reference}>"
 
     @property
+    def id(self) -> str:
+        return self.reference
+
+    @property
     def task_id(self) -> str:
         """The Orbit task ID. Raises WaitTimeout if the task has not been sent yet."""
-        return outbox.wait_until_sent(self.reference, timeout=0)[0]
+        return self._wait_until_sent(0)[0]
 
     @property
     def deduplicated(self) -> bool:
@@ -34,5 +49,34 @@ class OutboxHandle(TaskHandle[Any]):
         return self._was_known
 
     def get(self, timeout: float | None = None) -> Any:
-        _, left = outbox.wait_until_sent(self.reference, timeout=timeout)
+        _, left = self._wait_until_sent(timeout)
         return super().get(left)
+
+    def cancel(self, reason: str | None = None) -> Task | None:
+        """Cancel the task. If Orbit has it and can be reached, this takes effect at once, even inside a transaction."""
+        entry = outbox.find(self.reference)
+        if entry is not None and entry.task_id:
+            with suppress(OutcomeUnknown, Unavailable, ConfigError):  # The request is stored for a relay instead.
+                return DirectControl(self._client, entry.task_id).cancel(reason)
+        return super().cancel(reason)
+
+    def _wait_until_sent(self, timeout: float | None) -> tuple[str, float | None]:
+        if outbox.find(self.reference) is None:
+            with suppress(NotFound):  # The entry was not pruned: another transaction has yet to commit it.
+                return self._client.get_task(self.reference).task_id, timeout
+        return outbox.wait_until_sent(self.reference, timeout=timeout)
+
+    @property
+    def _client(self) -> OrbitClient:
+        """The App's own client if it has one, else that of the main alias in TASKS, whose relay sends the entry."""
+        main_backend = next(iter(orbit_backends().values()), None)
+        if main_backend is None or self._app.config.credentials is not None or self._app._client is not None:
+            return self._app.client
+        client: OrbitClient = main_backend.client
+        return client
+
+    def _control(self) -> Control:
+        return OutboxControl(self.reference, lambda: self._client)
+
+    async def _in_thread(self, function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()  # in the thread that has the request's database connection

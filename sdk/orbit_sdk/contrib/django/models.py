@@ -11,6 +11,10 @@ from django.db import models
 Text: TypeAlias = "models.Field[str, str]"
 Moment: TypeAlias = "models.Field[datetime, datetime]"
 
+# Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
+CANCELING = "CANCELING"  # a relay may have sent it already; the cancel command finds out
+CANCELED = "CANCELED"  # Orbit does not have the task
+
 
 class OutboxState(models.TextChoices):
     """An entry is PENDING until its outcome is known. Only a requested retry makes it PENDING again."""
@@ -70,6 +74,44 @@ class OutboxEntry(models.Model):
 
     def __str__(self) -> str:
         return f"{self.key} ({self.state})"
+
+
+class OutboxCommand(models.Model):
+    """A cancel or a signal that a relay still has to deliver, or that Orbit refused. Delivery deletes the row."""
+
+    class Action(models.TextChoices):
+        CANCEL = "CANCEL", "Cancel"
+        SIGNAL = "SIGNAL", "Signal"
+
+    reference: Text = models.CharField(max_length=32, db_index=True, help_text="the ID of the result")
+    # Not a foreign key: relays delete sent entries, and those of earlier releases do not know this table.
+    entry_id: models.BigIntegerField[int | None, int | None] = models.BigIntegerField(
+        null=True, help_text="the task's outbox entry, if it had one"
+    )
+    destination: Text = models.CharField(
+        max_length=100, blank=True, default="", help_text="the alias in TASKS; empty for the main one"
+    )
+    action: Text = models.CharField(max_length=8, choices=Action.choices, help_text="CANCEL or SIGNAL")
+    name: Text = models.CharField(max_length=128, blank=True, default="", help_text="the name of the signal")
+    payload: Text = models.TextField(help_text="the signal's payload or the reason for the cancel, as JSON")
+    state: Text = models.CharField(
+        max_length=8, choices=OutboxState.choices, default=OutboxState.PENDING, help_text="PENDING or REFUSED"
+    )
+    attempts: models.PositiveIntegerField[int, int] = models.PositiveIntegerField(
+        default=0, help_text="failed attempts to deliver it"
+    )
+    next_attempt_at: Moment = models.DateTimeField(help_text="not sent before")
+    error_code: Text = models.CharField(max_length=64, blank=True, default="", help_text="the last refusal")
+    error_message: Text = models.TextField(blank=True, default="", help_text="the last refusal, for people")
+    created_at: Moment = models.DateTimeField(help_text="when it was requested")
+
+    objects: models.Manager[OutboxCommand] = models.Manager()
+
+    class Meta:
+        indexes = [models.Index(fields=["state", "destination", "next_attempt_at"], name="orbit_command_due")]
+
+    def __str__(self) -> str:
+        return f"{self.action} {self.reference} ({self.state})"
 
 
 class FeedPosition(models.Model):

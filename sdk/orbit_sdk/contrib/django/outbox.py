@@ -14,11 +14,13 @@ import secrets
 import time
 
 from django.db import IntegrityError, connections, router, transaction
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
+from orbit_sdk.encoding.references import reference_of as reference_of
 from orbit_sdk.encoding.typed_json import Misfit, read
 from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import InvalidRequest, OrbitError, WaitTimeout, api_error
@@ -129,6 +131,12 @@ def _get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     return entry
 
 
+def begin_writing(alias: str) -> None:
+    """Take SQLite's write lock now. Once a transaction has read, it fails instead of waiting for another writer."""
+    if connections[alias].vendor == "sqlite":
+        OutboxEntry.objects.using(alias).filter(pk=0).update(attempts=0)  # No row has this ID.
+
+
 def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
     """Read an entry that was committed after this REPEATABLE READ transaction began, on MySQL and MariaDB."""
     # Not select_for_update(): every failed insert holds a shared lock, and two that upgrade theirs would deadlock.
@@ -136,13 +144,14 @@ def _read_past_snapshot(digest: str, alias: str) -> OutboxEntry | None:
     return next(iter(OutboxEntry.objects.raw(statement, [digest], using=alias)), None)
 
 
-def reference_of(key: str) -> str:
-    """Return a local ID derived from the key. It is available before Orbit assigns a task ID."""
-    return _digest(key)[:32]  # as long as an id of Orbit
-
-
 def find(reference: str) -> OutboxEntry | None:
     """The entry whose key has this reference (see `reference_of`)."""
+    # Not first(): its ORDER BY id could make the planner scan the primary key.
+    return next(iter(with_reference(reference)), None)
+
+
+def with_reference(reference: str) -> QuerySet[OutboxEntry]:
+    """A query for the entry whose key has this reference."""
     alias = database()
     # A range depends on the collation: in Danish, "aa" sorts after "z". Each engine needs its own form to use an index.
     if connections[alias].vendor == "sqlite":  # compares bytes, and has no index for LIKE
@@ -151,8 +160,7 @@ def find(reference: str) -> OutboxEntry | None:
         has_prefix = {"key_digest__istartswith": reference}
     else:  # On PostgreSQL, Django adds a pattern index to every unique text column.
         has_prefix = {"key_digest__startswith": reference}
-    # Not first(): its ORDER BY id could make the planner scan the primary key.
-    return next(iter(OutboxEntry.objects.using(alias).filter(**has_prefix)), None)
+    return OutboxEntry.objects.using(alias).filter(**has_prefix)
 
 
 def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, float | None]:
@@ -166,7 +174,7 @@ def wait_until_sent(reference: str, *, timeout: float | None) -> tuple[str, floa
         entry = find(reference)
         if entry is not None and entry.state == OutboxState.SENT:
             return entry.task_id, None if deadline is None else max(0.0, deadline - time.monotonic())
-        if entry is not None and entry.state == OutboxState.REFUSED:
+        if entry is not None and entry.state == OutboxState.REFUSED and entry.error_code != CANCELING:
             raise api_error(code=entry.error_code, status=409, message=entry.error_message)
         if transaction.get_connection(database()).in_atomic_block:
             raise transaction.TransactionManagementError(
@@ -182,10 +190,15 @@ def retry(entry: OutboxEntry) -> bool:
 
     Use this after you fix the cause, for example by creating a queue or granting a permission.
     """
-    now = timezone.now()
     # The entry's own database: another one may have an entry with the same number.
-    refused = OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk, state=OutboxState.REFUSED)
-    return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now) == 1
+    return retry_all(OutboxEntry.objects.using(entry._state.db).filter(pk=entry.pk)) == 1
+
+
+def retry_all(entries: QuerySet[OutboxEntry]) -> int:
+    """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
+    now = timezone.now()
+    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED))
+    return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
 
 def encode_request(task: SubmitTask) -> str:

@@ -5,6 +5,7 @@ with the same key and content, and Orbit returns the original receipt. For the s
 one entry without creating duplicates. No transaction is open during a request.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
+Each round also delivers the stored cancels and signals (see `command_relay`).
 `orbit_project.serving.outboxes` follows the same rules inside a node (docs/internals/decisions/two-relays.md).
 """
 
@@ -15,24 +16,25 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import Any
 
 from django.db import Error as DatabaseError
-from django.db import close_old_connections
+from django.db import close_old_connections, connections
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
+from orbit_sdk.contrib.django.command_relay import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, CommandRelay
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
-from orbit_sdk.contrib.django.outbox import database, decode_request
+from orbit_sdk.contrib.django.outbox import database, decode_request, retry_all
 from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
 from orbit_sdk.models.batches import BatchItem
 
 _log = logging.getLogger("orbit_sdk.outbox")
-FIRST_DELAY_SECONDS = 1.0
-LONGEST_DELAY_SECONDS = 60.0
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 PRUNE_SECONDS = 60.0
@@ -75,6 +77,7 @@ class Relay:
         self._client = client
         self._entries = OutboxEntry.objects.using(using or database())
         self._own_entries = self._entries.filter(destination=destination_of(backend))
+        self._commands = CommandRelay(client, using=self._entries.db, destination=destination_of(backend))
         self._batch = batch
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
@@ -117,23 +120,30 @@ class Relay:
 
     def retry_refused(self) -> int:
         """Make every refused entry pending again, and return how many there were."""
-        now = timezone.now()
-        refused = self._own_entries.filter(state=OutboxState.REFUSED)
-        return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
+        return retry_all(self._own_entries)
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
-        entries = self._due()
+        has_entries, has_commands = _have_rows(self._entries.db, self._all_due(), self._commands.due())
+        entries = self._due() if has_entries else []
         done = RoundResult(seen=len(entries))
         if entries:
             self._send(entries, done)
+        if has_commands or done.sent:  # Commands may have been waiting for these entries.
+            outcomes = self._commands.deliver_due()
+            done.seen += outcomes.total()
+            done.sent += outcomes[OutboxState.SENT]
+            done.refused += outcomes[OutboxState.REFUSED]
+            done.later += outcomes[OutboxState.PENDING]
         return done
 
+    def _all_due(self) -> QuerySet[OutboxEntry]:
+        return self._own_entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
+
     def _due(self) -> list[OutboxEntry]:
-        due = self._own_entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
         chosen: list[OutboxEntry] = []
         room = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
-        for entry in due.order_by(*next(self._orders))[: self._batch]:
+        for entry in self._all_due().order_by(*next(self._orders))[: self._batch]:
             size = len(entry.request.encode()) + _ENTRY_BYTES
             if chosen and size > room:
                 break
@@ -207,4 +217,15 @@ class Relay:
         # `next_attempt_at` is never later than `updated_at`, and it is in the index.
         sent = self._own_entries.filter(state=OutboxState.SENT, next_attempt_at__lt=before, updated_at__lt=before)
         ids = list(sent.order_by("next_attempt_at", "id").values_list("id", flat=True)[:limit])
+        if ids:
+            self._commands.prune_refused(before)
         return self._entries.filter(id__in=ids).delete()[0]
+
+
+def _have_rows(alias: str, *queries: QuerySet[Any]) -> list[bool]:
+    """Whether each query has a row. It takes one statement, which is all that polling an idle outbox costs."""
+    compiled = [query.values("id").query.get_compiler(alias).as_sql() for query in queries]
+    tests = ", ".join(f"EXISTS({statement})" for statement, _ in compiled)
+    with connections[alias].cursor() as cursor:
+        cursor.execute(f"SELECT {tests}", [value for _, values in compiled for value in values])
+        return [bool(found) for found in cursor.fetchone()]

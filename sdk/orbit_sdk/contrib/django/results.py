@@ -115,7 +115,7 @@ def result_of_entry(backend: "OrbitBackend", result_id: str, entry: "OutboxEntry
 
 
 def result_of_task(backend: "OrbitBackend", result_id: str) -> tasks.OrbitTaskResult:
-    """The result of a task that was submitted directly: its id is Orbit's. Raises TaskResultDoesNotExist."""
+    """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = _get_task(backend.client, result_id, result_id)
     result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
     _read_submission(result, backend.client, row)
@@ -135,6 +135,16 @@ def find_entry(reference: str) -> "OutboxEntry | None":
 def read_refusal(result: Any, entry: "OutboxEntry") -> None:
     """Make the result FAILED if Orbit refused its entry. An entry that is only delayed stays READY."""
     if not entry.error_code:
+        return
+    from orbit_sdk.contrib.django.models import CANCELED, CANCELING  # needs the app registry
+
+    if entry.error_code == CANCELING:  # READY until a relay has made sure that the task did not start
+        result.metadata.update(orbit_state="PENDING", cancel_requested=True)
+        return
+    if entry.error_code == CANCELED:
+        error = _error(tasks.OrbitTaskCanceled, entry.error_message)
+        result.metadata.update(orbit_state=str(TaskState.CANCELED))
+        result._set(status=TaskResultStatus.FAILED, finished_at=entry.updated_at, errors=[error])
         return
     reason = f"{entry.error_code}: {entry.error_message}"
     result.metadata.update(refusal=reason)

@@ -16,6 +16,7 @@ from django.db import router, transaction
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django.models import FeedPosition
+from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import project_task
@@ -76,11 +77,12 @@ class SettledTasks:
         except NotFound:
             return None
         call, task = read_payload(settled.payload), project_task(settled)
-        if call is None or getattr(task, "on_settled", None) is None:
+        on_settled = None if task is None else options_of(task).on_settled
+        if call is None or on_settled is None:
             return None
-        follower = known_task(task.on_settled) if isinstance(task.on_settled, str) else task.on_settled
+        follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
         if follower is None:
-            _log.error("%s.on_settled: there is no task %s", settled.handler, task.on_settled)
+            _log.error("%s.on_settled: there is no task %s", settled.handler, on_settled)
             return None
         args, kwargs = call.args, {**call.kwargs, "outcome": str(event.state)}
         if _takes_result(follower, args, kwargs):

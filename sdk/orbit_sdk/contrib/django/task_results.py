@@ -1,14 +1,21 @@
 """Extends the result of a `django.tasks` task with its state in Orbit."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import Any, TypeVar
+
+from asgiref.sync import sync_to_async
 
 from orbit_sdk.contrib.django.compat import TaskResult
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.tasks.controls import Control, Controls, DirectControl
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTaskResult(TaskResult):
-    """A task result that includes the task's state in Orbit.
+class OrbitTaskResult(Controls, TaskResult):
+    """A task result that includes the task's state in Orbit, and can cancel and signal the task and read its progress.
 
     `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the
     task, it is REFUSED and `metadata["refusal"]` holds the reason. `metadata["task_id"]` is the Orbit task ID.
@@ -33,6 +40,17 @@ class OrbitTaskResult(TaskResult):
         self.task.get_backend().wait_for(self.id, timeout)
         self.refresh()
         return self
+
+    def _control(self) -> Control:
+        backend = self.task.get_backend()
+        if not backend.uses_outbox:
+            return DirectControl(backend.client, self.metadata.get("task_id", self.id))
+        from orbit_sdk.contrib.django.controls import OutboxControl  # its models need the app registry
+
+        return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))
+
+    async def _in_thread(self, function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()  # in the thread that has the request's database connection
 
     def _take_over(self, fresh: Any) -> None:
         self._set(**{member.name: getattr(fresh, member.name) for member in fields(fresh)})

@@ -1,0 +1,181 @@
+"""Delivers the cancels and signals that a Django project stores next to its outbox.
+
+The rules, including the placeholder for an entry that was canceled before it was sent, are those of
+`orbit_sdk.contrib.django.command_relay`.
+"""
+
+import hashlib
+import json
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Protocol
+
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks import cancellation, children, reads, references, signals
+from tasks_app.domain.tasks.submission import Outcome
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.errors import (
+    AlreadyExists,
+    FailedPrecondition,
+    IdempotencyConflict,
+    InvalidArgument,
+    NotFound,
+    OrbitError,
+    PayloadTooLarge,
+    PermissionDenied,
+    RevisionConflict,
+)
+from tasks_app.wire.strict_json import parse_document
+
+_log = logging.getLogger(__name__)
+ENTRY_TABLE: Final = "orbit_outbox_outboxentry"
+COMMAND_TABLE: Final = "orbit_outbox_outboxcommand"
+COMMANDS_PER_ROUND: Final = 32
+LONGEST_DELAY_SECONDS: Final = 60
+PLACEHOLDER_DELAY_MS: Final = 86_400_000
+_INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound)
+_PERMANENT: Final = (*_INVALID, PermissionDenied, AlreadyExists, FailedPrecondition)
+
+
+class Project(Protocol):
+    """What delivery needs from the project's outbox."""
+
+    def execute(self, statement: str, *values: Any) -> list[Any]: ...
+
+    def moment(self, *, seconds: float = 0.0) -> Any: ...
+
+    def quoted(self, column: str) -> str: ...
+
+    def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome: ...
+
+
+class Command(NamedTuple):
+    id: int
+    reference: str
+    entry_id: int | None
+    action: str
+    name: str
+    payload: str
+    attempts: int
+
+
+class Commands:
+    """The commands of one project's main `TASKS` alias."""
+
+    def __init__(self, project: Project, principal: Callable[[], Principal]) -> None:
+        self._project = project
+        self._principal = principal
+
+    def deliver_due(self) -> bool:
+        """Deliver some of what is due, and return whether there was anything."""
+        is_unsent = "e.state <> 'SENT' AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED'))"
+        due = self._project.execute(
+            f"SELECT c.reference FROM {COMMAND_TABLE} c"
+            " WHERE c.state = 'PENDING' AND c.destination = '' AND c.next_attempt_at <= %s"
+            f" AND NOT EXISTS (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent})"
+            f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}",
+            self._project.moment(),
+        )
+        for (reference,) in dict.fromkeys(due):
+            self._deliver_in_order(self._principal(), reference)
+        return bool(due)
+
+    def prune_refused(self, before: Any) -> None:
+        expired = "state = 'REFUSED' AND destination = '' AND next_attempt_at < %s"
+        self._project.execute(f"DELETE FROM {COMMAND_TABLE} WHERE {expired}", before)
+
+    def _deliver_in_order(self, principal: Principal, reference: str) -> None:
+        execute, pending = self._project.execute, "reference = %s AND state = 'PENDING' AND destination = ''"
+        rows = execute(
+            f"SELECT {', '.join(Command._fields)} FROM {COMMAND_TABLE} WHERE {pending} ORDER BY id", reference
+        )
+        for command in map(Command._make, rows):
+            try:
+                self._deliver(principal, command)
+            except _PERMANENT as error:
+                _log.error(
+                    "The %s for the task %s was refused: %s: %s", command.action, reference, error.code, error.message
+                )
+                refused = "state = 'REFUSED', error_code = %s, error_message = %s"
+                execute(f"UPDATE {COMMAND_TABLE} SET {refused} WHERE id = %s", error.code, error.message, command.id)
+            except OrbitError as error:
+                delay = max(min(2**command.attempts, LONGEST_DELAY_SECONDS), (error.retry_after_ms or 0) / 1000)
+                later = "attempts = %s, next_attempt_at = %s, error_code = %s, error_message = %s"
+                values = (command.attempts + 1, self._project.moment(seconds=delay), error.code, error.message)
+                execute(f"UPDATE {COMMAND_TABLE} SET {later} WHERE {pending}", *values, reference)
+                return
+            else:
+                execute(f"DELETE FROM {COMMAND_TABLE} WHERE id = %s", command.id)
+
+    def _deliver(self, principal: Principal, command: Command) -> None:
+        task_id = self._task_id(principal, command)
+        if command.action == "SIGNAL":
+            if task_id is None:
+                raise NotFound("the task was canceled before it reached Orbit")
+            _signal(principal, task_id, command.name, command.payload)
+        elif task_id is not None:
+            _cancel(principal, task_id, json.loads(command.payload))
+
+    def _task_id(self, principal: Principal, command: Command) -> str | None:
+        """The ID of the command's task, or None if the task was canceled and Orbit does not have it."""
+        columns = f"{self._project.quoted('key')}, request, task_id, error_code"
+        entries = self._project.execute(f"SELECT {columns} FROM {ENTRY_TABLE} WHERE id = %s", command.entry_id)
+        if not entries:
+            return _find_task(principal, command.reference)
+        ((key, request, sent_as, error_code),) = entries
+        if error_code != "CANCELING":
+            return sent_as or None
+        task_id = self._take_key(principal, key, request)
+        update = f"UPDATE {ENTRY_TABLE} SET {{}}, updated_at = %s WHERE id = %s AND error_code = 'CANCELING'"
+        if task_id is None:
+            self._project.execute(update.format("error_code = 'CANCELED'"), self._project.moment(), command.entry_id)
+        else:
+            sent = "state = 'SENT', task_id = %s, error_code = '', error_message = ''"
+            self._project.execute(update.format(sent), task_id, self._project.moment(), command.entry_id)
+        return task_id
+
+    def _take_key(self, principal: Principal, key: str, request: str) -> str | None:
+        """Return the ID of the task that holds the key from now on, or None if Orbit cannot accept the entry."""
+        try:
+            outcome = self._project.submit_one(principal, key, _placeholder(request), any_form=False)
+        except _INVALID:
+            return None
+        if isinstance(outcome, IdempotencyConflict):
+            outcome = self._project.submit_one(principal, key, request, any_form=True)
+        if isinstance(outcome, (*_INVALID, IdempotencyConflict)):
+            return None
+        if isinstance(outcome, OrbitError):
+            raise outcome
+        return outcome.receipt.task_id
+
+
+def _placeholder(request: str) -> str:
+    """The same task with a start window that no worker can meet."""
+    members = {name: node.raw for name, node in parse_document(request).members().items() if name != "available_at"}
+    members |= {"delay_ms": str(PLACEHOLDER_DELAY_MS), "expires_in_ms": str(PLACEHOLDER_DELAY_MS + 1)}
+    return "{" + ",".join(f"{json.dumps(name)}:{raw}" for name, raw in members.items()) + "}"
+
+
+def _find_task(principal: Principal, reference: str) -> str:
+    task_id = reference if reads.find(principal, reference) else references.resolve(principal.namespace_id, reference)
+    if task_id is None:
+        raise NotFound("no such task")
+    return task_id
+
+
+def _signal(principal: Principal, task_id: str, name: str, payload: str) -> None:
+    key = f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
+    try:
+        signals.signal(principal, task_id, name, payload, key=key, actor=SYSTEM)
+    except IdempotencyConflict:
+        raise AlreadyExists(f"the signal {name!r} was already sent to this task with another payload") from None
+
+
+def _cancel(principal: Principal, task_id: str, reason: str | None) -> None:
+    cancel = children.cancel_family if children.is_flow(principal.namespace_id, task_id) else cancellation.cancel
+    while True:
+        revision = reads.get(principal, task_id).revision
+        with suppress(RevisionConflict):  # it changed since it was read: read it again
+            cancel(principal, task_id, revision=revision, reason=reason, actor=SYSTEM)
+            return

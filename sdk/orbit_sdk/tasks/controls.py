@@ -1,0 +1,175 @@
+"""Cancels a task, signals it and reads its progress, for Django results and App handles alike."""
+
+import asyncio
+import hashlib
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.encoding.names import checked_name
+from orbit_sdk.errors import (
+    AlreadyExists,
+    ConfigError,
+    IdempotencyConflict,
+    InvalidRequest,
+    RevisionConflict,
+    WaitTimeout,
+)
+from orbit_sdk.limits import KIB, SIGNAL_NAME_LENGTH_MAX
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import TaskState
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER
+
+T = TypeVar("T")
+SIGNAL_PAYLOAD_BYTES_MAX = 64 * KIB
+REASON_LENGTH_MAX = 1000
+_FLOW_STOP_SECONDS = 5.0  # an attempt of a flow only submits parts or reads their results
+
+
+class Progress(NamedTuple):
+    """What a task last reported with `progress()`."""
+
+    percent: int
+    message: str | None = None
+
+
+class Refusal(NamedTuple):
+    """A stored cancel or signal that Orbit refused. `action` is CANCEL or SIGNAL, and `name` is the signal's."""
+
+    action: str
+    name: str
+    code: str
+    message: str
+
+
+class Control(Protocol):
+    """One way to reach a task: directly, or through a Django project's outbox."""
+
+    def cancel(self, reason: str | None) -> Task | None: ...
+
+    def signal(self, name: str, payload: Any) -> None: ...
+
+    def progress(self) -> Progress | None: ...
+
+    def refusals(self) -> list[Refusal]: ...
+
+
+class Controls:
+    """The methods that results and handles share."""
+
+    __slots__ = ()
+
+    def _control(self) -> Control:
+        raise NotImplementedError
+
+    async def _in_thread(self, function: Callable[[], T]) -> T:
+        return await asyncio.to_thread(function)
+
+    def cancel(self, reason: str | None = None) -> Task | None:
+        """Cancel the task, including the parts of a flow. A running task is asked to stop.
+
+        Returns the task, or None if the request was stored in the outbox for a relay to deliver. Raises
+        FailedPrecondition if the task has finished in another state or its outcome is unknown.
+        """
+        if reason is not None and (not isinstance(reason, str) or not 1 <= len(reason) <= REASON_LENGTH_MAX):
+            raise InvalidRequest("reason", f"must be a string of 1 to {REASON_LENGTH_MAX} characters")
+        return self._control().cancel(reason)
+
+    def signal(self, name: str, payload: Any = None) -> None:
+        """Send the signal that the task's `wait_for(name)` waits for. Repeating the same call has no further effect.
+
+        Raises InvalidRequest, AlreadyExists if the name was sent with another payload, and FailedPrecondition if the
+        task has ended. If Orbit refuses a signal that was stored in the outbox, it is listed in `refusals`.
+        """
+        _check_signal(name, payload)
+        self._control().signal(name, payload)
+
+    @property
+    def progress(self) -> Progress | None:
+        """The task's latest progress, or None before its first report. Each access asks Orbit."""
+        return self._control().progress()
+
+    @property
+    def refusals(self) -> list[Refusal]:
+        """The cancels and signals that were stored in the outbox and then refused by Orbit, oldest first."""
+        return self._control().refusals()
+
+    async def acancel(self, reason: str | None = None) -> Task | None:
+        """The async form of `cancel`."""
+        return await self._in_thread(lambda: self.cancel(reason))
+
+    async def asignal(self, name: str, payload: Any = None) -> None:
+        """The async form of `signal`."""
+        await self._in_thread(lambda: self.signal(name, payload))
+
+    async def aprogress(self) -> Progress | None:
+        """The async form of `progress`."""
+        return await self._in_thread(lambda: self.progress)
+
+    async def arefusals(self) -> list[Refusal]:
+        """The async form of `refusals`."""
+        return await self._in_thread(lambda: self.refusals)
+
+
+class DirectControl:
+    """Acts on a task that Orbit has accepted. Every refusal is raised."""
+
+    def __init__(self, client: OrbitClient, task_id: str) -> None:
+        self._client = client
+        self._task_id = task_id
+
+    def cancel(self, reason: str | None) -> Task:
+        task = self.request_cancel(reason)
+        if task.handler == FLOW_HANDLER and task.state is TaskState.RUNNING:
+            # The running attempt can still submit parts. Cancel those too, once it has ended.
+            with suppress(WaitTimeout):
+                task = self._client.wait_task(task.task_id, timeout=_FLOW_STOP_SECONDS)
+            if task.state is TaskState.CANCELED:
+                return self.request_cancel(reason)
+        return task
+
+    def request_cancel(self, reason: str | None) -> Task:
+        """Cancel the task at whichever revision it has."""
+        while True:
+            task = self._client.get_task(self._task_id)
+            is_flow = task.handler == FLOW_HANDLER
+            with suppress(RevisionConflict):  # it changed since it was read: read it again
+                return self._client.cancel_task(task.task_id, task.revision, reason=reason, children=is_flow)
+
+    def signal(self, name: str, payload: Any) -> None:
+        try:
+            self._client.signal_task(signal_key(self._task_id, name), self._task_id, name, payload)
+        except IdempotencyConflict:
+            raise already_signaled(name) from None
+
+    def progress(self) -> Progress | None:
+        reported = self._client.get_task(self._task_id).raw.get("progress")
+        return None if reported is None else Progress(reported["percent"], reported.get("message"))
+
+    def refusals(self) -> list[Refusal]:
+        return []
+
+
+def signal_key(task_id: str, name: str) -> str:
+    """The idempotency key of a signal. A task accepts each name once, so every sender can derive the same key."""
+    return f"signal:{task_id}:{hashlib.sha256(name.encode()).hexdigest()}"
+
+
+def already_signaled(name: str) -> AlreadyExists:
+    message = f"the signal {name!r} was already sent to this task with another payload"
+    return AlreadyExists(code="ALREADY_EXISTS", status=409, message=message)
+
+
+def _check_signal(name: str, payload: Any) -> None:
+    """Reject at the call what Orbit would reject later, when the caller can no longer be told."""
+    try:
+        checked_name(name, "a signal's name", length_max=SIGNAL_NAME_LENGTH_MAX)
+        size = len(encode_text(payload, level=2).encode())
+    except ConfigError as error:
+        raise InvalidRequest("name", str(error)) from None
+    except InvalidJson as error:
+        raise InvalidRequest("payload", str(error)) from None
+    if size > SIGNAL_PAYLOAD_BYTES_MAX:
+        raise InvalidRequest("payload", f"must be at most {SIGNAL_PAYLOAD_BYTES_MAX} bytes")

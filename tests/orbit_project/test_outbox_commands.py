@@ -1,0 +1,240 @@
+"""Cancels and signals of Django results and App handles, delivered by the SDK's relay and by the node's."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.db import transaction
+from django.db.backends.utils import CursorWrapper
+from django.test import override_settings
+from django.utils import timezone
+
+from orbit_project.config.setting_values import OutboxPlace
+from orbit_project.serving import outboxes
+from orbit_sdk import AlreadyExists, FailedPrecondition, InvalidRequest
+from orbit_sdk.contrib.django import outbox, relay
+from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
+from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
+from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+from tasks_app.models import Event, Namespace, Task
+from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
+from tests.tasks_app.factories import make_tenant
+
+pytestmark = [pytest.mark.database, pytest.mark.django_db(transaction=True)]
+
+
+@dataclass
+class World:
+    """A relay and the Orbit behind it. The project's own processes have no credentials."""
+
+    send: Callable[[], object]
+    states: Callable[[], list[str]]
+    signals: Callable[[], list[str]]
+
+
+@pytest.fixture(autouse=True)
+def tasks() -> Iterator[Any]:
+    with override_settings(TASKS=settings_of()):
+        yield fresh_tasks()
+
+
+@pytest.fixture(params=["sdk", "node"])
+def world(request: pytest.FixtureRequest) -> World:
+    if request.param == "sdk":
+        orbit = InMemoryOrbit(queues=["default", "email"])
+        return World(
+            relay.Relay(orbit).run_once,
+            lambda: [str(task.state) for task in orbit.list_tasks()],
+            lambda: signals_in(orbit),
+        )
+    namespace = Namespace.objects.select_related("application").get(namespace_id=make_tenant().namespace_id)
+    place = OutboxPlace(f"{namespace.application.name}/{namespace.name}", settings.ORBIT.database_url)
+    signaled = Event.objects.filter(type="SIGNALED").order_by("revision")
+    return World(
+        outboxes.Outbox(place).send,
+        lambda: list(Task.objects.values_list("state", flat=True)),
+        lambda: [data.split('"')[3] for data in signaled.values_list("data", flat=True)],
+    )
+
+
+@pytest.fixture(params=["django", "app"])
+def enqueue(request: pytest.FixtureRequest, tasks: Any) -> Callable[[], Any]:
+    return (lambda: tasks.add.enqueue(1)) if request.param == "django" else (lambda: tasks.greet.delay("ada"))
+
+
+def signals_in(orbit: InMemoryOrbit) -> list[str]:
+    (task,) = orbit.list_tasks()
+    return [step.name.removeprefix("signal:") for step in orbit.task_steps(task.task_id)]
+
+
+def forget_that_it_was_sent() -> None:
+    """The state after a relay has died between Orbit's commit and its own."""
+    OutboxEntry.objects.update(state="PENDING", task_id="", error_code="")
+
+
+def test_a_task_canceled_in_its_transaction_is_never_runnable(world: World, enqueue: Callable[[], Any]) -> None:
+    with transaction.atomic():
+        enqueue().cancel("changed my mind")
+
+    assert not OutboxEntry.objects.filter(state="PENDING").exists()  # what relays of every release send
+    assert not outbox.retry(OutboxEntry.objects.get())
+    world.send()
+
+    assert world.states() == ["CANCELED"]
+    assert not OutboxCommand.objects.exists()
+
+
+def test_a_cancel_reaches_a_task_whose_entry_only_looks_unsent(world: World, enqueue: Callable[[], Any]) -> None:
+    handle = enqueue()
+    world.send()
+    task_id = OutboxEntry.objects.get().task_id
+    forget_that_it_was_sent()
+
+    handle.cancel()
+    world.send()
+
+    assert world.states() == ["CANCELED"]
+    assert OutboxEntry.objects.get().task_id == task_id
+
+
+def test_a_request_that_was_under_way_cannot_revive_a_canceled_task(tasks: Any, world: World) -> None:
+    tasks.add.enqueue(1).cancel()
+    world.send()
+    forget_that_it_was_sent()
+
+    world.send()
+
+    assert world.states() == ["CANCELED"]
+
+
+def test_requests_roll_back_with_the_transaction(world: World, enqueue: Callable[[], Any]) -> None:
+    handle = enqueue()
+    with transaction.atomic():
+        handle.signal("approved")
+        handle.cancel()
+        transaction.set_rollback(True)
+
+    world.send()
+
+    assert (world.states(), world.signals()) == (["READY"], [])
+
+
+def test_signals_arrive_in_order_and_once(world: World, enqueue: Callable[[], Any]) -> None:
+    with transaction.atomic():
+        handle = enqueue()
+        for name in ("b", "a", "b", "B"):
+            handle.signal(name, {"by": name})
+    async_to_sync(handle.asignal)("last")
+    stored = list(OutboxCommand.objects.all())
+
+    world.send()
+    OutboxCommand.objects.bulk_create(stored)  # A second relay has read them too.
+    world.send()
+
+    assert world.signals() == ["b", "a", "B", "last"]
+    assert not OutboxCommand.objects.exists()
+
+
+def test_a_refusal_is_listed_and_logged(tasks: Any, world: World, caplog: pytest.LogCaptureFixture) -> None:
+    result = tasks.add.enqueue(1)
+    world.send()
+    result.cancel()
+    result.signal("late")
+
+    world.send()
+
+    assert [refusal[:3] for refusal in result.refusals] == [("SIGNAL", "late", "FAILED_PRECONDITION")]
+    assert result.id in caplog.text
+
+
+def test_commands_reach_a_task_whose_entry_was_pruned(world: World, enqueue: Callable[[], Any]) -> None:
+    handle = enqueue()
+    world.send()
+    OutboxEntry.objects.all().delete()
+
+    handle.signal("approved")
+    handle.cancel()
+    world.send()
+
+    assert (world.states(), world.signals()) == (["CANCELED"], ["approved"])
+
+
+def test_an_idle_relay_sends_no_more_queries_than_one_without_commands(
+    world: World, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.send()
+    statements, execute = [], CursorWrapper._execute
+    monkeypatch.setattr(CursorWrapper, "_execute", lambda *given: statements.append(given[1]) or execute(*given))
+
+    world.send()
+
+    assert len(statements) <= {"sdk": 1, "node": 2}[request.node.callspec.params["world"]]
+
+
+def test_bad_requests_are_refused_at_the_call(enqueue: Callable[[], Any]) -> None:
+    handle = enqueue()
+    handle.signal("approved", 1)
+
+    for name, payload in [("", None), ("x" * 122, None), ("ok", object()), ("ok", "x" * 70_000)]:
+        with pytest.raises(InvalidRequest):
+            handle.signal(name, payload)
+    with pytest.raises(InvalidRequest, match="reason"):
+        handle.cancel("")
+    with pytest.raises(AlreadyExists):
+        handle.signal("approved", 2)
+    assert (OutboxCommand.objects.count(), handle.progress) == (1, None)
+
+
+def test_a_process_with_credentials_gets_the_answer_at_once(enqueue: Callable[[], Any]) -> None:
+    with orbit_in_memory() as orbit:
+        handle = enqueue()
+        relay.Relay(orbit).run_once()
+
+        assert handle.cancel().state == "CANCELED"
+        with pytest.raises(FailedPrecondition):
+            handle.signal("late")
+    assert not OutboxCommand.objects.exists()
+
+
+def test_a_signal_outlasts_an_outage_and_later_ones_wait_for_it(tasks: Any) -> None:
+    with orbit_in_memory() as orbit:
+        result, sender = tasks.add.enqueue(1), relay.Relay(orbit)
+        sender.run_once()
+        orbit.lose_next_answer(took_effect=False)
+        result.signal("first")
+        result.signal("second")
+        orbit.lose_next_answer(took_effect=True)
+        assert sender.run_once().later == 2
+
+        OutboxCommand.objects.update(next_attempt_at=timezone.now())
+        sender.run_once()
+
+        assert signals_in(orbit) == ["first", "second"]
+
+
+def test_a_canceled_result_fails_and_stays_readable_without_its_entry(tasks: Any) -> None:
+    with orbit_in_memory() as orbit:
+        result = tasks.add.enqueue(1)
+        result.cancel()
+        result.refresh()
+        assert (result.status, result.metadata["cancel_requested"]) == ("READY", True)
+
+        assert orbit.run_pending() == 0
+        OutboxEntry.objects.all().delete()
+        result.refresh()
+
+        assert (result.status, result.errors[-1].exception_class) == ("FAILED", OrbitTaskCanceled)
+
+
+def test_an_app_handle_reads_with_the_credentials_in_tasks(tasks: Any) -> None:
+    orbit = InMemoryOrbit(queues=["email"])
+    with override_settings(TASKS=settings_of(CLIENT=orbit)):
+        handle = tasks.greet.delay("ada")
+        relay.Relay(orbit).run_once()
+        orbit.run_pending(tasks.app)
+        OutboxEntry.objects.all().delete()
+
+        assert handle.get(0) == "hello ada"

@@ -36,7 +36,7 @@ from django.utils import timezone
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, results, signals, submissions
-from orbit_sdk.contrib.django.connection import find_credentials, is_configured
+from orbit_sdk.contrib.django.connection import create_client, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.options import InvalidSetting, checked_options_of, options_of, setting_errors
 from orbit_sdk.contrib.django.payloads import DECLARED_TASKS, VERSION, Call, is_payload, known_task
@@ -114,7 +114,7 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
 
     @cached_property
     def _own_client(self) -> OrbitClient:
-        return OrbitClient.from_credentials(find_credentials(self.options))
+        return create_client(self.options)
 
     @property
     def policy(self) -> Policy:

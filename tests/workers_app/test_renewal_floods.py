@@ -1,6 +1,7 @@
 """A worker that renews without a pause hears its answers later, and loses neither its lease nor its progress."""
 
 import asyncio
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -45,3 +46,27 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
     assert [result.answer for (result,) in answers] == [Answer.RENEWED] * 2
     assert f.attempts_of(task_id)[0].progress_percent == 7
     assert [row.type for row in f.rows_of("orbit_event")].count("PROGRESS") == events
+
+
+def test_progress_once_a_second_is_not_delayed(tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch) -> None:
+    f.submit(tenant)
+    offer, clock = f.run_one(tenant), DatabaseClock()
+    held, queues = HeldAttempts(), CommitQueues(threads=1)
+    held.add(HeldAttempt.of(offer.task, is_delivered=True))
+    messages = AttemptMessages(held=held, queues=queues, clock=clock, principal=tenant.principal,
+                               starter=f.starter(tenant), connection_id="c", load=Load())  # fmt: skip
+    seconds = itertools.count(1_000_000, 1_000_000)
+    delays: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        delays.append(seconds)
+
+    async def report_progress() -> None:
+        for percent in range(2 * EARLY_RENEWALS_MAX):
+            await messages.renew([RenewItem(f.held(offer), percent=percent)])
+
+    monkeypatch.setattr(messages, "clock", SimpleNamespace(now_us=lambda: next(seconds)))
+    monkeypatch.setattr(attempt_messages, "asyncio", SimpleNamespace(sleep=sleep))
+    asyncio.run(report_progress())
+    queues.close(wait_seconds=10)
+    assert delays == []

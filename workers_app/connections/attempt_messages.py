@@ -34,8 +34,9 @@ from workers_app.database_clock import DatabaseClock
 AnyItem = TypeVar("AnyItem", bound=Item)
 
 # The limit on an attempt's early renewals minus its on-time renewals. A worker normally renews after a third of the
-# lease, and occasionally earlier to report progress.
+# lease, and once a second while it has new progress.
 EARLY_RENEWALS_MAX = 5
+PROGRESS_INTERVAL_US = 500 * US_PER_MS  # A renewal that carries progress is on time after this long.
 
 
 @dataclass(kw_only=True)
@@ -76,6 +77,7 @@ class AttemptMessages:
             item.with_event = self.principal.application_id not in self.load.flooding
         results = await self._commit(self.queues.renew, items)
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
+        now_us = self.clock.now_us()
         is_flood = False
         for index, (item, result) in enumerate(zip(items, results, strict=True)):
             if result.lease_until is None:
@@ -84,13 +86,21 @@ class AttemptMessages:
             if item.progress_fault is not None:
                 results[index] = replace(result, message=item.progress_fault)
             if (attempt := self.held.get(item.attempt_id)) is not None:
-                is_early = result.lease_until - attempt.lease_until < early_us
+                is_progress_due = self._is_progress_due(item, attempt, now_us)
+                is_early = result.lease_until - attempt.lease_until < early_us and not is_progress_due
+                attempt.renewed_at = now_us
                 attempt.early_renewals = max(0, attempt.early_renewals + (1 if is_early else -1))
                 is_flood |= attempt.early_renewals > EARLY_RENEWALS_MAX
                 self.held.extended(attempt, lease_until=result.lease_until)
         if is_flood:
             await self._delay_answer()
         return results
+
+    def _is_progress_due(self, item: RenewItem, attempt: HeldAttempt, now_us: int) -> bool:
+        """A worker that is already being delayed gets no exception: the delay itself would create the interval."""
+        is_delayed = attempt.early_renewals >= EARLY_RENEWALS_MAX or self.principal.application_id in self.load.flooding
+        has_waited = attempt.renewed_at > 0 and now_us - attempt.renewed_at >= PROGRESS_INTERVAL_US
+        return item.percent is not None and has_waited and not is_delayed
 
     async def _delay_answer(self) -> None:
         """Delays the answer to an unnecessary renewal, because an immediate answer triggers the next renewal.

@@ -34,6 +34,7 @@ class HeldAttempt:
     timeout_at: int | None = None
     is_delivered: bool = True  # its offer was sent, or is being sent
     early_renewals: int = 0  # minus the on-time renewals
+    renewed_at: int = 0
     cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod

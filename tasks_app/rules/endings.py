@@ -152,7 +152,8 @@ def _lease_ended(running: Running, asked: Asked, now_us: int, max_losses: int, r
     """The outcome is unknown. Only a task that is safe to repeat is ended or retried automatically."""
     losses = running.losses + 1
     if running.retry.mode != RetryMode.SAFE:
-        return _end(TaskState.UNKNOWN, AttemptState.LOST, losses)
+        cause = ATTEMPT_TIMEOUT if asked is Asked.ATTEMPT_TIMEOUT else None
+        return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)
     if asked is Asked.CANCEL:
         return _end(TaskState.CANCELED, AttemptState.LOST, losses)
     if asked is Asked.DEADLINE:

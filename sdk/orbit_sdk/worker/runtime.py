@@ -102,7 +102,8 @@ class Runtime:
         self._run_in: dict[str, RunIn] = {}  # Keyed by attempt id, like `_contexts`.
         self._contexts: dict[str, Context] = {}
         self._ended: deque[tuple[Attempt, Report | None]] = deque()
-        self._updates: deque[Callable[[], None]] = deque()  # Progress and step reports, as calls to the protocol.
+        self._updates: deque[Callable[[], None]] = deque()  # Step reports, as calls to the protocol.
+        self._progress: dict[Attempt, Progress] = {}  # The latest of each attempt, until the loop collects it.
         self._log_lines: deque[tuple[Attempt, str]] = deque(maxlen=QUEUED_LOG_LINES_MAX)
         self._is_wake_up_pending = False
         self.loop = asyncio.get_running_loop()
@@ -335,6 +336,7 @@ class Runtime:
             now = elapsed()
             tick = min(TICK_SECONDS, self.protocol.leases.lease_seconds / 15)
             self.protocol.expire(now + tick)  # Cancelling one tick early is safer than one tick late.
+            self._collect_progress()
             if self._stuck.watching:
                 self._free_stuck_slots(now)
             if self._recycling is not None:
@@ -420,8 +422,11 @@ class Runtime:
             self.protocol.write_log(*self._log_lines.popleft())
         while self._updates:
             self._updates.popleft()()
+        self._collect_progress()
         while self._ended:
             attempt, report = self._ended.popleft()
+            if (last_progress := self._progress.pop(attempt, None)) is not None:
+                self.protocol.progress(attempt, last_progress)
             self._contexts.pop(attempt.attempt_id, None)
             run_in = self._run_in.pop(attempt.attempt_id, None)
             if not self._stuck.ended(attempt):
@@ -432,6 +437,10 @@ class Runtime:
                 self._threads.retire_one()
         self._check_limits()  # Before the freed slots are filled.
         self._frames_due.set()
+
+    def _collect_progress(self) -> None:
+        for attempt in list(self._progress):
+            self.protocol.progress(attempt, self._progress.pop(attempt))
 
     # -- Called by the protocol
 
@@ -509,8 +518,9 @@ class Runtime:
         return report.committed
 
     def _report_progress(self, attempt: Attempt, progress: Progress) -> None:
-        self._updates.append(partial(self.protocol.progress, attempt, progress))
-        self._wake()
+        self._progress[attempt] = progress
+        if not attempt.had_progress:  # The next tick collects later reports.
+            self._wake()
 
     def _write_log(self, attempt: Attempt, text: str) -> None:
         self._log_lines.append((attempt, text))

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from orbit_sdk.errors import OrbitError
 from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS
 
 GRACE_SECONDS = 5.0  # How long a handler has to stop after its attempt has ended.
 EXIT_SECONDS = 5.0  # How long the interpreter has to exit after WorkerStuck.
@@ -52,7 +53,7 @@ class StuckHandlers:
             if ended_at is None:
                 if attempt.lost or now >= attempt.ends_at_latest:
                     self._watched[attempt] = now
-            elif now - ended_at >= GRACE_SECONDS:
+            elif now >= min(ended_at + GRACE_SECONDS, attempt.ends_at_latest + OVERDUE_SECONDS):
                 del self._watched[attempt]
                 self._stuck.add(attempt)
                 found.append(attempt)

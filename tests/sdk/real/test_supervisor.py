@@ -20,7 +20,7 @@ APP_WORKER = (*ORBIT, "worker", "jobs:worker")
 DJANGO_WORKER = ("-m", "django", "orbit")
 FILES = {
     "jobs.py": """
-import asyncio, os, pathlib, time
+import os, pathlib, time
 from orbit_sdk import ConfigError, Worker
 from orbit_sdk.worker import stuck
 
@@ -46,6 +46,18 @@ def hold(ctx, payload):
 @worker.handler("hang")
 def hang(ctx, payload):
     time.sleep(600)
+
+def count(ctx, payload):
+    for percent in range(51):
+        ctx.progress(percent)
+    while not os.path.exists("release"):
+        time.sleep(0.05)
+    ctx.progress(99)
+    ctx.progress(100)
+
+worker.handler("hang_in_process", process=True)(hang)
+worker.handler("count")(count)
+worker.handler("count_in_process", process=True)(count)
 """,
     "settings.py": """
 SECRET_KEY = "test"
@@ -231,6 +243,29 @@ def test_hanging_tasks_time_out_and_do_not_end_the_command(site, flags):
         assert command.poll() is None
         assert (retried.state, retried.error.code) == ("FAILED", "ATTEMPT_TIMEOUT")
         assert (unsafe.state, unsafe.error.code) == ("UNKNOWN", "ATTEMPT_TIMEOUT")
+
+
+@pytest.mark.slow
+def test_a_hanging_child_process_is_killed_and_its_task_is_retried(site):
+    with site.running(*APP_WORKER, SLOTS="1"):
+        site.result(site.submit("pid"))
+        task = site.ended(site.submit("hang_in_process", attempt_timeout_ms=3000, retry=RetryPolicy.safe(2)))
+
+        assert (task.state, task.attempts, task.error.code) == ("FAILED", 2, "ATTEMPT_TIMEOUT")
+        site.result(site.submit("pid"))
+
+
+def test_the_latest_progress_arrives_during_and_at_the_end_of_a_task(site):
+    def percents():
+        return [site.client.get_task(task_id).raw.get("progress", {}).get("percent") for task_id in task_ids]
+
+    with site.running(*APP_WORKER):
+        task_ids = [site.submit("count"), site.submit("count_in_process")]
+        site.wait(lambda: percents() == [50, 50])
+        site.release()
+        site.wait_for_line("SUCCEEDED", 2)
+
+        assert percents() == [100, 100]
 
 
 def test_a_django_worker_serves_only_its_queues_also_for_tasks_that_it_discovers_late(site):

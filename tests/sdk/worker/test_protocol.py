@@ -322,18 +322,30 @@ def test_a_resize_that_the_server_could_not_take_is_repeated(talk: Talk) -> None
     assert [message.capacity for message in talk.say()] == [0]
 
 
-def test_a_handler_that_reports_progress_in_a_loop_adds_no_renewals(talk: Talk, attempt: Attempt) -> None:
-    told = []
-    for step in range(301):  # thirty seconds, which is one lease
-        talk.core.progress(attempt, (step // 4, None))
+def test_progress_in_a_loop_is_sent_about_once_a_second(talk: Talk, attempt: Attempt) -> None:
+    sent = []
+    for step in range(101):  # ten seconds, which the percentage counts in tenths
+        talk.core.progress(attempt, (step, None))
         for renew in talk.say(wire.Renew):
-            told.append(renew.items[0].percent)
+            sent.append(renew.items[0].percent)
             talk.answer(renew, Answer.RENEWED)
+        assert step - sent[-1] <= 11
         talk.now += 0.1
 
-    assert told[0] == 0, "the first one is shown at once"
-    assert len(told) == 3, "the others wait for the renewals that are due anyway"
-    assert told[-1] >= 50, "of several the newest is sent"
+    assert sent[0] == 0 and len(sent) <= 12
+
+
+def test_the_last_progress_is_committed_before_the_result_is_sent(talk: Talk, attempt: Attempt) -> None:
+    talk.core.progress(attempt, (1, None))
+    (first,) = talk.say(wire.Renew)
+    talk.answer(first, Answer.RENEWED)
+    talk.core.progress(attempt, (100, None))
+    talk.core.report(attempt, Report("SUCCEEDED"))
+
+    (last,) = talk.say()
+    assert last.items[0].percent == 100
+    talk.answer(last, Answer.RENEWED)
+    assert len(talk.say(wire.Finish)) == 1
 
 
 def test_a_progress_that_was_not_taken_does_not_lose_the_lease(talk: Talk, attempt: Attempt) -> None:

@@ -15,6 +15,7 @@ import queue
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -25,7 +26,7 @@ from typing import Any, NoReturn
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.stop_signals import STOP_SIGNALS
-from orbit_sdk.worker.handling.context import Context, OfferedTask
+from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
 from orbit_sdk.worker.handling.handlers import Handler
 from orbit_sdk.worker.handling.publishing import ChildPublisher
 from orbit_sdk.worker.outcomes import Report, failure
@@ -33,10 +34,11 @@ from orbit_sdk.worker.running.django_connections import fresh_connections
 from orbit_sdk.worker.running.execution import execute
 from orbit_sdk.worker.running.forks import guarded_forks, keep_from_forks
 from orbit_sdk.worker.session.attempts import Attempt
-from orbit_sdk.worker.session.lease_clock import elapsed
+from orbit_sdk.worker.session.lease_clock import OVERDUE_SECONDS, elapsed
 
 _POLL_SECONDS = 0.05
 START_SECONDS_MAX = 60.0  # for a child to import the program
+PROGRESS_SECONDS = 0.2  # between two progress messages of a child
 KILL_SECONDS = 5.0  # for a child to stop after it has lost its lease
 
 
@@ -214,7 +216,7 @@ class ProcessHandlers:
         """Send the job and wait for its report. Raises EOFError or OSError when the child is gone."""
         child.pipe.send(job)
         sent: tuple[str | None, float, Credentials] = (None, job.lease_ends_at, job.credentials)
-        kill_at = math.inf
+        kill_at = attempt.ends_at_latest + OVERDUE_SECONDS
         while elapsed() < kill_at:
             status = (context.cancel_reason, attempt.lease_ends_at, self.credentials)
             if status != sent:
@@ -264,15 +266,19 @@ class _JobRunner:
         self._jobs: queue.SimpleQueue[tuple[_Job, Context]] = queue.SimpleQueue()
         self._running: _Job | None = None
         self._lock = threading.Lock()  # for sending, and for the end of the running job
+        self._unsent_progress: Progress | None = None
+        self._next_progress_at = 0.0
 
     def run(self) -> None:
         self._pipe.send("ready")
         threading.Thread(target=self._listen, daemon=True).start()
+        threading.Thread(target=self._send_progress_regularly, daemon=True).start()
         while True:
             job, context = self._jobs.get()
             with fresh_connections():
                 report = execute(job.handler, context, with_traceback=job.with_traceback)
             with self._lock:
+                self._flush_progress()
                 self._running = None
                 self._pipe.send(report)
 
@@ -280,6 +286,26 @@ class _JobRunner:
         with self._lock:
             if job is self._running:  # a thread that outlives its handler must not write to the next attempt
                 self._pipe.send(message)
+
+    def _report_progress(self, job: _Job, progress: Progress) -> None:
+        with self._lock:
+            if job is self._running:
+                self._unsent_progress = progress
+                if elapsed() >= self._next_progress_at:
+                    self._flush_progress()
+
+    def _send_progress_regularly(self) -> None:
+        with suppress(OSError):  # The worker has exited, which `_listen` handles.
+            while True:
+                time.sleep(PROGRESS_SECONDS)
+                with self._lock:
+                    self._flush_progress()
+
+    def _flush_progress(self) -> None:
+        """The caller holds the lock."""
+        if self._unsent_progress is not None:
+            self._pipe.send(self._unsent_progress)
+            self._unsent_progress, self._next_progress_at = None, elapsed() + PROGRESS_SECONDS
 
     def _listen(self) -> None:
         context: Context | None = None
@@ -315,7 +341,7 @@ class _JobRunner:
             fencing_token=job.fencing_token,
             task=OfferedTask(job.task),
             publisher=self._publisher,
-            on_progress=partial(self._send, job),
+            on_progress=partial(self._report_progress, job),
             on_log=partial(self._send, job),
         )
         self._running = job

@@ -41,7 +41,8 @@ class Attempt:
     lease_ends_at: float = math.inf
     ends_at_latest: float = math.inf  # No renewal extends the lease beyond this.
     progress: tuple[int, str | None] | None = None  # The latest progress that was not sent yet.
-    renew_on_progress: bool = True  # The next progress is sent without waiting for a scheduled renewal.
+    had_progress: bool = False  # Only the first progress is sent immediately.
+    finish_awaits_progress: bool = False  # The server would reject the last progress after the `finish`.
     steps: Sequence[Mapping[str, Any]] = ()  # The steps that earlier attempts recorded.
     step_reports: list[StepReport] = field(default_factory=list)  # Not acknowledged yet.
     log: Unsent | None = None

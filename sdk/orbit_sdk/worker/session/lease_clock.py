@@ -9,6 +9,7 @@ from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.worker.session.attempts import Attempt
 
 FINISH_GRACE_SECONDS = 5.0  # A lease ends at most this long after its attempt's timeout.
+OVERDUE_SECONDS = 1.0  # After that, a handler that still runs is killed or loses its slot.
 
 if hasattr(time, "CLOCK_BOOTTIME"):  # On Linux, time.monotonic() stops while the machine is suspended.
 

@@ -108,6 +108,12 @@ class Requests:
         """Whether another request may be sent. Renewals and heartbeats are sent regardless."""
         return len(self._in_flight) < _IN_FLIGHT_MAX
 
+    @property
+    def has_room_for_progress(self) -> bool:
+        """Progress uses only part of the room, because a server may delay its replies to frequent renewals."""
+        renewals = sum(request.kind == "renew" for request in self._in_flight.values())
+        return self.has_room and renewals < _IN_FLIGHT_MAX // 3
+
     def acknowledge(self, kind: str, seq: int) -> Request:
         """Remove and return the request that a reply belongs to. Raises ProtocolViolation."""
         request = self._in_flight.pop(seq, None)
@@ -167,7 +173,6 @@ def log_item(attempt: Attempt) -> str:
 def renewal_item(attempt: Attempt) -> str:
     """Remove the attempt's unsent progress, if any, and return an item of `renew`."""
     if attempt.progress is None:
-        attempt.renew_on_progress = True
         return attempt.lease_item
     percent, message = attempt.progress
     attempt.progress = None

@@ -22,7 +22,7 @@ class Outgoing:
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
-        self.progress: list[Attempt] = []  # Renewed immediately, because a renewal carries the progress.
+        self.progress: deque[Attempt] = deque()  # Renewed early, because a renewal carries the progress.
         self.logs: dict[str, Attempt] = {}  # The attempts with unsent log lines, by id.
         self.is_drain_due = False
         self._next_logs_at = 0.0

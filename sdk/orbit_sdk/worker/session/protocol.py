@@ -32,6 +32,8 @@ from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Reques
 from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
 from orbit_sdk.worker.session.slots import Slots
 
+PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
+
 
 class State(enum.Enum):
     """The state of the worker. It only moves forward, and a reconnect does not change it.
@@ -67,6 +69,7 @@ class WorkerProtocol:
         self.node_id = ""
         self._is_old_server = False  # The server rejected the newer fields of `hello`.
         self._next_renewal_scan_at = 0.0
+        self._next_progress_at = 0.0
 
         self.connection = Connection()
         self.slots = Slots(profile.concurrency, profile.max_starts)
@@ -111,6 +114,7 @@ class WorkerProtocol:
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:
             return frames
+        frames += self._progress_frames(now)
         frames += outgoing.step_frames()
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
         frames += outgoing.finish_frames()
@@ -139,21 +143,34 @@ class WorkerProtocol:
         return retries + offers
 
     def _renew_frames(self, now: float) -> list[str]:
-        due, self._outgoing.progress = self._outgoing.progress, []
-        if now >= self._next_renewal_scan_at:
-            # With many short attempts, a scan on every call would add its cost to every message.
-            self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
-            due += [attempt for attempt in self.slots.unreported if attempt.renew_at <= now]
-        if not due:
+        if now < self._next_renewal_scan_at:
             return []
+        # With many short attempts, a scan on every call would add its cost to every message.
+        self._next_renewal_scan_at = now + self.leases.lease_seconds / 15
+        due = deque(attempt for attempt in self.slots.unreported if attempt.renew_at <= now)
         frames = []
-        queue = deque(attempt for attempt in dict.fromkeys(due) if attempt.attempt_id in self.slots)
-        while queue:
-            attempts = take_batch(queue)
-            for attempt in attempts:
-                attempt.renew_at = now + self.leases.lease_seconds / 3
-            frames.append(self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now))
+        while due:
+            frames.append(self._renew_frame(take_batch(due), now))
         return frames
+
+    def _progress_frames(self, now: float) -> list[str]:
+        due = self._outgoing.progress
+        if now >= self._next_progress_at:
+            self._next_progress_at = now + PROGRESS_SECONDS
+            queued = set(due)
+            due.extend(attempt for attempt in self.slots if attempt.progress is not None and attempt not in queued)
+        frames = []
+        while due and self._requests.has_room_for_progress:
+            batch = dict.fromkeys(take_batch(due))
+            attempts = [attempt for attempt in batch if attempt.progress and attempt.attempt_id in self.slots]
+            if attempts:
+                frames.append(self._renew_frame(attempts, now))
+        return frames
+
+    def _renew_frame(self, attempts: list[Attempt], now: float) -> str:
+        for attempt in attempts:
+            attempt.renew_at = now + self.leases.lease_seconds / 3
+        return self._requests.frame("renew", attempts, map(renewal_item, attempts), sent_at=now)
 
     def _heartbeat_frames(self, now: float) -> list[str]:
         if now < self.connection.next_heartbeat_at:
@@ -275,6 +292,7 @@ class WorkerProtocol:
                 attempt.renew_at = now
                 outgoing.steps.extend(attempt.step_reports)
                 if attempt.phase is Phase.REPORTING:
+                    attempt.finish_awaits_progress = False
                     outgoing.finishes.append(attempt)
         for attempt_id, item in held.items():
             if attempt_id in self.slots:
@@ -319,6 +337,7 @@ class WorkerProtocol:
         elif request.kind == "renew":
             for attempt in request.subjects:
                 attempt.renew_at = self.connection.retry_at
+                self._finish_after_progress(attempt)
         elif request.kind == "drain":
             self._outgoing.is_drain_due = True
         elif request.kind == "resize":
@@ -345,6 +364,7 @@ class WorkerProtocol:
             self._host.cancel(attempt, attempt.pending_cancel_reason)
 
     def _on_renewed(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        self._finish_after_progress(attempt)
         if item["status"] == "RENEWED":
             attempt.lease_ends_at = max(attempt.lease_ends_at, self.leases.end_if_requested_at(attempt, sent_at))
             if item.get("message"):
@@ -354,6 +374,11 @@ class WorkerProtocol:
         elif attempt.phase is Phase.RUNNING and attempt.attempt_id in self.slots:
             self._lose_lease(attempt)
         # LOST is ignored in the REPORTING phase, because the attempt's `finish` may have committed first.
+
+    def _finish_after_progress(self, attempt: Attempt) -> None:
+        if attempt.finish_awaits_progress and attempt.progress is None:
+            attempt.finish_awaits_progress = False
+            self._outgoing.finishes.append(attempt)
 
     def _on_stepped(self, report: StepReport, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         if not report.is_pending:
@@ -428,7 +453,11 @@ class WorkerProtocol:
         else:
             attempt.phase = Phase.REPORTING
             attempt.report = report
-            self._outgoing.finishes.append(attempt)
+            if attempt.progress is None:
+                self._outgoing.finishes.append(attempt)
+            else:
+                attempt.finish_awaits_progress = True
+                self._outgoing.progress.append(attempt)
 
     def abandon(self, attempt: Attempt) -> None:
         """Free the slot of a stuck handler. Do not call `report` for it afterwards."""
@@ -437,10 +466,12 @@ class WorkerProtocol:
         self.slots.handler_ended(attempt)
 
     def progress(self, attempt: Attempt, progress: Progress) -> None:
-        """Send the latest progress with the next renewal, or immediately if the last renewal carried none."""
+        """Send an attempt's first progress immediately, and after that the latest one every PROGRESS_SECONDS."""
+        if attempt.phase is Phase.REPORTING:  # A thread that outlives its handler must not hold back the result.
+            return
         attempt.progress = progress
-        if attempt.renew_on_progress:
-            attempt.renew_on_progress = False
+        if not attempt.had_progress:
+            attempt.had_progress = True
             self._outgoing.progress.append(attempt)
 
     def step(self, report: StepReport) -> None:

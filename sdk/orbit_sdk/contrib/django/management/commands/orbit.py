@@ -16,6 +16,7 @@ from django.utils.autoreload import get_child_arguments
 
 from orbit_sdk.contrib.django import connection
 from orbit_sdk.contrib.django.development import USER, DevelopmentNode
+from orbit_sdk.contrib.django.production import production_node
 from orbit_sdk.contrib.django.serving import ProjectService
 from orbit_sdk.contrib.django.task_worker import orbit_backend
 from orbit_sdk.credentials import FILE_VARIABLE, URL_VARIABLE
@@ -33,7 +34,7 @@ class Command(BaseCommand):
     help = (
         "Relay enqueued tasks to Orbit and run them. On SIGTERM or Ctrl-C, drain and exit. With DEBUG and no "
         f"Orbit server configured, also start a local node in {connection.FOLDER}/ and restart when the code "
-        "changes."
+        'changes. With OPTIONS["NODE"], also run a production node.'
     )
 
     starts_node = True  # in development, if no Orbit is configured
@@ -68,7 +69,11 @@ class Command(BaseCommand):
             else:
                 # After call_command(), the calling program decides what happens to its process.
                 is_program = self._called_from_command_line  # type: ignore[attr-defined]
-                with restarting_when_stuck(_command_line()) if is_program else nullcontext():
+                report = self._warn if options["json"] else self._report
+                with (
+                    restarting_when_stuck(_command_line()) if is_program else nullcontext(),
+                    production_node(options["backend"], report, starts=self.starts_node),
+                ):
                     self._serve(processes, options)
 
     def _develop(self) -> None:

@@ -61,7 +61,7 @@ def test_a_code_opens_once(user: User, written: str):
 
 
 def test_each_spare_code_opens_once(user: User, written: str):
-    codes = written.split("good once:\n")[1].split()
+    codes = written.split("(each works once):\n")[1].split()
     assert len(codes) == 10 and re.search(r"otpauth://totp/\S+secret=", written)
     assert [log_in(codes[0]).status_code, log_in(codes[0]).status_code] == [302, 200]
 

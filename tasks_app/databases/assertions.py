@@ -4,8 +4,10 @@ import logging
 import re
 from typing import Any
 
+import django
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.db import NotSupportedError
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from tasks_app.databases.storage_engines import tables_without_innodb
@@ -24,7 +26,11 @@ def require_sound(connection: BaseDatabaseWrapper, *, before_migration: bool = F
 
     `before_migration` leaves out the faults that `migrate` fixes.
     """
-    faults = _setting_faults(connection) if before_migration else server_faults(connection)
+    try:
+        faults = _setting_faults(connection) if before_migration else server_faults(connection)
+    except NotSupportedError as error:  # Django checks the version as it connects, and may need a newer one than Orbit.
+        connection.close()
+        faults = [f"Django {django.get_version()} does not support this database: {error}"]
     if faults:
         raise ImproperlyConfigured("the database is misconfigured:\n" + "\n".join(f"- {fault}" for fault in faults))
 

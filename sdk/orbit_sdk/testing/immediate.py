@@ -9,9 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
-
-from asgiref.sync import sync_to_async
+from typing import Any, NoReturn
 
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.queue_names import make_missing_queues
@@ -19,8 +17,11 @@ from orbit_sdk.contrib.django import compat, results, signals
 from orbit_sdk.contrib.django.execution import run_attempt
 from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import VERSION, Call
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.contrib.django.task_results import OrbitTaskResult
+from orbit_sdk.errors import FailedPrecondition
+from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.states import ENDS, TaskState
+from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
 from orbit_sdk.testing.memory import InMemoryOrbit
 from orbit_sdk.testing.store import TaskRow
 from orbit_sdk.worker.handling.context import Context
@@ -32,53 +33,23 @@ STEPS_MAX = 1000  # as on a server
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ImmediateResult(compat.TaskResult):
-    """A result of the ImmediateBackend, with the methods of Orbit's results. It is always up to date."""
+class ImmediateResult(OrbitTaskResult):
+    """A result of the ImmediateBackend. It is always up to date."""
 
-    metadata: dict[str, Any] = field(default_factory=dict)
     _orbit: Any = field(default=None, repr=False, compare=False)  # None if Django itself ran the task
-
-    @property
-    def progress(self) -> Any:
-        """The last progress that the task reported, or None."""
-        return None if self._orbit is None else self._orbit.get_task(self.metadata["task_id"]).progress
-
-    def signal(self, name: str, payload: Any = None) -> None:
-        """Send a signal, and run the task until it ends or waits for another one."""
-        self._require_waiting().signal_task(secrets.token_hex(16), self.metadata["task_id"], name, payload)
-        self._run()
-
-    def cancel(self) -> bool:
-        """Cancel a task that waits for a signal. Return False if it has already ended."""
-        if self.is_finished:
-            return False
-        row = self._orbit.get_task(self.metadata["task_id"])
-        results.read_state(self, self._orbit.cancel_task(row.task_id, row.revision))
-        return True
 
     def refresh(self) -> None:
         """There is nothing to reload."""
 
-    def wait(self, timeout: float | None = None) -> "ImmediateResult":
-        """Return this result at once: nothing runs in the background."""
-        return self
-
-    async def asignal(self, name: str, payload: Any = None) -> None:
-        await sync_to_async(self.signal)(name, payload)
-
-    async def acancel(self) -> bool:
-        return await sync_to_async(self.cancel)()
-
-    async def aprogress(self) -> Any:
-        return self.progress
-
     async def arefresh(self) -> None:
         """There is nothing to reload."""
 
-    def _require_waiting(self) -> Any:
-        if self._orbit is None:
-            raise ValueError(f"{self.task.module_path} has finished, so it cannot receive a signal.")
-        return self._orbit
+    def wait(self, timeout: float | None = None) -> Any:
+        """Return this result at once: nothing runs in the background."""
+        return self
+
+    def _control(self) -> Control:
+        return _FinishedControl() if self._orbit is None else _ResumingControl(self)
 
     def _run(self) -> None:
         self._orbit.run_until_idle()
@@ -91,9 +62,41 @@ class ImmediateResult(compat.TaskResult):
             self.metadata.update(orbit_state=str(row.state))
             self._set(status=results.STATUS[row.state])
 
-    def _set(self, **members: Any) -> None:
-        for name, value in members.items():
-            object.__setattr__(self, name, value)
+
+class _ResumingControl(DirectControl):
+    """Runs the task after each action, because no worker does."""
+
+    def __init__(self, result: ImmediateResult) -> None:
+        super().__init__(result._orbit, result.metadata["task_id"])
+        self._result = result
+
+    def cancel(self, reason: str | None) -> Task:
+        task = super().cancel(reason)
+        self._result._run()
+        return task
+
+    def signal(self, name: str, payload: Any) -> None:
+        super().signal(name, payload)
+        self._result._run()
+
+
+class _FinishedControl:
+    """For a task without a context, which has ended when `enqueue()` returns."""
+
+    def cancel(self, reason: str | None) -> None:
+        self._refuse()
+
+    def signal(self, name: str, payload: Any) -> None:
+        self._refuse()
+
+    def progress(self) -> None:
+        return None
+
+    def refusals(self) -> list[Refusal]:
+        return []
+
+    def _refuse(self) -> NoReturn:
+        raise FailedPrecondition(code="FAILED_PRECONDITION", status=409, message="the task has already ended")
 
 
 def enqueue(backend: Any, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> ImmediateResult:

@@ -8,7 +8,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.test import override_settings
 
-from orbit_sdk import App, Config, ConfigError, Retry, SubmitTask, Unknown
+from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, SubmitTask, Unknown
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.checks import check_tasks
@@ -72,16 +72,10 @@ def project(backend=ORBIT, middleware=("record",)):
         result.refresh()
         return result
 
-    def signal(result, name, payload):
-        if backend == ORBIT:
-            orbit.signal_task(name, result.metadata["task_id"], name, payload)
-        else:
-            result.signal(name, payload)
-
     compat.task_finished.connect(receive)
     try:
         with orbit_in_memory() as orbit, override_settings(TASKS=tasks):
-            yield SimpleNamespace(orbit=orbit, run=run, signal=signal, finished=finished)
+            yield SimpleNamespace(orbit=orbit, run=run, finished=finished)
     finally:
         compat.task_finished.disconnect(receive)
         OrbitBackend.known_tasks.clear()
@@ -134,13 +128,32 @@ def test_a_task_charges_once_runs_children_and_waits_for_a_signal(either, functi
     result = either.run(task(function, takes_context=True, steps=True).enqueue(7))
     assert (result.status, result.errors) == ("READY", [])
 
-    either.signal(result, "approved", "ada")
+    result.signal("approved", "ada")
     either.run(result)
 
     assert result.return_value == ["charge of order 7", ["label 1", "box 2 of attempt 1"], "ada"]
     assert result.errors == []  # A second charge would violate the unique name.
     assert either.finished == [("print_label", "SUCCESSFUL", None), (function.__name__, "SUCCESSFUL", None)]
     assert seen == ["left"] * 4
+
+
+def test_a_waiting_task_shows_its_progress_and_can_be_cancelled(either):
+    defined["label"] = task(print_label)
+    result = either.run(task(fulfil, takes_context=True, steps=True).enqueue(7))
+    assert result.progress == (50, "packed")
+
+    result.cancel()
+
+    assert (either.run(result).status, result.metadata["orbit_state"]) == ("FAILED", "CANCELED")
+
+
+def test_the_immediate_backend_runs_a_plain_task_as_django_does():
+    with project(IMMEDIATE, middleware=()):
+        result = task(print_label).enqueue(1)
+
+    assert (result.return_value, result.progress, result.attempts) == ("label 1", None, 1)
+    with pytest.raises(FailedPrecondition):
+        result.cancel()
 
 
 def publish_label(context):

@@ -58,7 +58,7 @@ def test_the_http_tutorial_submits_a_task_and_reads_its_result(shell: Shell) -> 
 
 
 def test_the_first_program_of_the_steps_guide_runs(shell: Shell) -> None:
-    lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[0])).splitlines()
+    lines = shell.python(shell.write("order.py", blocks("guides/steps.md", "python")[1])).splitlines()
 
     expected = ["charged for order 4711", "mailed that payment-4711 came in", "{'charge': 'payment-4711'}"]
     assert [line for line in lines if line in expected] == expected

@@ -99,8 +99,8 @@ class ScheduleSync:
             for name in names:
                 _log.info("The schedule of %s was %s.", name, change)
         if result.conflicts:
-            names = ", ".join(result.conflicts)
-            self._report(logging.ERROR, f"are incomplete: plans that were made in another way have the names {names}")
+            taken = ", ".join(result.conflicts)
+            self._report(logging.ERROR, f"are incomplete: plans that were made in another way have the names {taken}")
         elif not result.in_effect and self._schedules:
             self._report(logging.WARNING, "are not in effect while workers with newer schedules are running")
         elif self._problem is not None:

@@ -26,7 +26,7 @@ _UNUSABLE_PROXY = (ImportError, getattr(exceptions, "InvalidProxy", ImportError)
 
 async def open_websocket(credentials: Credentials, *, open_seconds: float, close_seconds: float) -> ClientConnection:
     """Connect to the node. Raises OSError, TimeoutError, InvalidHandshake, or ConfigError for an unusable proxy."""
-    proxy = proxy_for(credentials.url)
+    proxy = proxy_for(credentials.url) if credentials.use_proxy else None
     proxy_options: dict[str, Any] = {}
     if _SUPPORTS_PROXIES:
         proxy_options["proxy"] = proxy  # Pass None too. Otherwise, websockets looks for a proxy in the environment.

@@ -26,9 +26,11 @@ class OrbitConfig(AppConfig):
         # Not in `ready()`: an app that is listed earlier may send a task from its own `ready()`.
         from orbit_sdk.app.sending import Outbox, register_outbox
         from orbit_sdk.contrib.django.handles import OutboxHandle
+        from orbit_sdk.contrib.django.nodes import models  # noqa: F401 (registers the model)
         from orbit_sdk.contrib.django.outbox import OutboxConflict
 
         register_outbox(Outbox(OutboxHandle, OutboxConflict))
 
     def ready(self) -> None:
         from orbit_sdk.contrib.django import checks  # noqa: F401 (registers them)
+        from orbit_sdk.contrib.django.nodes import checks as node_checks  # noqa: F401

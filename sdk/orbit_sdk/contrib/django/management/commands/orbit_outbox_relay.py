@@ -15,7 +15,7 @@ from django.utils import timezone
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
-from orbit_sdk.contrib.django.connection import find_credentials
+from orbit_sdk.contrib.django.connection import create_client
 from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.management.commands.orbit import command_errors
 from orbit_sdk.contrib.django.relay import KEPT, POLL_SECONDS, Relay, RoundResult
@@ -105,4 +105,4 @@ def _client(alias: str | None) -> AbstractContextManager[OrbitClient]:
     else:
         raise ConfigError(f"--backend: TASKS has no OrbitBackend with the alias {alias!r}")
     shared = options.get("CLIENT") or in_memory.orbit
-    return nullcontext(shared) if shared else OrbitClient.from_credentials(find_credentials(options))
+    return nullcontext(shared) if shared else create_client(options)

@@ -1,0 +1,205 @@
+"""`OPTIONS["NODE"]` with real processes: copies of `manage.py orbit` that form one installation."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import httpx2
+import pytest
+
+from tests.support.databases import connect, private_database
+from tests.support.server import ROOT, free_port
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.database, pytest.mark.timeout(900)]
+SECONDS = 240.0
+SECRET_KEY = "a key for this test, with more than 32 characters"
+MANAGE = """
+import os, sys
+from django.core.management import execute_from_command_line
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    execute_from_command_line(sys.argv)
+"""
+SETTINGS = """
+import json, os
+SECRET_KEY, *SECRET_KEY_FALLBACKS = json.loads(os.environ["KEYS"])
+USE_TZ = True
+INSTALLED_APPS = ["orbit_sdk.contrib.django", "jobs"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "project.sqlite3", "OPTIONS": {"timeout": 60}}}
+OPTIONS = {"NODE": json.loads(os.environ["NODE"])}
+TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "OPTIONS": OPTIONS}}
+"""
+TASKS = """
+import os, time
+from pathlib import Path
+from orbit_sdk.contrib.django import task
+
+@task(retry=5)
+def double(number):
+    return 2 * number
+
+@task(retry=5)
+def held(name):
+    Path(f"{name}-{os.getpid()}.started").touch()
+    while not Path(name).exists():
+        time.sleep(0.05)
+    return name
+"""
+# A long-lived web process. It evaluates each line of its input and prints the value as JSON.
+WEB = """
+import json, os, sys, django
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+django.setup()
+from jobs.tasks import double, held
+
+def value_of(task, result_id):
+    result = task.get_result(result_id)
+    result.wait(200)
+    return result.return_value
+
+for line in sys.stdin:
+    print(json.dumps(eval(line)), flush=True)
+"""
+SHORT_LEASES = {
+    "ORBIT_LEASE_MS": 3000,
+    "ORBIT_RESERVATION_MS": 2000,
+    "ORBIT_SCAN_CYCLE_MS": 200,
+    "ORBIT_FINISH_GRACE_MS": 1000,
+}
+
+
+class Copy:
+    """One `manage.py orbit`."""
+
+    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
+        self.process = process
+        self.output = log.read_text
+
+    def wait_until_ready(self) -> str:
+        """Return the node's URL once the worker has connected."""
+        eventually(
+            lambda: "orbit: worker" in self.output() or self.process.poll() is not None, SECONDS, describe=self.output
+        )
+        assert self.process.poll() is None, self.output()
+        return str(re.findall(r"node ready on (\S+);", self.output())[0])
+
+    def nodes(self) -> list[int]:
+        found = []
+        for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                found += [int(pid) for pid in children.read_text().split() if "orbit_embedded" in command_of(int(pid))]
+        return found
+
+
+def command_of(pid: int) -> str:
+    """The command line of a process. Empty if it has exited."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{pid}/cmdline").read_text()
+    return ""
+
+
+class Project:
+    def __init__(self, folder: Path, database_url: str, stack: ExitStack) -> None:
+        self.folder, self.database_url, self._stack = folder, database_url, stack
+        self.node = {"DATABASE_URL": database_url, "BIND": f"127.0.0.1:{free_port()}", "SETTINGS": SHORT_LEASES}
+        self.keys = [SECRET_KEY]
+        (folder / "jobs").mkdir()
+        files = {"manage.py": MANAGE, "settings.py": SETTINGS, "web.py": WEB, "jobs/__init__.py": ""}
+        for name, text in {**files, "jobs/tasks.py": TASKS}.items():
+            (folder / name).write_text(text)
+
+    def popen(self, *arguments: str, environ=(), **options):
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ORBIT_", "DJANGO_"))}
+        own = {"NODE": json.dumps(self.node), "KEYS": json.dumps(self.keys), "PYTHONPATH": str(ROOT)}
+        # Neither of these may affect the node or the connections to it.
+        leftovers = {"ORBIT_DEBUG": "1", "http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
+        environ = {**inherited, **own, **leftovers, "PYTHONUNBUFFERED": "1", **dict(environ)}
+        process = subprocess.Popen([sys.executable, *arguments], cwd=self.folder, env=environ, **options)
+        self._stack.enter_context(process)
+        self._stack.callback(process.kill)
+        return process
+
+    def manage(self, *arguments: str, **environ: str) -> None:
+        process = self.popen("manage.py", *arguments, environ=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+        output, _ = process.communicate(timeout=SECONDS)
+        assert process.returncode == 0, output.decode()
+
+    def start(self, name: str, *arguments: str) -> Copy:
+        log = self.folder / f"{name}.log"
+        with log.open("wb") as file:
+            return Copy(self.popen("manage.py", *(arguments or ["orbit"]), stdout=file, stderr=file), log)
+
+    def web(self):
+        process = self.popen("web.py", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+
+        def evaluate(expression: str):
+            print(expression, file=process.stdin, flush=True)
+            return json.loads(process.stdout.readline())
+
+        return evaluate
+
+    def rows(self, query: str) -> list[tuple]:
+        with closing(connect(self.database_url)) as connection:
+            cursor = connection.cursor()
+            cursor.execute(query)
+            return list(cursor.fetchall())
+
+    def runner_of(self, name: str) -> int:
+        """The process id of the worker that has started the task `held(name)`."""
+        marker = eventually(lambda: next(self.folder.glob(f"{name}-*.started"), None), SECONDS)
+        return int(marker.stem.rpartition("-")[2])
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Iterator[Project]:
+    with private_database("own_node") as url, ExitStack() as stack:
+        project = Project(tmp_path, url, stack)
+        project.manage("migrate")
+        yield project
+
+
+def test_two_copies_form_one_installation_and_lose_nothing_when_their_processes_are_killed(project: Project) -> None:
+    web = project.web()
+    early = web("[double.enqueue(number).id for number in range(20)]")  # No node exists yet.
+    copies = [project.start("first"), project.start("second")]
+    urls = [copy.wait_until_ready() for copy in copies]
+    assert len(set(urls)) == 2
+    assert web(f"[value_of(double, one) for one in {early}]") == list(range(0, 40, 2))
+    assert project.rows("SELECT COUNT(*) FROM orbit_credential") == [(1,)]
+
+    # A copy is killed while it runs a task. Its node ends too, and the other copy repeats the task.
+    interrupted = web("held.enqueue('a').id")
+    runner = project.runner_of("a")
+    killed, survivor = sorted(copies, key=lambda copy: copy.process.pid != runner)
+    (orphan,) = killed.nodes()
+    killed.process.kill()
+    eventually(lambda: not command_of(orphan), SECONDS)
+    (project.folder / "a").touch()
+    assert web(f"value_of(held, {interrupted!r})") == "a"
+
+    # The remaining node is killed, and is restarted on its port.
+    (node,) = survivor.nodes()
+    os.kill(node, signal.SIGKILL)
+    assert web("value_of(double, double.enqueue(21).id)") == 42
+    assert "the Orbit node was killed by signal 9; restarting it" in survivor.output()
+
+    # SIGTERM reaches every process, as with systemd. The node serves until the worker has drained.
+    web("held.enqueue('b').id")
+    project.runner_of("b")
+    (node,) = survivor.nodes()
+    os.kill(node, signal.SIGTERM)
+    survivor.process.terminate()
+    eventually(lambda: "drain" in survivor.output(), SECONDS, describe=survivor.output)
+    assert httpx2.get(f"{survivor.wait_until_ready()}/readyz", trust_env=False, timeout=SECONDS).status_code == 200
+    (project.folder / "b").touch()
+    assert survivor.process.wait(SECONDS) == 0, survivor.output()
+    assert command_of(node) == ""
+    assert project.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state") == [("SUCCEEDED", 23)]
+    assert not re.search(rf"orbit_[0-9a-f]{{64}}|{SECRET_KEY}", killed.output() + survivor.output())

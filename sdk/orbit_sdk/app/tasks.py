@@ -214,7 +214,8 @@ class AppTask(Generic[P, R]):
             raise Fail("INVALID_PAYLOAD", f"{self.name} does not accept these arguments: {error}") from None
         args, kwargs = self._restored_arguments(payload["args"], payload["kwargs"])
         with execution.attempt(ctx, args, kwargs, options=self.options, middleware=middleware):
-            yield partial(self.function, *([ctx] if self._takes_context else []), *ctx.args, **ctx.kwargs)
+            context: list[Any] = [ctx] if self._takes_context else []
+            yield partial(self.function, *context, *ctx.args, **ctx.kwargs)
 
     @cached_property
     def _annotations(self) -> dict[str, Any]:

@@ -2,22 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import secrets
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.errors import ConfigError, IdempotencyConflict, OrbitError
-from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.tasks.batches import submit_many
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
 
 
-class Outbox(NamedTuple):
-    """How to write a task to an outbox, and the error raised if its key was used with different content."""
+T = TypeVar("T")
+Submission = tuple[str | None, SubmitTask]  # with its idempotency key, if the caller chose one
+EarlierForm = Callable[[SubmitTask], SubmitTask]
 
-    write: Callable[[App, str | None, SubmitTask], TaskHandle[Any]]
+
+class OutboxWriter(Protocol):
+    """Writes tasks to an outbox and returns their handles."""
+
+    def write(self, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]: ...
+
+    def write_many(
+        self, app: App, submissions: Sequence[Submission], earlier_form: EarlierForm
+    ) -> list[TaskHandle[Any]]: ...
+
+    async def in_database_thread(self, function: Callable[[], T]) -> T: ...
+
+
+class Outbox(NamedTuple):
+    """How to write to an outbox, and the error raised if a key was used with different content."""
+
+    writer: OutboxWriter
     conflict: type[OrbitError]
 
 
@@ -35,9 +56,8 @@ def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[
     submit: Callable[[SubmitTask], TaskHandle[Any]]
     conflict: type[OrbitError]
     if app.config.outbox:
-        if _outbox is None:
-            raise ConfigError('Config(outbox=True) needs a Django project with "orbit_sdk.contrib.django" installed')
-        submit, conflict = partial(_outbox.write, app, key), _outbox.conflict
+        outbox = _registered_outbox()
+        submit, conflict = partial(outbox.writer.write, app, key), outbox.conflict
     else:
         submit, conflict = partial(app._submit, key), IdempotencyConflict
     try:
@@ -45,3 +65,29 @@ def send(app: App, key: str | None, task: SubmitTask, *, earlier_form: Callable[
     except conflict:
         # The key is taken, so this creates nothing: it finds the existing task, or raises the conflict again.
         return submit(earlier_form())
+
+
+def send_many(app: App, submissions: Sequence[Submission], *, earlier_form: EarlierForm) -> list[TaskHandle[Any]]:
+    """Like `send` for each submission, with few statements or requests."""
+    if app.config.outbox:
+        return _registered_outbox().writer.write_many(app, submissions, earlier_form)
+
+    def submit_one(item: BatchItem) -> Accepted:
+        return send(app, item.key, item.task, earlier_form=lambda: earlier_form(item.task)).accepted
+
+    items = [BatchItem(key or f"app:{secrets.token_hex(16)}", task) for key, task in submissions]
+    receipts = submit_many(app.client, items, submit_one, seconds=app.config.submit_seconds)
+    return [TaskHandle(app, accepted) for accepted in receipts]
+
+
+async def in_thread(app: App, function: Callable[[], T]) -> T:
+    """Call `function` without blocking the event loop. With the outbox, it runs in Django's database thread."""
+    if app.config.outbox:
+        return await _registered_outbox().writer.in_database_thread(function)
+    return await asyncio.to_thread(function)
+
+
+def _registered_outbox() -> Outbox:
+    if _outbox is None:
+        raise ConfigError('Config(outbox=True) needs a Django project with "orbit_sdk.contrib.django" installed')
+    return _outbox

@@ -29,13 +29,14 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any, ClassVar
 
+from asgiref.sync import sync_to_async
 from django.apps import apps
 from django.core import checks
 from django.utils import timezone
 
 from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.contrib.django import compat, results, signals, submissions
+from orbit_sdk.contrib.django import bulk, compat, results, signals, submissions
 from orbit_sdk.contrib.django.connection import create_client, is_configured
 from orbit_sdk.contrib.django.destinations import MAIN, SendsToOrbit, destination_of
 from orbit_sdk.contrib.django.options import InvalidSetting, checked_options_of, options_of, setting_errors
@@ -54,6 +55,7 @@ from orbit_sdk.encoding.names import is_id
 from orbit_sdk.errors import ConfigError, IdempotencyConflict
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.states import Policy
+from orbit_sdk.tasks.batches import Calls
 from orbit_sdk.tasks.options import HORIZON, TaskOptions
 
 __all__ = [
@@ -205,6 +207,16 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
             self._submit(result, key, options)
         signals.send("task_enqueued", type(self), result)
         return result
+
+    def enqueue_many(self, task: Any, calls: Calls) -> list[Any]:
+        """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order.
+
+        With the outbox, all calls are written or none. An error names the call that caused it.
+        """
+        return bulk.enqueue_many(self, task, calls)
+
+    async def aenqueue_many(self, task: Any, calls: Calls) -> list[Any]:
+        return await sync_to_async(self.enqueue_many)(task, calls)
 
     def _write_to_outbox(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
         from orbit_sdk.contrib.django import outbox

@@ -1,6 +1,6 @@
 """Tasks of an App that go through the outbox of a Django project (`Config(outbox=True)`)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -8,13 +8,16 @@ from asgiref.sync import sync_to_async
 
 from orbit_sdk.app import App
 from orbit_sdk.app.handles import TaskHandle
+from orbit_sdk.app.sending import EarlierForm, Submission
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.destinations import orbit_backends
+from orbit_sdk.contrib.django.outbox_batches import NewEntry, add_many
 from orbit_sdk.encoding.wire import check_key
-from orbit_sdk.errors import ConfigError, NotFound, OutcomeUnknown, Unavailable
+from orbit_sdk.errors import ConfigError, InvalidRequest, NotFound, OutcomeUnknown, Unavailable
 from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.tasks.batches import name_call
 from orbit_sdk.tasks.controls import Control, DirectControl
 
 T = TypeVar("T")
@@ -23,13 +26,38 @@ T = TypeVar("T")
 class OutboxHandle(TaskHandle[Any]):
     """A task that is sent after the transaction commits. `task_id`, `task` and `state` need it to have been sent."""
 
-    def __init__(self, app: App, key: str | None, task: SubmitTask) -> None:
+    def __init__(self, app: App, key: str, *, was_known: bool) -> None:
+        self._was_known = was_known
+        self._app = app
+        self.reference = outbox.reference_of(key)
+
+    @classmethod
+    def write(cls, app: App, key: str | None, task: SubmitTask) -> TaskHandle[Any]:
         """Write the task to the outbox in the current transaction. Raises InvalidRequest and OutboxConflict."""
         entry_key = outbox.new_key() if key is None else check_key(key)
-        entry, created = outbox.get_or_add(entry_key, task, is_new=key is None)
-        self._was_known = not created
-        self._app = app
-        self.reference = outbox.reference_of(entry.key)
+        _, created = outbox.get_or_add(entry_key, task, is_new=key is None)
+        return cls(app, entry_key, was_known=not created)
+
+    @classmethod
+    def write_many(
+        cls, app: App, submissions: Sequence[Submission], earlier_form: EarlierForm
+    ) -> list[TaskHandle[Any]]:
+        """Like `write` for each submission, but all or none."""
+        entries = []
+        for index, (key, task) in enumerate(submissions):
+            try:
+                request = outbox.encode_request(task)
+            except InvalidRequest as error:
+                name_call(error, index)
+                raise
+            entries.append(NewEntry(key or outbox.new_key(), key is None, request, outbox.sending_priority(task)))
+        written = add_many(entries, lambda index: [earlier_form(submissions[index][1])])
+        pairs = zip(entries, written.earlier, strict=True)
+        return [cls(app, entry.key, was_known=earlier is not None) for entry, earlier in pairs]
+
+    @staticmethod
+    async def in_database_thread(function: Callable[[], T]) -> T:
+        return await sync_to_async(function)()
 
     def __repr__(self) -> str:
         return f"<OutboxHandle {self.reference}>"
@@ -79,4 +107,4 @@ class OutboxHandle(TaskHandle[Any]):
         return OutboxControl(self.reference, lambda: self._client)
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
-        return await sync_to_async(function)()  # in the thread that has the request's database connection
+        return await self.in_database_thread(function)

@@ -12,6 +12,7 @@ The `TASKS` backend's `enqueue()` writes to the outbox. To submit a task that is
 import hashlib
 import secrets
 import time
+from datetime import datetime
 
 from django.db import IntegrityError, connections, router, transaction
 from django.db.models import QuerySet
@@ -77,38 +78,48 @@ def get_or_add(
     key: str, task: SubmitTask, *, using: str | None = None, is_new: bool = False, backend: str | None = None
 ) -> tuple[OutboxEntry, bool]:
     """Like `add`, but also return whether this call created the entry."""
-    alias, now = using or database(), timezone.now()
-    entry = OutboxEntry(
+    alias = using or database()
+    entry = new_entry(key, encode_request(task), sending_priority(task), destination_of(backend), timezone.now())
+    if is_new:
+        entry.save(using=alias, force_insert=True)
+        return entry, True
+    stored = get_or_insert(entry, alias)
+    require_same(stored, entry)
+    return stored, stored is entry
+
+
+def new_entry(key: str, request: str, priority: int, destination: str, now: datetime) -> OutboxEntry:
+    """An unsaved entry."""
+    return OutboxEntry(
         key=key,
-        key_digest=_digest(key),
-        request=encode_request(task),
-        priority=_sending_priority(task),
-        destination=destination_of(backend),
+        key_digest=digest_of(key),
+        request=request,
+        priority=priority,
+        destination=destination,
         next_attempt_at=now,
         created_at=now,
         updated_at=now,
     )
-    if is_new:
-        entry.save(using=alias, force_insert=True)
-        return entry, True
-    stored = _get_or_insert(entry, alias)
+
+
+def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
+    """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if stored.destination != entry.destination:
-        raise OutboxConflict(f"the key {key!r} is already in the outbox for another alias in TASKS")
+        raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
     if stored.request != entry.request:
-        conflict = OutboxConflict(f"the key {key!r} is already in the outbox with different content")
+        conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content")
         conflict.entry = stored
         raise conflict
-    return stored, stored is entry
 
 
-def _sending_priority(task: SubmitTask) -> int:
+def sending_priority(task: SubmitTask) -> int:
     """The task's priority, limited so that it fits the column. Orbit refuses an invalid one later."""
     if not isinstance(task.priority, int):
         return 0
     return max(-AGED_PRIORITY_MAX, min(task.priority, AGED_PRIORITY_MAX))
 
 
-def _get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
+def get_or_insert(entry: OutboxEntry, alias: str) -> OutboxEntry:
     """Return the entry that has this key, inserting `entry` if there is none.
 
     If another open transaction has inserted the key, the unique index makes this one wait for its end.
@@ -225,5 +236,5 @@ def decode_request(text: str) -> SubmitTask:
     return task
 
 
-def _digest(key: str) -> str:
+def digest_of(key: str) -> str:
     return hashlib.sha256(key.encode()).hexdigest()

@@ -6,7 +6,6 @@ cursor is committed together with the new task, so none is missed. The task's id
 several processes read the feed.
 """
 
-import inspect
 import logging
 import threading
 from collections.abc import Callable
@@ -20,9 +19,9 @@ from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll
 from orbit_sdk.contrib.django.task_worker import project_task
-from orbit_sdk.errors import InvalidRequest, NotFound
+from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.events import Event
-from orbit_sdk.states import ENDS, EventType
+from orbit_sdk.tasks.settled import follower_key, follower_kwargs, settled_task
 
 _log = logging.getLogger("orbit_sdk.settled")
 WAIT_MS = 1000
@@ -69,12 +68,8 @@ class SettledTasks:
 
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""
-        # The operator may instead have chosen to retry the task.
-        if event.type is not EventType.RECONCILED or event.state not in ENDS:
-            return None
-        try:
-            settled = self._client.get_task(event.task_id)
-        except NotFound:
+        settled = settled_task(self._client, event)
+        if settled is None:
             return None
         call, task = read_payload(settled.payload), project_task(settled)
         on_settled = None if task is None else options_of(task).on_settled
@@ -84,18 +79,5 @@ class SettledTasks:
         if follower is None:
             _log.error("%s.on_settled: there is no task %s", settled.handler, on_settled)
             return None
-        args, kwargs = call.args, {**call.kwargs, "outcome": str(event.state)}
-        if _takes_result(follower, args, kwargs):
-            kwargs["result"] = settled.result
-        return follower.using(key=f"settled:{event.task_id}:{event.revision}"), args, kwargs
-
-
-def _takes_result(task: Any, args: list[Any], kwargs: dict[str, Any]) -> bool:
-    """Whether its function has a parameter `result` that these arguments leave free."""
-    signature = inspect.signature(task.func)
-    context = [None] if task.takes_context else []
-    try:
-        signature.bind_partial(*context, *args, **kwargs, result=None)
-    except TypeError:
-        return False
-    return "result" in signature.parameters
+        kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
+        return follower.using(key=follower_key(event)), call.args, kwargs

@@ -44,7 +44,7 @@ class OrbitTaskResult(Controls, TaskResult):
     def _control(self) -> Control:
         backend = self.task.get_backend()
         if not backend.uses_outbox:
-            return DirectControl(backend.client, self.metadata.get("task_id", self.id))
+            return DirectControl(backend.client, self.metadata.get("task_id") or self.id)
         from orbit_sdk.contrib.django.controls import OutboxControl  # its models need the app registry
 
         return OutboxControl(self.id, lambda: backend.client, destination_of(backend.alias))

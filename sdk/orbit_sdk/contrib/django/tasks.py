@@ -6,10 +6,13 @@ from dataclasses import dataclass, fields, replace
 from importlib import import_module
 from typing import Any, Self
 
+from asgiref.sync import sync_to_async
+
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch, package
 from orbit_sdk.contrib.django.options import own_options
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.options import CALL_NAMES, TaskOptions, UnknownOption, refuse_unknown
 
 _DJANGO_CALL_NAMES = ("priority", "queue_name", "run_after", "backend")
@@ -82,6 +85,16 @@ class OrbitTask(Task):
         for member in fields(self):
             object.__setattr__(copied, member.name, getattr(self, member.name))
         return copied
+
+    def enqueue_many(self, calls: Calls) -> list[Any]:
+        """Enqueue the task once for each `(args, kwargs)` in `calls`, and return the results in the same order."""
+        backend = self.get_backend()
+        if hasattr(backend, "enqueue_many"):
+            return list(backend.enqueue_many(self, calls))
+        return for_each_call(calls, lambda args, kwargs: backend.enqueue(self, args, kwargs))
+
+    async def aenqueue_many(self, calls: Calls) -> list[Any]:
+        return await sync_to_async(self.enqueue_many)(calls)
 
     def get_result(self, result_id: str) -> Any:
         """Return a result of this task. Raises TaskResultDoesNotExist or TaskResultMismatch."""

@@ -1,0 +1,121 @@
+"""Submits an App task's `on_settled` task when an operator has reconciled it.
+
+Every worker of the App reads Orbit's event feed, and an idempotency key prevents duplicates. An App has no database for
+its position in the feed, so a worker saves it in Orbit now and then, as the payload of a canceled task. A new worker
+starts there, or at the oldest event. Reading an event again is harmless, so none can be missed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import secrets
+import threading
+from typing import TYPE_CHECKING, Any
+
+from orbit_sdk.app.tasks import AppTask
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.errors import ConfigError, IdempotencyConflict, InvalidRequest, OrbitError, PayloadTooLarge
+from orbit_sdk.limits import PAGE_LIMIT_MAX
+from orbit_sdk.models.events import Event
+from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.tasks.controls import DirectControl
+from orbit_sdk.tasks.settled import follower_key, follower_kwargs, settled_task
+
+if TYPE_CHECKING:
+    from orbit_sdk.app.app import App
+
+_log = logging.getLogger("orbit_sdk.settled")
+WAIT_MS = 1000
+FAILURE_SECONDS = 5.0
+EVENTS_PER_CHECKPOINT = 20_000
+_CHECKPOINT_DELAY_MS = 86_400_000  # so that it is never queued
+
+
+class SettledAppTasks:
+    """Follows the event feed for one App. Raises ConfigError if an `on_settled` names no task."""
+
+    def __init__(self, app: App) -> None:
+        self._followers: dict[tuple[str, str], AppTask[Any, Any]] = {
+            (name, task.version): _follower_of(task)
+            for task in app.tasks.values()
+            if task.options.on_settled is not None
+            for name in task.names
+        }
+        self._app = app
+        # A position holds only for the tasks that were followed up to it.
+        followed = hashlib.sha256(repr(sorted(self._followers)).encode()).hexdigest()[:16]
+        self._checkpoint_handler = f"orbit.settled.{followed}"
+        self._cursor: str | None = None
+        self._unsaved_events = 0
+
+    def run(self, stopping: threading.Event) -> None:
+        """Read events until `stopping` is set. A lasting failure is logged once, and retried."""
+        pause, last_failure = 0.0, None
+        while self._followers and not stopping.wait(pause):
+            try:
+                self.run_once(self._app.client, wait_ms=WAIT_MS)
+                pause, last_failure = 0.0, None
+            except OrbitError as error:
+                if last_failure is not type(error):
+                    _log.error("This worker cannot submit on_settled tasks: %s. It will retry.", error)
+                pause, last_failure = FAILURE_SECONDS, type(error)
+
+    def run_once(self, client: OrbitClient, *, wait_ms: int | None = None) -> int:
+        """Handle one page of events, and return how many there were."""
+        if not self._followers:
+            return 0
+        page = client.events(after=self._cursor or self._saved_cursor(client), limit=PAGE_LIMIT_MAX, wait_ms=wait_ms)
+        for event in page.items:
+            self._follow(client, event)
+        self._cursor = page.next_cursor
+        self._unsaved_events += len(page.items)
+        if self._unsaved_events >= EVENTS_PER_CHECKPOINT:
+            self._unsaved_events = 0  # If saving fails, reading continues.
+            self._save_cursor(client)
+        return len(page.items)
+
+    def _follow(self, client: OrbitClient, event: Event) -> None:
+        settled = settled_task(client, event)
+        follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
+        if settled is None or follower is None:
+            return
+        try:
+            client.submit_task(follower_key(event), self._request(follower, settled))
+        except IdempotencyConflict:
+            _log.debug("Another version of the code has submitted %s for task %s.", follower.name, settled.task_id)
+        except (TypeError, KeyError, ConfigError, InvalidRequest, PayloadTooLarge) as error:  # A retry would fail too.
+            _log.error("The on_settled task %s of task %s is skipped: %r", follower.name, settled.task_id, error)
+
+    def _request(self, follower: AppTask[Any, Any], settled: Task) -> SubmitTask:
+        original = next(
+            task
+            for task in self._app.tasks.values()
+            if settled.handler in task.names and task.version == settled.handler_version
+        )
+        args, kwargs = original._restored_arguments(settled.payload["args"], settled.payload["kwargs"])
+        kwargs = follower_kwargs(follower.function, args, kwargs, settled, takes_context=follower._takes_context)
+        return follower.request(args, kwargs)
+
+    def _saved_cursor(self, client: OrbitClient) -> str | None:
+        newest = next(client.list_tasks(handler=self._checkpoint_handler, page_size=1), None)
+        return None if newest is None else str(client.get_task(newest.task_id).payload)
+
+    def _save_cursor(self, client: OrbitClient) -> None:
+        queue = next(iter(self._followers.values())).queue
+        window = _CHECKPOINT_DELAY_MS
+        checkpoint = SubmitTask(
+            queue, self._checkpoint_handler, self._cursor, delay_ms=window, expires_in_ms=window + 1
+        )
+        accepted = client.submit_task(f"settled:{secrets.token_hex(16)}", checkpoint)
+        DirectControl(client, accepted.task_id).cancel("This task only records how far on_settled has read the events.")
+
+
+def _follower_of(task: AppTask[Any, Any]) -> AppTask[Any, Any]:
+    wanted = task.options.on_settled
+    if isinstance(wanted, AppTask):
+        return wanted
+    for candidate in reversed(task.app.tasks.values()):
+        if wanted in candidate.names:
+            return candidate
+    raise ConfigError(f"task {task.name!r}: on_settled must be a task of this App or its name, not {wanted!r}")

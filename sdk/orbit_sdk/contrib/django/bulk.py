@@ -1,0 +1,106 @@
+"""Enqueues many calls of one Django task."""
+
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from orbit_sdk.contrib.django import results, signals, submissions
+from orbit_sdk.contrib.django.options import options_of
+from orbit_sdk.contrib.django.payloads import Call
+from orbit_sdk.contrib.django.tasks import as_invalid_task
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.errors import IdempotencyConflict
+from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.models.tasks import Accepted, SubmitTask
+from orbit_sdk.tasks.batches import Calls, for_each_call, submit_many
+
+if TYPE_CHECKING:
+    from orbit_sdk.contrib.django.backend import OrbitBackend
+
+
+def enqueue_many(backend: "OrbitBackend", task: Any, calls: Calls) -> list[Any]:
+    """Enqueue each call as `backend.enqueue` would, and return the results in order."""
+    backend.validate_task(task)
+    many = _ManyCalls(backend, task)
+    with as_invalid_task(task):
+        enqueued = many.write_to_outbox(calls) if backend.uses_outbox else many.submit(calls)
+    for result in enqueued:
+        signals.send("task_enqueued", type(backend), result)
+    return enqueued
+
+
+class _ManyCalls:
+    """Holds what all calls have in common, so that it is computed once."""
+
+    def __init__(self, backend: "OrbitBackend", task: Any) -> None:
+        self._backend = backend
+        self._task = task
+        self._options = options_of(task, backend)
+        self._policy = backend._known_policy()
+        self._results: list[Any] = []
+
+    def write_to_outbox(self, calls: Calls) -> list[Any]:
+        from orbit_sdk.contrib.django import outbox, outbox_batches  # their models need the app registry
+
+        priority = outbox.sending_priority(self._template())
+        encode = None if callable(self._options.resource_key) else outbox_batches.request_encoder(self._template())
+
+        def new_entry(args: Sequence[Any], kwargs: Mapping[str, Any]) -> outbox_batches.NewEntry:
+            key, is_new, call = self._prepare(args, kwargs, has_reference=True)
+            request = encode(call.as_payload()) if encode else outbox.encode_request(self._submission(call))
+            return outbox_batches.NewEntry(key, is_new, request, priority)
+
+        def other_forms(index: int) -> list[SubmitTask]:
+            return submissions.other_forms(entries[index].key, outbox.decode_request(entries[index].request))
+
+        entries = for_each_call(calls, new_entry)
+        written = outbox_batches.add_many(entries, other_forms, backend=self._backend.alias)
+        for result, earlier in zip(self._results, written.earlier, strict=True):
+            result._set(enqueued_at=written.created_at if earlier is None else earlier.created_at)
+            result.metadata["orbit_state"] = "PENDING" if earlier is None else str(earlier.state)
+            if earlier is not None:
+                results.read_refusal(result, earlier)
+        return self._results
+
+    def submit(self, calls: Calls) -> list[Any]:
+        client, seconds = self._backend.client, self._backend._submit_seconds()
+
+        def new_item(args: Sequence[Any], kwargs: Mapping[str, Any]) -> BatchItem:
+            key, _, call = self._prepare(args, kwargs, has_reference=False)
+            return BatchItem(key, self._submission(call))
+
+        def submit_one(item: BatchItem) -> Accepted:
+            try:
+                return client.submit_task_until_known(item.key, item.task, deadline=seconds)
+            except IdempotencyConflict:
+                holder = submissions.find_same_call(client, item.key, item.task, deadline=seconds)
+                if holder is None:
+                    raise
+                return holder
+
+        receipts = submit_many(client, for_each_call(calls, new_item), submit_one, seconds=seconds)
+        for result, accepted in zip(self._results, receipts, strict=True):
+            result._set(id=accepted.task_id, enqueued_at=results.project_time(accepted.receipt.created_at))
+            result.metadata.update(task_id=accepted.task_id)
+        return self._results
+
+    def _prepare(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, has_reference: bool
+    ) -> tuple[str, bool, Call]:
+        """Add the call's result. Return its key, whether that was generated, and the call with JSON arguments."""
+        result = results.new_result(self._task, "", args=args, kwargs=kwargs, alias=self._backend.alias)
+        given_key = self._options.key_for(result.args, result.kwargs)
+        key = given_key or f"{results.GENERATED_KEY_PREFIX}{secrets.token_hex(16)}"
+        reference = reference_of(key) if has_reference else None
+        result._set(id=reference)
+        self._results.append(result)
+        return key, given_key is None, Call(result.args, result.kwargs, self._task.priority, reference)
+
+    def _template(self) -> SubmitTask:
+        """The submission without what depends on a call's arguments."""
+        options = replace(self._options, resource_key=None) if callable(self._options.resource_key) else self._options
+        return submissions.submission_of(self._task, Call([], {}, self._task.priority), self._policy, options)
+
+    def _submission(self, call: Call) -> SubmitTask:
+        return submissions.submission_of(self._task, call, self._policy, self._options)

@@ -1,0 +1,170 @@
+"""Writes many submissions to the outbox with few statements, all or none."""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django.db import IntegrityError, connections, transaction
+from django.utils import timezone
+
+from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.destinations import destination_of
+from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
+from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
+from orbit_sdk.models.tasks import SubmitTask
+from orbit_sdk.tasks.batches import name_call
+
+ROWS_PER_STATEMENT = 1000
+STATEMENT_BYTES = 450 * KIB  # Escaping can double it, and it then still fits a `max_allowed_packet` of 1 MiB.
+KEYS_PER_QUERY = 900  # Old SQLite versions take at most 999 parameters.
+_ROW_BYTES = 400  # more than a row needs besides its request
+_COLUMNS = (
+    *("key", "key_digest", "request", "priority", "destination", "next_attempt_at", "created_at", "updated_at"),
+    *("state", "attempts", "task_id", "error_code", "error_message"),
+)
+_ROW = f"(%s, %s, %s, %s, %s, %s, %s, %s, '{OutboxState.PENDING.value}', 0, '', '', '')"
+
+
+class NewEntry(NamedTuple):
+    """An entry to write. `is_new` is true for a generated key, which cannot be in the outbox yet."""
+
+    key: str
+    is_new: bool
+    request: str
+    priority: int
+
+
+class Written(NamedTuple):
+    """The time of the new entries. For each call, `earlier` has the entry that already held its key, or None."""
+
+    created_at: datetime
+    earlier: list[OutboxEntry | None]
+
+
+def request_encoder(template: SubmitTask) -> Callable[[Any], str]:
+    """A faster `outbox.encode_request` for submissions that differ from `template` only in their payload."""
+    before_payload = outbox.encode_request(replace(template, payload=None)).removesuffix("null}")
+
+    def encode(payload: Any) -> str:
+        try:
+            text = encode_text(payload, level=2)
+        except InvalidJson as error:
+            raise InvalidRequest("task", str(error)) from None
+        if _size(text) > PAYLOAD_BYTES_MAX:
+            raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
+        return f"{before_payload}{text}}}"
+
+    return encode
+
+
+def add_many(
+    entries: Sequence[NewEntry], other_forms: Callable[[int], Sequence[SubmitTask]], *, backend: str | None = None
+) -> Written:
+    """Write the entries in the current transaction, or in one of their own. Raises OutboxConflict.
+
+    `other_forms(index)` gives the other submissions that mean the same call, which are no conflict under its key.
+    """
+    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    with transaction.atomic(using=alias):
+        holders = _stored([entry.key for entry in entries if not entry.is_new], alias)
+        first_with_key = {entry.key: entry for entry in reversed(entries)}
+        missing = [first_with_key[key] for key in dict.fromkeys(entry.key for entry in entries) if key not in holders]
+        holders |= _insert_unless_taken(missing, alias, destination, now)
+        earlier: list[OutboxEntry | None] = []
+        for index, entry in enumerate(entries):
+            holder = holders.get(entry.key)
+            if holder is None and first_with_key[entry.key] is not entry:
+                holder = _model(first_with_key[entry.key], destination, now)
+            if holder is not None:
+                _require_same_call(holder, _model(entry, destination, now), index, other_forms)
+            earlier.append(holder)
+    return Written(now, earlier)
+
+
+def _require_same_call(
+    holder: OutboxEntry, entry: OutboxEntry, index: int, other_forms: Callable[[int], Sequence[SubmitTask]]
+) -> None:
+    try:
+        outbox.require_same(holder, entry)
+    except outbox.OutboxConflict as conflict:
+        if conflict.entry is None or holder.request not in map(outbox.encode_request, other_forms(index)):
+            name_call(conflict, index)
+            raise
+
+
+def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
+    if keys:
+        outbox.begin_writing(alias)
+    found: dict[str, OutboxEntry] = {}
+    for first in range(0, len(keys), KEYS_PER_QUERY):
+        digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
+        found |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
+    return found
+
+
+def _insert_unless_taken(
+    entries: Sequence[NewEntry], alias: str, destination: str, now: datetime
+) -> dict[str, OutboxEntry]:
+    """Insert the entries, except those whose keys another transaction takes meanwhile. Return its entries by key."""
+    if all(entry.is_new for entry in entries):
+        _insert(entries, alias, destination, now)
+        return {}
+    try:
+        with transaction.atomic(using=alias):
+            _insert(entries, alias, destination, now)
+    except IntegrityError:
+        models = [_model(entry, destination, now) for entry in entries]
+        return {own.key: stored for own in models if (stored := outbox.get_or_insert(own, alias)) is not own}
+    return {}
+
+
+def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: datetime) -> None:
+    """Not `bulk_create`: building and preparing model instances would take most of the time."""
+    connection = connections[alias]
+    moment = connection.ops.adapt_datetimefield_value(now)
+    table, columns = OutboxEntry._meta.db_table, ", ".join(map(connection.ops.quote_name, _COLUMNS))
+    statement = f"INSERT INTO {connection.ops.quote_name(table)} ({columns}) VALUES "
+    with connection.cursor() as cursor:
+        for part in _statement_parts(entries):
+            rows = [
+                (
+                    entry.key,
+                    outbox.digest_of(entry.key),
+                    entry.request,
+                    entry.priority,
+                    destination,
+                    moment,
+                    moment,
+                    moment,
+                )
+                for entry in part
+            ]
+            if connection.vendor in ("mysql", "postgresql"):
+                cursor.execute(statement + ", ".join([_ROW] * len(rows)), [value for row in rows for value in row])
+            else:  # SQLite limits the parameters of a statement, and repeats a prepared one quickly.
+                cursor.executemany(statement + _ROW, rows)
+
+
+def _statement_parts(entries: Sequence[NewEntry]) -> Iterator[list[NewEntry]]:
+    part: list[NewEntry] = []
+    room = STATEMENT_BYTES
+    for entry in entries:
+        size = _size(entry.request) + _ROW_BYTES
+        if part and (len(part) == ROWS_PER_STATEMENT or size > room):
+            yield part
+            part, room = [], STATEMENT_BYTES
+        part.append(entry)
+        room -= size
+    if part:
+        yield part
+
+
+def _model(entry: NewEntry, destination: str, now: datetime) -> OutboxEntry:
+    return outbox.new_entry(entry.key, entry.request, entry.priority, destination, now)
+
+
+def _size(text: str) -> int:
+    return len(text) if text.isascii() else len(text.encode())

@@ -1,0 +1,123 @@
+"""Reads the calls given to `enqueue_many`, and submits many tasks directly."""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.client.repeating import FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS, jittered
+from orbit_sdk.encoding.jsoncodec import InvalidJson, encode
+from orbit_sdk.errors import Exhausted, InvalidRequest, OrbitError
+from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX, PAYLOAD_BYTES_MAX
+from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.models.tasks import Accepted
+
+T = TypeVar("T")
+Calls = Iterable[tuple[Sequence[Any], Mapping[str, Any]]]
+_ITEM_BYTES = 2048  # more than an item needs besides its payload
+
+
+def for_each_call(calls: Calls, prepare: Callable[[Sequence[Any], Mapping[str, Any]], T]) -> list[T]:
+    """Apply `prepare` to the arguments of every call. An error keeps its class and names the call."""
+    prepared = []
+    for index, call in enumerate(calls):
+        try:
+            prepared.append(prepare(*_arguments(call)))
+        except Exception as error:
+            name_call(error, index)
+            raise
+    return prepared
+
+
+def name_call(error: Exception, index: int) -> None:
+    """Begin the error's message with the position of the call that caused it."""
+    error.args = (f"calls[{index}]: {error}",)
+
+
+def _arguments(call: object) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    match call:
+        case [list() | tuple() as args, Mapping() as kwargs]:
+            return args, kwargs
+    raise TypeError("each call must be a pair (args, kwargs) of a list or tuple and a dict")
+
+
+def submit_many(
+    client: OrbitClient, items: Sequence[BatchItem], submit_one: Callable[[BatchItem], Accepted], *, seconds: float
+) -> list[Accepted]:
+    """Submit the items in order, after checking all of them. Orbit has no transaction that spans requests.
+
+    An item that a batch does not get accepted goes to `submit_one`, which returns its receipt or raises the error.
+    If a limit refuses an item, it is retried for up to `seconds`.
+    """
+    sizes = _checked_sizes(client, items)
+    accepted: list[Accepted] = []
+    for batch in _batches(items, sizes):
+        for item, outcome in zip(batch, _try_batch(client, batch), strict=True):
+            try:
+                accepted.append(outcome or _when_there_is_room(submit_one, item, seconds))
+            except OrbitError as error:
+                name_call(error, len(accepted))
+                error.add_note("Orbit accepted every earlier call, and may have accepted some later ones.")
+                raise
+    return accepted
+
+
+def _checked_sizes(client: OrbitClient, items: Sequence[BatchItem]) -> list[int]:
+    sizes = []
+    first_with_key: dict[str, BatchItem] = {}
+    for index, item in enumerate(items):
+        try:
+            item.task.as_json(client.credentials)
+            sizes.append(_payload_size(item.task.payload))
+            if first_with_key.setdefault(item.key, item) != item:
+                raise InvalidRequest("key", f"{item.key!r} is also the key of an earlier call with different content")
+        except InvalidRequest as error:
+            name_call(error, index)
+            raise
+    return sizes
+
+
+def _payload_size(payload: Any) -> int:
+    try:
+        size = len(encode(payload))
+    except InvalidJson as error:
+        raise InvalidRequest("task.payload", str(error)) from None
+    if size > PAYLOAD_BYTES_MAX:
+        raise InvalidRequest("task.payload", f"must be at most {PAYLOAD_BYTES_MAX} bytes")
+    return size
+
+
+def _batches(items: Sequence[BatchItem], sizes: Sequence[int]) -> Iterator[list[BatchItem]]:
+    """Split the items into requests. A request cannot have a key twice."""
+    batch: dict[str, BatchItem] = {}
+    room = BATCH_BODY_BYTES_MAX
+    for item, size in zip(items, sizes, strict=True):
+        if len(batch) == BATCH_ITEMS_MAX or size + _ITEM_BYTES > room or item.key in batch:
+            yield list(batch.values())
+            batch, room = {}, BATCH_BODY_BYTES_MAX
+        batch[item.key] = item
+        room -= size + _ITEM_BYTES
+    if batch:
+        yield list(batch.values())
+
+
+def _try_batch(client: OrbitClient, batch: Sequence[BatchItem]) -> list[Accepted | None]:
+    """The receipt of each item, or None. Submitting such an item alone succeeds or reveals its own error."""
+    try:
+        result = client.submit_tasks(batch)
+    except OrbitError:
+        return [None] * len(batch)
+    return [None if item.receipt is None else Accepted(item.receipt, None, result.request_id) for item in result.items]
+
+
+def _when_there_is_room(submit_one: Callable[[BatchItem], Accepted], item: BatchItem, seconds: float) -> Accepted:
+    deadline, refusals = time.monotonic() + seconds, 0
+    while True:
+        try:
+            return submit_one(item)
+        except Exhausted as error:
+            left, refusals = deadline - time.monotonic(), refusals + 1
+            if left <= 0:
+                raise
+            backoff = jittered(refusals, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
+            time.sleep(min(left, max(backoff, error.retry_after or 0.0)))

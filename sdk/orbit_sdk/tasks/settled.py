@@ -1,0 +1,41 @@
+"""The rules of `on_settled` that Django tasks and App tasks share."""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.errors import NotFound
+from orbit_sdk.models.events import Event
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.states import ENDS, EventType
+
+
+def settled_task(client: OrbitClient, event: Event) -> Task | None:
+    """The task that an operator has settled with this event. None for any other event, or if the task was pruned."""
+    # The operator may instead have chosen to retry the task.
+    if event.type is not EventType.RECONCILED or event.state not in ENDS:
+        return None
+    try:
+        return client.get_task(event.task_id)
+    except NotFound:
+        return None
+
+
+def follower_key(event: Event) -> str:
+    """The idempotency key of the `on_settled` task, which is the same in every process that reads the event."""
+    return f"settled:{event.task_id}:{event.revision}"
+
+
+def follower_kwargs(
+    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], settled: Task, *, takes_context: bool
+) -> dict[str, Any]:
+    """`kwargs` with `outcome`, and with `result` if the function has such a parameter that the others leave free."""
+    with_outcome = {**kwargs, "outcome": str(settled.state)}
+    signature = inspect.signature(function)
+    context = [None] if takes_context else []
+    try:
+        signature.bind_partial(*context, *args, **with_outcome, result=None)
+    except TypeError:
+        return with_outcome
+    return {**with_outcome, "result": settled.result} if "result" in signature.parameters else with_outcome

@@ -11,6 +11,7 @@ from orbit_sdk import in_memory
 from orbit_sdk.app.config import Config, QueueConfig
 from orbit_sdk.app.handles import TaskHandle
 from orbit_sdk.app.schedules import app_schedules, app_source
+from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.app.tasks import AppTask
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import with_asked_names
@@ -203,7 +204,7 @@ class App:
         )
         self.register(worker.handlers)
         schedules = ScheduleSync(self.credentials, app_source(self, self._module_name), lambda: app_schedules(self))
-        worker.background.append(schedules.run)
+        worker.background += [schedules.run, SettledAppTasks(self).run]
         return worker
 
     @property

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar, Unpack
 
 from orbit_sdk.app.canvas import Signature
 from orbit_sdk.app.handles import TaskHandle
-from orbit_sdk.app.sending import send
+from orbit_sdk.app.sending import Submission, in_thread, send, send_many
 from orbit_sdk.encoding.instants import seconds_of
 from orbit_sdk.encoding.names import checked_name
 from orbit_sdk.encoding.values import annotations_of, marked, restored, unmarked
@@ -23,6 +23,7 @@ from orbit_sdk.encoding.wire import check_key
 from orbit_sdk.errors import ConfigError
 from orbit_sdk.models.tasks import SubmitTask
 from orbit_sdk.tasks import execution
+from orbit_sdk.tasks.batches import Calls, for_each_call
 from orbit_sdk.tasks.options import CallOptions, DefinitionOptions, TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -133,6 +134,27 @@ class AppTask(Generic[P, R]):
         handle = send(self.app, key, task, earlier_form=lambda: replace(task, payload=unmarked(task.payload)))
         handle._restore = self._restored_result
         return handle
+
+    def enqueue_many(self, calls: Calls) -> list[TaskHandle[R]]:
+        """Submit the task once for each `(args, kwargs)` in `calls`, and return the handles in the same order.
+
+        Every call is checked before any is sent, and an error names the call. With the outbox, all calls are written
+        or none.
+        """
+
+        def submission(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Submission:
+            request = self.request(args, kwargs)
+            return self.options.key_for(args, kwargs), request
+
+        submissions = for_each_call(calls, submission)
+        handles = send_many(self.app, submissions, earlier_form=lambda one: replace(one, payload=unmarked(one.payload)))
+        for handle in handles:
+            handle._restore = self._restored_result
+        return handles
+
+    async def aenqueue_many(self, calls: Calls) -> list[TaskHandle[R]]:
+        """The async form of `enqueue_many`."""
+        return await in_thread(self.app, lambda: self.enqueue_many(calls))
 
     def request(
         self,

@@ -39,6 +39,7 @@ _PRINTED = {
     "supervising": (INFO, "supervisor {pid}: {processes} worker processes"),
     "recycling": (INFO, "replacing worker {name}: {reason}; {running} running"),
     "process_failed": (ERROR, "{reason}; starting another in {seconds} s"),
+    "drain_failed": (ERROR, "{reason} while it was draining"),
     "memory_limit_too_low": (
         WARNING,
         "--max-memory is {limit}, but a new process already uses {used} MiB: each is replaced after its first tasks",

@@ -231,6 +231,17 @@ def test_the_children_of_a_killed_supervisor_finish_their_tasks_and_exit(site):
         site.wait(lambda: not is_running(pid))
 
 
+def test_the_reloader_restarts_the_supervisor_and_its_processes(site):
+    with site.running(*APP_WORKER, "--reload", "--processes", "1") as reloader:
+        old = site.result(site.submit("pid"))
+        site.shell.write("changed.py", "")
+        site.wait(lambda: not is_running(old))
+        new = site.result(site.submit("pid"))
+        reloader.terminate()
+
+        assert reloader.wait(SECONDS) == 0 and not is_running(new)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("--processes", "1")], ids=["alone", "supervised"])
 def test_hanging_tasks_time_out_and_do_not_end_the_command(site, flags):
@@ -266,6 +277,14 @@ def test_the_latest_progress_arrives_during_and_at_the_end_of_a_task(site):
         site.wait_for_line("SUCCEEDED", 2)
 
         assert percents() == [100, 100]
+
+
+def test_a_misspelled_queue_of_an_app_is_refused(site):
+    site.shell.write("one.py", "from orbit_sdk import App\napp = App()\n@app.task\ndef nothing(): pass")
+
+    output = site.shell.python(*ORBIT, "worker", "one:app", "--queue", "mial", "--processes", "2", code=2)
+
+    assert "'mial'" in output and "default, mail" in output
 
 
 def test_a_django_worker_serves_only_its_queues_also_for_tasks_that_it_discovers_late(site):

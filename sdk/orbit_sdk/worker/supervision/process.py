@@ -50,7 +50,8 @@ class SupervisedProcess:
         self._is_working = True
         # A service manager signals every process, so a repeated signal must not cut the drain short.
         for number in STOP_SIGNALS:
-            signal.signal(number, lambda *_: self._request_stop())
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, lambda *_: self._request_stop())
         self._send(Notice.CONFIGURED)
         limit, used = self._recycling.max_memory_mib, resident_mib()
         if limit is not None and used >= limit:

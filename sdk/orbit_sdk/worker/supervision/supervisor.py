@@ -134,16 +134,19 @@ class Supervisor:
 
     def _wait(self) -> None:
         """Sleep until the next poll, or until a child sends a notice or closes its socket."""
-        sockets = [child.socket for child in self._children if child.is_connected]
         poller = select.poll()
-        for one in sockets:
-            poller.register(one, select.POLLIN)
+        for child in self._children:
+            if child.is_connected:
+                poller.register(child.socket, select.POLLIN)
         poller.poll(POLL_SECONDS * 1000)
 
     def _maintain(self, position: _Position) -> None:
-        if position.predecessor is not None and position.predecessor.poll() is not None:
-            position.predecessor.socket.close()
+        predecessor = position.predecessor
+        if predecessor is not None and (status := predecessor.poll()) is not None:
+            predecessor.socket.close()
             position.predecessor = None
+            if status != 0:
+                self.log.emit("drain_failed", reason=_describe_exit(predecessor, status))
         child = position.current
         if child is None:
             if time.monotonic() >= position.start_at:
@@ -172,8 +175,7 @@ class Supervisor:
         elif status == CONFIG_ERROR_STATUS and not is_configured:
             self._failure = ConfigError(f"{name} has a configuration error; see its message above")
         elif not is_recycled:
-            ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
-            self._restart_later(position, f"{name} {ending}")
+            self._restart_later(position, _describe_exit(child, status))
 
     def _restart_later(self, position: _Position, reason: str) -> None:
         self.log.emit("process_failed", reason=reason, seconds=f"{position.restart_seconds:g}")
@@ -193,3 +195,8 @@ class Supervisor:
         for child in children:
             child.socket.close()
         return sum(Notice.CONFIGURED in child.notices and child.process.returncode != 0 for child in children)
+
+
+def _describe_exit(child: _Child, status: int) -> str:
+    ending = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+    return f"worker process {child.process.pid} {ending}"

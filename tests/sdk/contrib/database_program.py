@@ -20,7 +20,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from orbit_sdk import SubmitTask
+from orbit_sdk import App, Config, SubmitTask
 from orbit_sdk.testing import orbit_in_memory
 
 ALIAS = "outbox"
@@ -112,6 +112,52 @@ class OutboxChecks(unittest.TestCase):
         with CaptureQueriesContext(connections[ALIAS]) as statements:
             self.outbox.add(self.outbox.new_key(), task(), is_new=True)
         self.assertEqual(len(statements), 1)
+
+    def test_many_calls_are_written_whatever_their_total_size(self) -> None:
+        echo = App(Config(outbox=True)).task(name="echo", key=lambda number, text: f"k{number}")(lambda number, text: 0)
+        calls = [((number, "'é" * 60_000 if number < 10 else ""), {}) for number in range(10_000)]
+
+        first, again = echo.enqueue_many(calls[:5]), echo.enqueue_many(calls)
+
+        self.assertEqual([handle.id for handle in again[:5]], [handle.id for handle in first])
+        self.assertEqual([handle.deduplicated for handle in again[4:6]], [True, False])
+        self.assertEqual(self.entries.count(), 10_000)
+
+    def test_many_calls_share_keys_with_an_overlapping_transaction(self) -> None:
+        echo = App(Config(outbox=True)).task(name="echo", key=lambda number: f"k{number}")(lambda number: 0)
+        writing = threading.Event()
+
+        def announce(execute: Any, sql: str, *arguments: Any) -> Any:
+            if sql.startswith(("INSERT", "UPDATE")):
+                writing.set()
+            return execute(sql, *arguments)
+
+        def second() -> list[bool]:
+            try:
+                with connections[ALIAS].execute_wrapper(announce):
+                    return [handle.deduplicated for handle in echo.enqueue_many([((n,), {}) for n in range(3)])]
+            finally:
+                connections[ALIAS].close()
+
+        with ThreadPoolExecutor(1) as pool:
+            with transaction.atomic(using=ALIAS):
+                echo.delay(1)
+                future = pool.submit(second)
+                self.assertTrue(writing.wait(WAIT_SECONDS))
+            self.assertEqual(future.result(WAIT_SECONDS), [False, True, False])
+        self.assertEqual(self.entries.count(), 3)
+
+    def test_commands_follow_the_router(self) -> None:
+        echo = App(Config(outbox=True)).task(name="echo")(lambda: 0)
+        with orbit_in_memory() as orbit:
+            with transaction.atomic(using=ALIAS):
+                canceled, signaled = echo.delay(), echo.delay()
+                canceled.cancel()
+                signaled.signal("approved", {"by": "ada"})
+            call_command("orbit_outbox_relay", "--once", stdout=StringIO())
+
+            self.assertEqual(canceled.state, "CANCELED")
+            self.assertEqual([step.result for step in orbit.task_steps(signaled.task_id)], [{"by": "ada"}])
 
     def test_the_relay_follows_the_router(self) -> None:
         self.outbox.add("k", task())

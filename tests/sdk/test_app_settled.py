@@ -1,0 +1,93 @@
+"""`on_settled` of App tasks, and a direct handle's signal and progress, without Django."""
+
+from collections.abc import Iterator
+from decimal import Decimal
+from typing import Any
+
+import pytest
+
+from orbit_sdk import AlreadyExists, App, ConfigError, Context, Unknown
+from orbit_sdk.app import settled
+from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+
+
+@pytest.fixture
+def orbit() -> Iterator[InMemoryOrbit]:
+    with orbit_in_memory() as orbit:
+        yield orbit
+
+
+def shop(calls: list[Any]) -> App:
+    app = App()
+
+    @app.task(name="charge", on_settled="record")
+    def charge(amount: Decimal) -> None:
+        raise Unknown("the bank did not answer")
+
+    @app.task(name="record")
+    def record(amount: Decimal, outcome: str, result: Any = None) -> None:
+        calls.append((amount, outcome, result))
+
+    return app
+
+
+def charge_and_settle(orbit: InMemoryOrbit, app: App, amount: str) -> None:
+    handle = app.tasks["charge@v1"].delay(Decimal(amount))
+    orbit.run_pending(app.handlers)
+    orbit.reconcile_task(handle.id, handle.task().revision, "SUCCEEDED", "The bank confirmed it.", result="ch_1")
+
+
+def test_several_workers_submit_the_follower_once(orbit: InMemoryOrbit) -> None:
+    calls: list[Any] = []
+    app = shop(calls)
+    charge_and_settle(orbit, app, "0.10")
+
+    for worker in (SettledAppTasks(app), SettledAppTasks(app)):
+        worker.run_once(orbit)
+    orbit.run_pending(app.handlers)
+
+    assert calls == [(Decimal("0.10"), "SUCCEEDED", "ch_1")]
+
+
+def test_a_new_worker_continues_at_the_saved_position(orbit: InMemoryOrbit, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settled, "EVENTS_PER_CHECKPOINT", 1)
+    calls: list[Any] = []
+    app = shop(calls)
+    charge_and_settle(orbit, app, "1")
+    read_first = SettledAppTasks(app).run_once(orbit)
+    charge_and_settle(orbit, app, "2")
+    total = len(orbit.events().items)
+
+    assert SettledAppTasks(app).run_once(orbit) == total - read_first
+    orbit.run_pending(app.handlers)
+    assert [amount for amount, *_ in calls] == [1, 2]
+
+
+def test_a_follower_that_does_not_exist_is_an_error() -> None:
+    app = App()
+    app.task(name="charge", on_settled="missing")(lambda: None)
+
+    with pytest.raises(ConfigError, match="on_settled"):
+        SettledAppTasks(app)
+
+
+def test_a_direct_handle_signals_and_reads_progress(orbit: InMemoryOrbit) -> None:
+    app = App()
+
+    @app.task(name="approve", steps=True)
+    def approve(ctx: Context) -> Any:
+        ctx.progress(40, "waiting")
+        return ctx.wait_for("approved")
+
+    handle = approve.delay()
+    assert handle.progress is None
+    orbit.run_pending(app)
+    assert handle.progress == (40, "waiting")
+
+    for _ in range(2):
+        handle.signal("approved", "ada")
+    with pytest.raises(AlreadyExists):
+        handle.signal("approved", "bob")
+    orbit.run_pending(app)
+    assert handle.get(0) == "ada"

@@ -86,6 +86,8 @@ def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
 
 def run_attempt(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context) -> Any:
     """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports."""
+    # Receivers share `result`, so the function's arguments and return value are separate copies.
+    ctx.args, ctx.kwargs = copy.deepcopy((result.args, result.kwargs))
     _notify("task_started", backend, result)
     try:
         value = _call(task, options, backend, result, ctx)
@@ -108,9 +110,7 @@ def _call(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Conte
     if not options.steps:
         ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
     middleware = load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
-    # Receivers share `result`, so the function's arguments and return value are separate copies.
-    args, kwargs = copy.deepcopy((result.args, result.kwargs))
-    with attempt(ctx, args, kwargs, options=options, middleware=middleware, task_context=context):
+    with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
         if ctx._steps is not None and iscoroutinefunction(task.func):
             ctx._steps.in_coroutine = True

@@ -17,6 +17,7 @@ from typing import Any
 from orbit_sdk import in_memory
 from orbit_sdk.app import App
 from orbit_sdk.app.schedules import app_schedules
+from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.asynchronous import AsyncOrbitClient
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.queue_names import make_missing_queues
@@ -140,6 +141,9 @@ class InMemoryOrbit(OrbitClient):
             return run_project(self, self.run_pending, self._schedule_clock, limit=limit)
         if isinstance(handlers, App):
             self._schedule_clock.fire(self, partial(app_schedules, handlers))
+            settled = SettledAppTasks(handlers)
+            while settled.run_once(self):
+                pass
         known = handlers if isinstance(handlers, Handlers) else handlers.handlers
         ran = 0
         while limit is None or ran < limit:

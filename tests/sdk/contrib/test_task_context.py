@@ -295,3 +295,15 @@ def test_an_app_task_runs_under_its_aliases_and_refuses_a_clash(memory):
     assert memory.orbit.get_task(task_id).result == "label 1"
     with pytest.raises(ConfigError, match="aliases"):
         renamed.task(aliases=["old"])(charge)
+
+
+def test_an_app_task_is_followed_by_its_on_settled_task(memory):
+    shop = App()
+    follower = shop.task(name="settled")(lambda name, outcome: seen.append(outcome))
+    handle = shop.task(on_settled=follower)(fail_with).delay("unknown")
+    memory.orbit.run_pending(shop)
+
+    memory.orbit.reconcile_task(handle.id, memory.orbit.get_task(handle.id).revision, "FAILED", "not charged")
+    memory.orbit.run_pending(shop)
+
+    assert seen == ["FAILED"]

@@ -2,6 +2,7 @@
 
 PYTHON ?= python3
 ARGS ?=
+DJANGO ?=
 
 # An emptied environment (`env -i make demo`) has no PATH, and make then finds no program.
 ifeq ($(PATH),)
@@ -15,9 +16,9 @@ endif
 help:
 	@echo "make demo         install Orbit, run example tasks and stop, in about a minute"
 	@echo "make run          run a node with the admin site until Ctrl-C"
-	@echo "make test         run all tests on SQLite and MariaDB (ARGS='-k name' is passed to pytest)"
+	@echo "make test         run all tests on SQLite and MariaDB (ARGS='-k name' is passed to pytest; DJANGO=6.1 selects Django)"
 	@echo "make test-fast    run the unit tests and the main workflow on SQLite, in about 30 seconds"
-	@echo "make test-django  test Django projects on Django 5.2, 6.0 and 6.1 (needs PostgreSQL and Python 3.12)"
+	@echo "make test-django  test Django projects and the server on Django 5.2, 6.0 and 6.1 (needs PostgreSQL and Python 3.12)"
 	@echo "make torture      inject crashes, freezes and network faults under load, then audit (ARGS='--minutes 10 --seed 1')"
 	@echo "make check        check lint, types, import layers, migrations and published schemas"
 	@echo "make doctor       report missing prerequisites and how to fix them"
@@ -32,10 +33,10 @@ run:
 	@$(PYTHON) -m tools.run
 
 test:
-	@$(PYTHON) -m tools.suite $(ARGS)
+	@$(PYTHON) -m tools.suite $(if $(DJANGO),--django $(DJANGO)) $(ARGS)
 
 test-fast:
-	@$(PYTHON) -m tools.suite --fast $(ARGS)
+	@$(PYTHON) -m tools.suite --fast $(if $(DJANGO),--django $(DJANGO)) $(ARGS)
 
 test-django:
 	@$(PYTHON) -m tools.django_projects $(ARGS)

@@ -1,31 +1,55 @@
-"""`make test-django`: runs whole Django projects against a real node, on each supported Django and database.
+"""`make test-django`: tests whole Django projects, and part of the server, on each supported Django and database.
 
-The tests are the files `tests/**/project_*.py`, which `make test` does not collect. Nothing is skipped: a missing
-PostgreSQL or Python 3.12 is an error.
+The projects' tests are the files `tests/**/project_*.py`, which `make test` does not collect. Nothing is skipped: a
+missing PostgreSQL or Python 3.12 is an error.
 """
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from tests.support import postgres, project_environments
 from tools import suite
 from tools.steps import ROOT, StepFailed, Steps, run_main
+
+SERVER_VERSIONS = ("6.0", "6.1")  # `make test` covers Django 5.2.
+# The tests that depend most on Django's ORM, schema editor and database backends.
+DATABASE_TESTS = tuple(
+    f"tests/tasks_app/test_{name}.py" for name in ("schema", "constraints", "json_fields", "transactions")
+)
+PAGE_TESTS = ("tests/admin/test_pages.py", "tests/admin/test_verbs.py", "tests/orbit_project/test_page_headers.py")
+SERVER_PARTS = [
+    suite.Part(f"server on Django {django}", "not slow and not processes", engine, 2, paths, django=django)
+    for django in SERVER_VERSIONS
+    for engine, paths in (("sqlite", DATABASE_TESTS), ("mysql", (*DATABASE_TESTS, *PAGE_TESTS)))
+]
 
 
 def main() -> int:
     if postgres.find_programs() is None:
         raise StepFailed("PostgreSQL is not installed", next_command="apt-get install postgresql")
     suite.prepare()
-    names = project_environments.names()
-    steps = Steps("Orbit · preparing environments for the Django projects", len(names))
-    for name in names:
-        with steps.step(name):
-            try:
-                project_environments.python_of(name)
-            except project_environments.EnvironmentUnavailable as reason:
-                raise StepFailed(str(reason), next_command="make test-django") from reason
+    build_environments()
     files = tuple(str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")))
     tests = tuple(file for file in files if not file.startswith("tests/support/"))
-    return suite.run([suite.Part("Django projects", "", "mysql", 3, tests, ("worksteal",))], sys.argv[1:])
+    projects = suite.Part("Django projects", "", "mysql", 3, tests, ("worksteal",))
+    return suite.run([projects, *SERVER_PARTS], sys.argv[1:])
+
+
+def build_environments() -> None:
+    """Build the server's environments and the projects' at the same time. Raises StepFailed."""
+    with ThreadPoolExecutor(1) as for_projects, ThreadPoolExecutor(1) as for_server:
+        builds = {
+            name: for_projects.submit(project_environments.python_of, name) for name in project_environments.names()
+        }
+        for django in SERVER_VERSIONS:
+            builds[f"server-{django}"] = for_server.submit(project_environments.server_python, django)
+        steps = Steps("Orbit · preparing environments for the Django versions", len(builds))
+        for name, build in builds.items():
+            with steps.step(name):
+                try:
+                    build.result()
+                except project_environments.EnvironmentUnavailable as reason:
+                    raise StepFailed(str(reason), next_command="make test-django") from reason
 
 
 if __name__ == "__main__":

@@ -12,14 +12,16 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 from orbit_project.config.setting_text import without_password
+from tests.support import project_environments
 from tests.support.mariadb import MariaDBUnavailable, start_private_mariadb
 from tests.support.scratch import one_run
 from tools import environment, system_packages
 from tools.environment import PYTHON
-from tools.steps import ROOT, StepFailed, Steps, run_main
+from tools.steps import ROOT, StepFailed, Steps, relative, run_main
 
 INTERRUPTED, NOTHING_COLLECTED = 2, 5  # exit statuses of pytest
 
@@ -35,6 +37,7 @@ class Part:
     paths: tuple[str, ...] = ()
     # How tests are shared out. Those of a file may share a node and what is on it, so they stay together and in order.
     dist: tuple[str, ...] = ("loadfile", "--no-loadscope-reorder")
+    django: str = ""  # the name of a file in requirements/django; if empty, the tests run in `.venv`
 
 
 # Tests without a database run once, with SQLite. Tests of layers above the domain (pages, commands, requests, most
@@ -67,6 +70,14 @@ def prepare() -> None:
     environment.ensure_step(steps, (*environment.TEST_GROUPS, *for_browsers))
 
 
+def python_with(django: str) -> Path:
+    """Return the Python of the environment with that Django version, after building it if needed. Raises StepFailed."""
+    try:
+        return project_environments.server_python(django)
+    except project_environments.EnvironmentUnavailable as reason:
+        raise StepFailed(str(reason), next_command=f"make test DJANGO={django}") from reason
+
+
 def chromium() -> str | None:
     """The browser for the tests of pages, if there is one: only `.ci/run` installs it. The headless shell is faster."""
     return shutil.which("chromium-headless-shell") or shutil.which("chromium")
@@ -87,7 +98,7 @@ def run(parts: list[Part], arguments: list[str]) -> int:
     if not results:
         raise StepFailed("no test was selected", next_command="make test")
     for name, status, seconds in results:
-        print(f"{name:<24}{'passed' if status == 0 else f'FAILED ({status})'} in {seconds:.0f} s")
+        print(f"{name:<32}{'passed' if status == 0 else f'FAILED ({status})'} in {seconds:.0f} s")
     return 1 if any(status for _, status, _ in results) else 0
 
 
@@ -117,7 +128,9 @@ def _pytest(part: Part, environ: dict[str, str], arguments: list[str]) -> int:
     # If tests are named, only those are run.
     is_named = any((ROOT / argument.partition("::")[0]).exists() for argument in arguments)
     options = ("-q", "-m", part.selection, "-n", str(part.processes), "--dist", *part.dist)
-    command = [str(PYTHON), "-m", "pytest", *options, *(() if is_named else part.paths), *arguments]
+    python = python_with(part.django) if part.django else PYTHON
+    command = [str(python), "-m", "pytest", *options, *(() if is_named else part.paths), *arguments]
+    environ = {**environ, "ORBIT_TEST_DJANGO": part.django}
     return subprocess.run(command, env=environ, cwd=ROOT, stdin=subprocess.DEVNULL, check=False).returncode
 
 
@@ -126,12 +139,17 @@ def main() -> int:
     parser.add_argument("--fast", action="store_true", help="run only the unit tests and the main workflow, on SQLite")
     parser.add_argument("--prepare", action="store_true", help="install the test dependencies and exit")
     parser.add_argument("--engine", choices=("sqlite", "mysql"), help="run the tests on one database engine only")
+    parser.add_argument("--django", choices=project_environments.django_versions(), help="use this version of Django")
     options, arguments = parser.parse_known_args()
     prepare()
+    django = options.django or ""
+    if django:
+        with Steps(f"Orbit · preparing the environment for Django {django}", 1).step("environment") as step:
+            step.result = relative(python_with(django).parents[1])
     if options.prepare:
         return 0
     if options.fast:
-        return run([FAST], arguments)
+        return run([replace(FAST, django=django)], arguments)
     if options.engine:
         print(f"only {options.engine}, as requested")
     if chromium() is None:
@@ -139,7 +157,7 @@ def main() -> int:
             "skipped: the browser tests, because Chromium is not installed   (apt-get install chromium-headless-shell)"
         )
     parts = WHOLE if chromium() is None else (*WHOLE, IN_A_BROWSER)
-    return run([part for part in parts if options.engine in (None, part.engine)], arguments)
+    return run([replace(part, django=django) for part in parts if options.engine in (None, part.engine)], arguments)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
 """What is installed is what is pinned, and what is pinned is what pyproject.toml asks for."""
 
+import os
 import tomllib
 from importlib import metadata
 
@@ -8,11 +9,13 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from tests.support.project_environments import django_versions
 from tests.support.server import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 SDK = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]
 GROUPS = {"server": PROJECT["dependencies"], **PROJECT["optional-dependencies"]}
+SERVER_RANGES = [*GROUPS["server"], *GROUPS["mysql"]]
 
 
 def pins(group: str) -> dict[str, str]:
@@ -39,7 +42,26 @@ def test_groups_agree_on_the_versions_that_they_share(group):
 
 @pytest.mark.parametrize("group", ["build", "server", "sdk", "cli", "mysql", "dev"])
 def test_the_environment_of_the_tests_is_the_pinned_one(group):
-    assert {name: metadata.version(name) for name in pins(group)} == pins(group)
+    django = os.environ.get("ORBIT_TEST_DJANGO")
+    replaced = pins(f"django/{django}") if django else {}
+    expected = {name: replaced.get(name, version) for name, version in pins(group).items()}
+
+    assert {name: metadata.version(name) for name in expected} == expected
+
+
+@pytest.mark.parametrize("django", django_versions())
+def test_the_pins_for_each_django_version_are_within_the_ranges(django):
+    ranges = {canonicalize_name(found.name): found.specifier for found in map(Requirement, SERVER_RANGES)}
+    pinned = pins(f"django/{django}")
+
+    assert pinned["django"].startswith(f"{django}.")
+    assert {name: version for name, version in pinned.items() if version not in ranges[name]} == {}
+
+
+def test_the_pins_for_the_oldest_django_are_the_lower_bounds():
+    oldest = pins(f"django/{django_versions()[0]}")
+
+    assert {f"{name}>={version}" for name, version in oldest.items()} <= {line.split(",")[0] for line in SERVER_RANGES}
 
 
 def test_floors_that_close_known_holes():

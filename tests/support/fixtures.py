@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import django
 import pytest
 from django.apps import apps
 from django.db import connection, transaction
@@ -113,7 +114,7 @@ SCHEMA_FILES = (
 
 def _schema() -> Copy:
     files = [file for pattern in SCHEMA_FILES for file in ROOT.glob(pattern)]
-    return once_for(files, f"schema-{server_version()}", _migrated)
+    return once_for(files, f"schema-django-{django.__version__}-{server_version()}", _migrated)
 
 
 def _migrated() -> Copy:

@@ -1,6 +1,8 @@
-"""Virtual environments for the Django projects of `make test-django`, one for each file in requirements/projects.
+"""Virtual environments with other versions of Django than `.venv` has. Standard library only.
 
-They do not contain the SDK: a test puts the one that it wants on PYTHONPATH. Standard library only.
+Each file in requirements/projects describes the environment of a Django project. These do not contain the SDK: a test
+puts the one that it wants on PYTHONPATH. Each file in requirements/django describes an environment for the server and
+its tests.
 """
 
 import fcntl
@@ -10,12 +12,17 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+
+from tools.environment import BROWSER_GROUP, SDK, TEST_GROUPS
 
 ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ROOT / "requirements" / "projects"
 FOLDER = ROOT / "var" / "projects"
+SERVER_REQUIREMENTS = ROOT / "requirements" / "django"
 _CONDA_PYTHON = FOLDER / "python"
+_INSTALL = ("-m", "pip", "install", "--no-input", "--disable-pip-version-check", "--no-deps", "--no-compile")
 _IS_SUITABLE = "import ensurepip, sqlite3, ssl, sys; sys.exit(sys.version_info < (3, 12))"
 
 
@@ -27,21 +34,70 @@ def names() -> list[str]:
     return sorted(path.stem for path in REQUIREMENTS.glob("*.txt") if path.stem != "common")
 
 
+def django_versions() -> list[str]:
+    return sorted(path.stem for path in SERVER_REQUIREMENTS.glob("*.txt"))
+
+
 def python_of(name: str) -> Path:
     """Return the environment's Python, after building it if its pins have changed. Raises EnvironmentUnavailable."""
-    folder = FOLDER / name
-    python, stamp = folder / "bin" / "python", folder / "pins.sha256"
-    requirements = REQUIREMENTS / f"{name}.txt"
-    fingerprint = hashlib.sha256(_pins(requirements).encode()).hexdigest()
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    with (FOLDER / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # Parallel test processes may ask at the same time.
-        if not (python.exists() and stamp.exists() and stamp.read_text() == fingerprint):
-            shutil.rmtree(folder, ignore_errors=True)
-            _run(_base_python(), "-m", "venv", folder)
-            _run(python, "-m", "pip", "install", "--no-input", "--no-deps", "--no-compile", "-r", requirements)
-            stamp.write_text(fingerprint)
+    return _environment(name, [REQUIREMENTS / f"{name}.txt"])
+
+
+def server_python(django_version: str) -> Path:
+    """Return a Python that runs the server and its tests on that Django. Raises EnvironmentUnavailable.
+
+    Its environment holds only the packages that differ, and finds the others in one that all versions share.
+    """
+    shared = _environment("server", [ROOT / "requirements" / f"{group}.txt" for group in (*TEST_GROUPS, BROWSER_GROUP)])
+    folder, replacements = FOLDER / f"server-{django_version}", SERVER_REQUIREMENTS / f"{django_version}.txt"
+    python = folder / "bin" / "python"
+    sources = [_pins(replacements), (SDK / "pyproject.toml").read_text(), str(_site_packages(shared))]
+    with _rebuilding(folder, sources) as is_outdated:
+        if is_outdated:
+            _run(shared, "-m", "venv", "--without-pip", folder)
+            (_site_packages(python) / "shared.pth").write_text(f"{_site_packages(shared)}\n")
+            _run(python, *_INSTALL, "--ignore-installed", "-r", replacements)
+            _run(python, *_INSTALL, "--no-build-isolation", "-e", SDK)
     return python
+
+
+def _environment(name: str, requirements: list[Path]) -> Path:
+    folder = FOLDER / name
+    python = folder / "bin" / "python"
+    with _rebuilding(folder, [_pins(file) for file in requirements]) as is_outdated:
+        if is_outdated:
+            with _locked(_CONDA_PYTHON):
+                base = _base_python()
+            _run(base, "-m", "venv", folder)
+            _run(python, *_INSTALL, *(f"--requirement={file}" for file in requirements))
+    return python
+
+
+@contextmanager
+def _rebuilding(folder: Path, sources: list[str]) -> Iterator[bool]:
+    """Yield whether the environment must be built. If so, it is removed first, and marked as current afterwards."""
+    stamp = folder / "pins.sha256"
+    fingerprint = hashlib.sha256("\n".join(sources).encode()).hexdigest()
+    with _locked(folder):
+        is_current = (folder / "bin" / "python").exists() and stamp.exists() and stamp.read_text() == fingerprint
+        if not is_current:
+            shutil.rmtree(folder, ignore_errors=True)
+        yield not is_current
+        stamp.write_text(fingerprint)
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Parallel test processes may ask for the same environment at the same time."""
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    with (FOLDER / f"{folder.name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _site_packages(python: Path) -> Path:
+    [folder] = python.parents[1].glob("lib/python3*/site-packages")
+    return folder
 
 
 def _pins(requirements: Path) -> str:

@@ -131,21 +131,21 @@ class ServerProcess:
         self._arguments = arguments
         self._settings = settings
         self.checkout = ROOT  # whose code it runs; of another one, `manage.py`
+        self.python: Path | None = None  # the interpreter, if it is not the one that runs the tests
         self.process: PythonProcess | subprocess.Popen[bytes] | None = None
 
     def start(self, *, wait: bool = True) -> Self:
         """Start; with `wait`, return when `/readyz` answers 200."""
         arguments = ["orbit_serve", "--bind", f"127.0.0.1:{self.port}", *self._arguments]
         environ = orbit_environ(self.database_url, **self._settings)
-        if self.checkout == ROOT and "LD_PRELOAD" not in environ:
+        if self.checkout == ROOT and self.python is None and "LD_PRELOAD" not in environ:
             self.process = PythonProcess(
                 [*self._program, *arguments], env=environ, cwd=ROOT, stdout=self.log, stderr=self.log
             )
         else:
+            command = [self.python or sys.executable, "manage.py", *arguments]
             with self.log.open("ab") as log:
-                self.process = subprocess.Popen(
-                    [sys.executable, "manage.py", *arguments], env=environ, cwd=self.checkout, stdout=log, stderr=log
-                )
+                self.process = subprocess.Popen(command, env=environ, cwd=self.checkout, stdout=log, stderr=log)
         if wait:
             try:
                 eventually(self.is_ready_or_dead, READY_SECONDS_MAX, describe=self.log_tail)

@@ -79,4 +79,8 @@ def test_the_sdk_asks_for_the_versions_that_are_pinned_here():
 
 
 def test_the_sdk_needs_neither_django_nor_a_database():
-    assert {canonicalize_name(Requirement(line).name) for line in SDK["dependencies"]} == {"httpx2", "websockets"}
+    assert {canonicalize_name(Requirement(line).name) for line in SDK["dependencies"]} == {
+        "cronsim",
+        "httpx2",
+        "websockets",
+    }

@@ -9,6 +9,8 @@ from django.db.models.functions import Now
 
 from orbit_sdk.contrib.django.connection import create_client, find_credentials
 from orbit_sdk.contrib.django.nodes.models import NodeAddress
+from orbit_sdk.contrib.django.nodes.options import node_options
+from orbit_sdk.contrib.django.nodes.server import published_host, server_environment
 from orbit_sdk.errors import ConnectionLost
 from tests.support.server import ROOT
 
@@ -104,3 +106,13 @@ def test_a_process_chooses_a_live_node_that_it_can_reach():
 
     list_node(socket.gethostname(), "http://127.0.0.1:5", age_seconds=2)
     assert find_credentials(options).url == "http://127.0.0.1:5"
+
+
+@pytest.mark.parametrize(("resolved", "published"), [("192.0.2.7", "192.0.2.7"), ("127.0.1.1", "worker-1")])
+def test_a_node_on_every_interface_publishes_and_accepts_its_machines_address(monkeypatch, resolved, published):
+    monkeypatch.setattr(socket, "gethostname", lambda: "worker-1")
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *arguments: [(socket.AF_INET, 0, 0, "", (resolved, 0))])
+    node = node_options({"NODE": {**DATABASE, "BIND": "0.0.0.0:8470"}})
+
+    assert published_host(node) == published
+    assert published in server_environment(node, 8470)["ORBIT_ALLOWED_HOSTS"].split(",")

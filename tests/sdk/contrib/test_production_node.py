@@ -14,6 +14,7 @@ import httpx2
 import pytest
 
 from tests.support.databases import connect, private_database
+from tests.support.fixtures import copy_schema
 from tests.support.server import ROOT, free_port
 from tests.support.waiting import eventually
 
@@ -51,6 +52,14 @@ def held(name):
     while not Path(name).exists():
         time.sleep(0.05)
     return name
+"""
+SCHEDULED = """
+from datetime import timedelta
+
+@task(schedule=timedelta(seconds={seconds}), takes_context=True, retry=5)
+def tick(context):
+    with open("runs.txt", "a") as runs:
+        runs.write(context.task_result.id + " ")
 """
 # A long-lived web process. It evaluates each line of its input and prints the value as JSON.
 WEB = """
@@ -91,11 +100,15 @@ class Copy:
         return str(re.findall(r"node ready on (\S+);", self.output())[0])
 
     def nodes(self) -> list[int]:
-        found = []
-        for children in Path(f"/proc/{self.process.pid}/task").glob("*/children"):
-            with suppress(FileNotFoundError, ProcessLookupError):
-                found += [int(pid) for pid in children.read_text().split() if "orbit_embedded" in command_of(int(pid))]
-        return found
+        return nodes_of(self.process.pid)
+
+
+def nodes_of(parent: int) -> list[int]:
+    found = []
+    for children in Path(f"/proc/{parent}/task").glob("*/children"):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            found += [int(pid) for pid in children.read_text().split() if "orbit_embedded" in command_of(int(pid))]
+    return found
 
 
 def command_of(pid: int) -> str:
@@ -136,8 +149,8 @@ class Project:
         with log.open("wb") as file:
             return Copy(self.popen("manage.py", *(arguments or ["orbit"]), stdout=file, stderr=file), log)
 
-    def web(self):
-        process = self.popen("web.py", stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    def web(self, **environ: str):
+        process = self.popen("web.py", environ=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
         def evaluate(expression: str):
             print(expression, file=process.stdin, flush=True)
@@ -203,3 +216,89 @@ def test_two_copies_form_one_installation_and_lose_nothing_when_their_processes_
     assert command_of(node) == ""
     assert project.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state") == [("SUCCEEDED", 23)]
     assert not re.search(rf"orbit_[0-9a-f]{{64}}|{SECRET_KEY}", killed.output() + survivor.output())
+
+
+def test_each_scheduled_time_fires_once_during_a_deploy_that_changes_the_schedule_and_the_key(project: Project) -> None:
+    copy_schema(project.database_url)
+    tasks, runs = project.folder / "jobs/tasks.py", project.folder / "runs.txt"
+    runs.touch()
+
+    def fired(version: int) -> list[int]:
+        query = f"SELECT fire_time FROM orbit_plan_firing WHERE version = {version} AND task_id IS NOT NULL"
+        return sorted(int(time) for (time,) in project.rows(query))
+
+    tasks.write_text(TASKS + SCHEDULED.format(seconds=1))
+    old = project.start("old")
+    old.wait_until_ready()
+    eventually(lambda: len(fired(1)) >= 2, SECONDS, describe=old.output)
+
+    # The new web process is first, so no node knows its key yet.
+    tasks.write_text(TASKS + SCHEDULED.format(seconds=2))
+    project.keys = [f"{SECRET_KEY}, second edition", SECRET_KEY]
+    web = project.web()
+    assert web("value_of(double, double.enqueue(1).id)") == 2
+    new = project.start("new", "orbit", "--processes", "1")
+    new.wait_until_ready()
+    eventually(lambda: len(fired(2)) >= 2, SECONDS, describe=new.output)
+    old.process.kill()
+    before = len(fired(2))
+    eventually(lambda: len(fired(2)) >= before + 2, SECONDS, describe=new.output)
+
+    # Each firing so far has one task, and each task ran under one result id of its own.
+    task_ids = [one for (one,) in project.rows("SELECT task_id FROM orbit_plan_firing WHERE task_id IS NOT NULL")]
+    finished = "SELECT task_id FROM orbit_task WHERE state = 'SUCCEEDED'"
+    eventually(lambda: set(task_ids) <= {one for (one,) in project.rows(finished)}, SECONDS, describe=new.output)
+    assert web("value_of(double, double.enqueue(2).id)") == 4
+    new.process.terminate()
+    assert new.process.wait(SECONDS) == 0, new.output()
+    firings = len(fired(1)) + len(fired(2))
+    assert project.rows("SELECT COUNT(*) FROM orbit_task") == [(firings + 2,)]
+    assert len(set(runs.read_text().split())) == len(project.rows(finished)) - 2
+    assert max(fired(1)) < min(fired(2))
+    assert {(time - fired(2)[0]) % 2_000_000 for time in fired(2)} == {0}
+    assert project.rows("SELECT active_version, versions FROM orbit_plan") == [(2, 2)]
+
+
+def test_a_project_gets_an_operator_and_moves_to_a_separate_node(project: Project) -> None:
+    copy_schema(project.database_url)
+    web, own = project.web(), project.start("own")
+    url = own.wait_until_ready()
+    earlier = web("double.enqueue(1).id")
+    assert web(f"value_of(double, {earlier!r})") == 2
+    operator = ("--noinput", "--username", "ada", "--email", "")
+    project.manage("orbit_server", "createsuperuser", *operator, DJANGO_SUPERUSER_PASSWORD="correct horse")
+    assert project.rows("SELECT username FROM auth_user WHERE is_superuser") == [("ada",)]
+    login = httpx2.get(f"{url}/admin/login/", trust_env=False, timeout=SECONDS)
+    assert (login.status_code, "Secure" in login.headers["set-cookie"]) == (200, True)  # It is not in debug mode.
+    own.process.terminate()
+    assert own.process.wait(SECONDS) == 0, own.output()
+
+    address = f"127.0.0.1:{free_port()}"
+    project.start("separate", "orbit_server", "orbit_serve", "--bind", address)
+    project.node = {"URL": f"http://{address}"}
+    worker = project.popen("manage.py", "orbit", environ={"no_proxy": "127.0.0.1"})
+    web = project.web(no_proxy="127.0.0.1")
+
+    assert web(f"[value_of(double, one) for one in (double.enqueue(2).id, {earlier!r})]") == [4, 2]
+    assert nodes_of(worker.pid) == []
+
+
+def test_a_copy_that_is_killed_while_it_migrates_leaves_a_database_that_the_next_one_can_use(project: Project) -> None:
+    tables = "SELECT name FROM sqlite_master" if project.database_url.startswith("sqlite") else "SHOW TABLES"
+    killed = project.start("killed")
+    eventually(lambda: ("orbit_application",) in project.rows(tables), SECONDS, describe=killed.output)
+    (node,) = killed.nodes()
+
+    killed.process.kill()
+
+    eventually(lambda: not command_of(node), SECONDS)
+    project.start("next").wait_until_ready()
+
+
+def test_a_node_that_cannot_start_ends_the_command_with_the_reason(project: Project) -> None:
+    project.node["DATABASE_URL"] = "sqlite:///jobs"  # a folder
+
+    copy = project.start("copy")
+
+    assert copy.process.wait(SECONDS) == 2
+    assert "the database cannot be used" in copy.output()

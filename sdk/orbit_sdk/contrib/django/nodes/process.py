@@ -98,7 +98,7 @@ class NodeProcess:
                     child = subprocess.Popen(  # noqa: S603 (our own command)
                         self._command,
                         env=self._environ,
-                        stdin=theirs,
+                        stdin=theirs.fileno(),
                         stdout=self._log or subprocess.DEVNULL,
                         stderr=self._log,
                         pass_fds=[self._listener.fileno()],

@@ -8,7 +8,7 @@ from django.test import TestCase
 from orbit_sdk.testing import orbit_in_memory
 from shop.bank import Declined
 from shop.models import Order
-from shop.tasks import charge
+from shop.tasks import fulfil
 
 
 class Orders(TestCase):
@@ -22,13 +22,33 @@ class Orders(TestCase):
         self.assertEqual(len(mail.outbox), 1)
         bank.assert_called_once_with(order.pk, 50)
 
-    def test_a_declined_card_is_a_failed_payment_and_a_timeout_is_none(self):
+    def test_a_declined_card_is_a_failed_payment_and_a_timeout_is_unknown(self):
         for error, payment, state in ((Declined(), "FAILED", "SUCCEEDED"), (TimeoutError(), "PENDING", "UNKNOWN")):
             with self.subTest(error), orbit_in_memory() as orbit, patch("shop.bank.charge", side_effect=error):
                 order = Order.objects.create(email="a@b.com", total=50)
-                result = charge.enqueue(order.pk)
+                result = fulfil.enqueue(order.pk)
                 orbit.run_pending()
 
                 order.refresh_from_db()
                 result.refresh()
                 self.assertEqual((order.payment, result.metadata["orbit_state"]), (payment, state))
+
+    def test_the_sales_report_adds_up_the_paid_orders(self):
+        for total, payment in ((20, "PAID"), (30, "PAID"), (99, "FAILED")):
+            Order.objects.create(email="a@b.com", total=total, payment=payment)
+        with orbit_in_memory() as orbit:
+            page = f"/reports/{self.client.post('/reports/').json()['report']}/"
+            self.assertEqual(self.client.get(page).json(), {"status": "READY", "percent": 0, "revenue": None})
+            orbit.run_pending()
+
+            self.assertEqual(self.client.get(page).json(), {"status": "SUCCESSFUL", "percent": 100, "revenue": 50})
+
+    def test_declined_orders_are_deleted_within_a_day(self):
+        for payment in ("PAID", "FAILED"):
+            Order.objects.create(email="a@b.com", total=50, payment=payment)
+        with orbit_in_memory() as orbit:
+            orbit.run_pending()
+            orbit.advance(25 * 3600)
+            orbit.run_pending()
+
+        self.assertEqual([order.payment for order in Order.objects.all()], ["PAID"])

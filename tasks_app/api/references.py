@@ -13,6 +13,10 @@ from tasks_app.errors import IdempotencyConflict, NotFound
 
 View = TypeVar("View", bound=Endpoint)
 
+# These SDKs look up the ID of a Django result after its outbox entry was deleted. They expect 404, and would reject a
+# response for another ID as unverifiable.
+_SDK_WITHOUT_REFERENCES = "orbit-sdk/1.0.0 (python)"
+
 
 def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> Callable[..., HttpResponse]:
     """Runs the method again with the task's ID if it was refused because `task_id` is a reference.
@@ -25,6 +29,8 @@ def accepts_reference(method: Callable[[View, Request, str], HttpResponse]) -> C
         try:
             return method(view, request, task_id)
         except (NotFound, IdempotencyConflict):  # The record of a repeated signal or replay has the task's own ID.
+            if request.headers.get("User-Agent") == _SDK_WITHOUT_REFERENCES:
+                raise
             found = references.resolve(view.principal.namespace_id, task_id)
             if found is None:
                 raise

@@ -380,6 +380,7 @@ def test_the_log_names_an_unknown_task_and_its_page_as_the_guide_quotes_it(
 
     (line,) = [record.getMessage() for record in caplog.records if record.name == "orbit_sdk.settled"]
     words, _, address = line.replace(result.task.func.__module__, "shop.tasks").partition("http")
+    words = words.replace(".charge ", ".fulfil ")
     assert f"\n{words}http" in (ROOT / "docs/start/django.md").read_text()
     assert address.endswith(f"/admin/tasks_app/task/{task_id}/change/")
 

@@ -9,8 +9,9 @@ A real project runs `orbit worker after:app` alongside its web processes. Here o
 
 import secrets
 import signal
+import time
 
-from orbit_sdk import AlreadyExists, App, Config, Context, Priority, Retry, RetryPolicy, TaskState
+from orbit_sdk import App, Config, Context, Priority, Retry, RetryPolicy, TaskState
 from orbit_sdk.app import TaskCanceled
 
 SCENE_SECONDS = 25
@@ -50,7 +51,7 @@ def export(ctx: Context, orders: int) -> int:
     return orders
 
 
-@app.task(retry=3)
+@app.task(schedule="0 3 * * *", timezone="Europe/Berlin", retry=3)
 def close_books() -> str:
     return "closed"
 
@@ -69,21 +70,18 @@ def place_order(order: int) -> int:
     return total.apply_async((prices,), key=f"order-{order}/total").get(timeout=20)
 
 
-def schedule_close_books() -> str:
-    """Create the plan that replaces `beat_schedule`, and return its ID. It fires once across all nodes."""
-    orbit = app.client
-    nightly = close_books.request()
-    definition = orbit.plan_definition(nightly, cron="0 3 * * *", timezone="Europe/Berlin", overlap="SKIP")
-    try:
-        return orbit.create_plan("shop-nightly", definition).plan_id
-    except AlreadyExists:
-        return next(plan.plan_id for plan in orbit.list_plans() if plan.name == "shop-nightly")
+def nightly_plan_id() -> str:
+    """Wait until the worker has stored the schedule of `close_books`, and return the ID of its plan."""
+    while True:
+        for plan in app.client.list_plans():
+            if plan.name == close_books.name:
+                return plan.plan_id
+        time.sleep(0.1)
 
 
 def main() -> None:
     signal.alarm(SCENE_SECONDS)
     app.ensure_queues()
-    plan = schedule_close_books()
     order = secrets.randbelow(10**9)
     with app.worker(concurrency=4):
         print(f"total={place_order(order) - 30 * order}")
@@ -100,7 +98,7 @@ def main() -> None:
         except TaskCanceled:
             print("export=CANCELED")
 
-        trigger = app.client.trigger_plan(f"try-{order}", plan)
+        trigger = app.client.trigger_plan(f"try-{order}", nightly_plan_id())  # do not wait until 03:00
         print(f"books={app.client.wait_task(trigger.task_id, timeout=20).result}")
     app.close()
 

@@ -200,6 +200,9 @@ class Runtime:
                 self.protocol.disconnected()
             if self._exiting.is_set() or (self.protocol.draining and self.protocol.slots.idle):
                 return
+            if self._is_drained():
+                await self._exiting.wait()  # Only handlers without a lease remain, and they need no connection.
+                return
             delay = jittered(max(1, failures), first=RECONNECT_SECONDS_MIN, longest=RECONNECT_SECONDS_MAX)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._exiting.wait(), delay)
@@ -271,9 +274,13 @@ class Runtime:
 
     def _is_done(self) -> bool:
         """Whether the worker has no further use for the current connection."""
-        if self._exiting.is_set() or self.protocol.state is State.DRAINED:
+        if self._exiting.is_set() or self._is_drained():
             return True
         return self.protocol.connection.state is ConnectionState.NODE_DRAINING and self.protocol.slots.idle
+
+    def _is_drained(self) -> bool:
+        """Orbit also sends `drained` when a lease expires. The worker then still needs the reply LOST."""
+        return self.protocol.state is State.DRAINED and not self.protocol.slots.unreported
 
     def _on_failure(self, failure: _ConnectionFailure) -> None:
         """Handle a lost or refused connection. Raises WorkerRefused if reconnecting cannot help."""

@@ -60,8 +60,8 @@ class StuckHandlers:
         return found
 
 
-def limit_exit_time() -> None:
-    """Once the interpreter begins to exit, end the process after EXIT_SECONDS.
+def limit_exit_time(status: int = 1) -> None:
+    """Once the interpreter begins to exit, end the process with `status` after EXIT_SECONDS.
 
     Python joins the threads of every ThreadPoolExecutor first, and a stuck handler may be using one.
     """
@@ -72,7 +72,7 @@ def limit_exit_time() -> None:
         time.sleep(EXIT_SECONDS)
         with suppress(OSError, ValueError):  # Standard output may be closed.
             sys.stdout.flush()
-        os._exit(1)
+        os._exit(status)
 
     threading.Thread(target=end_process, name="orbit-exit", daemon=True).start()
     # `atexit` is too late: its functions run after the threads are joined.

@@ -21,6 +21,7 @@ DJANGO_WORKER = ("-m", "django", "orbit")
 FILES = {
     "jobs.py": """
 import os, pathlib, time
+from concurrent.futures import ThreadPoolExecutor
 from orbit_sdk import ConfigError, Worker
 from orbit_sdk.worker import stuck
 
@@ -46,6 +47,10 @@ def hold(ctx, payload):
 @worker.handler("hang")
 def hang(ctx, payload):
     time.sleep(600)
+
+@worker.handler("hang_in_pool")
+def hang_in_pool(ctx, payload):
+    ThreadPoolExecutor().submit(hold, ctx, payload).result()
 
 def count(ctx, payload):
     for percent in range(51):
@@ -264,6 +269,17 @@ def test_a_hanging_child_process_is_killed_and_its_task_is_retried(site):
 
         assert (task.state, task.attempts, task.error.code) == ("FAILED", 2, "ATTEMPT_TIMEOUT")
         site.result(site.submit("pid"))
+
+
+@pytest.mark.slow
+def test_a_task_that_hangs_in_a_thread_pool_does_not_spoil_the_drain(site):
+    with site.running(*APP_WORKER, "--processes", "1") as supervisor:
+        site.submit("hang_in_pool", attempt_timeout_ms=1000)
+        site.wait((site.folder / "holding").exists)
+        supervisor.terminate()
+
+        assert supervisor.wait(SECONDS) == 0, site.log()
+        assert site.log().count("reconnected") <= 1
 
 
 def test_the_latest_progress_arrives_during_and_at_the_end_of_a_task(site):

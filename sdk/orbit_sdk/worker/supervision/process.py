@@ -58,13 +58,16 @@ class SupervisedProcess:
             EventLog(quiet=False, as_json=json).emit("memory_limit_too_low", limit=limit, used=used)
         worker._recycling = self._recycling
         worker.background.clear()  # The supervisor runs these jobs.
+        unfinished: int | None = None
         try:
-            return worker.run(json=json, signals=False)
+            unfinished = worker.run(json=json, signals=False)
+            return unfinished
         except WorkerRefused:
             self._send(Notice.REFUSED)
             raise
         finally:
-            limit_exit_time()  # A thread that a task left behind must not delay the replacement.
+            # A thread that a task left behind must not delay the replacement.
+            limit_exit_time(status=0 if unfinished == 0 else 1)
 
     def _request_stop(self) -> None:
         self._recycling.stop_requested = True

@@ -72,8 +72,12 @@ TASKS = {"default": {"BACKEND": "orbit_sdk.contrib.django.OrbitBackend", "QUEUES
 """,
     "shop/__init__.py": "",
     "shop/tasks.py": """
-import os
+import asyncio, os
 from orbit_sdk.contrib.django import task
+
+@task(timeout=0.5)
+async def hang():
+    await asyncio.sleep(600)
 
 @task
 def pid():
@@ -322,6 +326,18 @@ def test_a_django_worker_serves_only_its_queues_also_for_tasks_that_it_discovers
     assert states == {("mail", "SUCCEEDED"): 2, ("default", "READY"): 2}
     assert mistake.returncode == 2 and "no queue 'mial'. The queues are: default, mail." in mistake.stderr
     assert sorted(queue.name for queue in site.client.list_queues()) == ["default", "mail"]
+
+
+def test_an_async_django_task_is_cancelled_after_its_timeout(site):
+    site.shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    program = "import django; django.setup(); from shop.tasks import hang; hang.enqueue()"
+    site.shell.bash(f'python -m django migrate && python -c "{program}"').check_returncode()
+
+    with site.running(*DJANGO_WORKER):
+        site.wait(lambda: list(site.client.list_tasks()))
+        task = site.ended(next(site.client.list_tasks()).task_id)
+
+    assert (task.state, task.error.code) == ("FAILED", "ATTEMPT_TIMEOUT")
 
 
 @pytest.mark.parametrize("flag", ["--processes", "--max-tasks", "--max-memory"])

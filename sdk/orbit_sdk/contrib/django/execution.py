@@ -5,9 +5,10 @@ not decide the task: it raised `Unknown`, or the worker lost its lease. `metadat
 attempt follows a failed one. It is not sent for an attempt that ends because the task waits.
 """
 
+import asyncio
 import copy
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -29,10 +30,12 @@ from orbit_sdk.tasks.execution import attempt, is_suspension, is_unknown, load_m
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
-from orbit_sdk.worker.outcomes import Fail, HandlerExit, Report, cut_traceback, report_of_exception
+from orbit_sdk.worker.outcomes import Cancelled, Fail, HandlerExit, Report, cut_traceback, report_of_exception
 
 _log = logging.getLogger("orbit_sdk.tasks")
 _LEASE_LOST = "LEASE_LOST"
+_TIMED_OUT = "ATTEMPT_TIMEOUT"
+_TIMEOUT_POLL_SECONDS = 0.1
 # What a task becomes when it stops for one of these reasons. It is not retried.
 _STOPPED = {"REQUESTED": (TaskState.CANCELED, OrbitTaskCanceled), "DEADLINE": (TaskState.EXPIRED, OrbitTaskExpired)}
 
@@ -112,13 +115,36 @@ def _call(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Conte
     middleware = load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
-        if ctx._steps is not None and iscoroutinefunction(task.func):
-            ctx._steps.in_coroutine = True
-            value = async_to_sync(ctx._await_handler)(task.func(*args, **ctx.kwargs))
+        if iscoroutinefunction(task.func) and (ctx._steps is not None or options.timeout is not None):
+            if ctx._steps is not None:
+                ctx._steps.in_coroutine = True
+            value = async_to_sync(ctx._await_handler)(_until_timeout(task.func(*args, **ctx.kwargs), ctx))
         else:
             value = task.call(*args, **ctx.kwargs)
             ctx.require_no_wait()
         return storable(value)
+
+
+async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
+    """Cancel an async task when its attempt times out. No other request to stop interrupts a Django task."""
+    scope = asyncio.timeout(None)
+
+    async def watch() -> None:
+        while ctx.cancel_reason != _TIMED_OUT:  # noqa: ASYNC110 (another thread sets it)
+            await asyncio.sleep(_TIMEOUT_POLL_SECONDS)
+        scope.reschedule(0)
+
+    try:
+        async with scope:
+            watcher = asyncio.create_task(watch())
+            try:
+                return await call
+            finally:
+                watcher.cancel()
+    except TimeoutError as error:
+        if scope.expired():
+            raise Cancelled(_TIMED_OUT) from error
+        raise
 
 
 def _notify(name: str, backend: Any, result: Any) -> None:

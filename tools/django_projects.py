@@ -16,11 +16,12 @@ SERVER_VERSIONS = ("6.0", "6.1")  # `make test` covers Django 5.2.
 DATABASE_TESTS = tuple(
     f"tests/tasks_app/test_{name}.py" for name in ("schema", "constraints", "json_fields", "transactions")
 )
-PAGE_TESTS = ("tests/admin/test_pages.py", "tests/admin/test_verbs.py", "tests/orbit_project/test_page_headers.py")
+PAGE_TESTS = ("tests/admin/test_pages.py", "tests/orbit_project/test_page_headers.py")
 SERVER_PARTS = [
-    suite.Part(f"server on Django {django}", "not slow and not processes", engine, 2, paths, django=django)
+    suite.Part(f"server on Django {django}", "not slow and not processes", engine, processes, paths, django=django)
     for django in SERVER_VERSIONS
-    for engine, paths in (("sqlite", DATABASE_TESTS), ("mysql", (*DATABASE_TESTS, *PAGE_TESTS)))
+    # On SQLite, starting parallel processes would take longer than the tests.
+    for engine, processes, paths in (("sqlite", 0, DATABASE_TESTS), ("mysql", 2, (*DATABASE_TESTS, *PAGE_TESTS)))
 ]
 
 

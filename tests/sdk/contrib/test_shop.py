@@ -113,7 +113,7 @@ def settle_in_the_admin(shop: Shop, task: Task) -> None:
 
         send("/admin/login/", username=user, password=password)
         page = f"/admin/tasks_app/task/{task.task_id}/do/reconcile/"
-        send(page, decision="SUCCEEDED", result='"R-77"', reason="the bank has it")
+        send(page, decision="CONTINUE", result='"R-77"', reason="the bank has it")
 
 
 def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_the_tests_of_the_example_pass(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_shop_is_notified(shop: Shop) -> None:
+def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_task_resumes(shop: Shop) -> None:
     small = shop.place_order(50)
     eventually(lambda: shop.order(small)["payment"] == "PAID", SECONDS, describe=shop.said)
     eventually(lambda: shop.order(small)["invoice"] == f"Invoice {small}: 50", SECONDS, describe=shop.said)
@@ -132,12 +132,13 @@ def test_an_operator_settles_a_charge_whose_worker_was_killed_and_the_shop_is_no
     eventually(lambda: shop.charges(large) == 1, SECONDS, describe=shop.said)
     os.kill(worker_of(shop), signal.SIGKILL)
     with OrbitClient.from_credentials_file(shop.folder / ".orbit/credentials.json") as orbit:
-        charge = next(orbit.list_tasks(handler="shop.tasks.charge"))  # the newest
+        charge = next(orbit.list_tasks(handler="shop.tasks.fulfil"))  # the newest
         unknown = orbit.wait_task(charge.task_id, timeout=SECONDS)
     assert (unknown.state, shop.order(large)["payment"]) == ("UNKNOWN", "PENDING")
     settle_in_the_admin(shop, unknown)
 
     eventually(lambda: shop.order(large)["payment"] == "PAID", SECONDS, describe=shop.said)
+    eventually(lambda: shop.order(large)["invoice"] == f"Invoice {large}: 5000", SECONDS, describe=shop.said)
     assert (shop.order(large)["receipt"], shop.charges(large)) == ("R-77", 1)
 
 

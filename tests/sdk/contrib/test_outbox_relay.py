@@ -146,3 +146,13 @@ def test_the_admin_uses_the_database_that_is_written(settings: Any, admin_client
     admin_client.post(f"{pages}{entry.pk}/change/")
 
     assert OutboxEntry.objects.using("default").get().state == "PENDING"
+
+
+@pytest.mark.parametrize("request_text", ["{", "[]", "{}"])
+def test_the_admin_shows_an_entry_that_cannot_be_decoded(admin_client: Client, request_text: str) -> None:
+    (entry,) = write("damaged-entry")
+    OutboxEntry.objects.update(request=request_text)
+    pages = "/admin/orbit_outbox/outboxentry/"
+
+    for page in (pages, f"{pages}{entry.pk}/change/"):
+        assert "damaged-entry" in admin_client.get(page).content.decode()

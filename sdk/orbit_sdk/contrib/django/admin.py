@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
-from orbit_sdk.encoding.jsoncodec import decode
+from orbit_sdk.errors import InvalidRequest
 
 # The model is declared in English, which is what migrations see; here its labels are shown in the reader's language.
 OutboxEntry._meta.verbose_name = _("outbox entry")
@@ -43,7 +43,10 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
 
     @admin.display(description=_("task"))
     def task(self, entry: OutboxEntry) -> str:
-        return str(decode(entry.request)["handler"])
+        try:
+            return outbox.decode_request(entry.request).handler
+        except InvalidRequest:  # The relay refuses such an entry and stores the reason, which these pages must show.
+            return self.get_empty_value_display()
 
     @admin.action(description=_("Send refused entries again"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:

@@ -79,7 +79,8 @@ from django.utils import translation
 from shop import caller, tasks
 caller.current_tenant.set("acme")
 translation.activate("de")
-tasks.in_process.enqueue(); tasks.count.enqueue(); tasks.broken.enqueue(); tasks.fulfil.enqueue(7)
+tasks.in_process.enqueue_many([((), {})]); tasks.count.enqueue(); tasks.broken.enqueue(); tasks.fulfil.enqueue(7)
+assert tasks.print_label.enqueue(0).kwargs["_caller"] == {"tenant": "acme", "language": "de"}
 """
 READ_RESULT = """
 from shop import tasks

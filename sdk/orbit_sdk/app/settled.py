@@ -67,7 +67,7 @@ class SettledAppTasks:
             return 0
         page = client.events(after=self._cursor or self._saved_cursor(client), limit=PAGE_LIMIT_MAX, wait_ms=wait_ms)
         for event in page.items:
-            self._follow(client, event)
+            self.follow(client, event)
         self._cursor = page.next_cursor
         self._unsaved_events += len(page.items)
         if self._unsaved_events >= EVENTS_PER_CHECKPOINT:
@@ -75,16 +75,22 @@ class SettledAppTasks:
             self._save_cursor(client)
         return len(page.items)
 
-    def _follow(self, client: OrbitClient, event: Event) -> None:
+    def follow(self, client: OrbitClient, event: Event) -> None:
+        """Submit the `on_settled` task if the event settles a task of the App. Raises OrbitError."""
         settled = settled_task(client, event)
         follower = None if settled is None else self._followers.get((settled.handler, settled.handler_version))
         if settled is None or follower is None:
             return
         try:
-            client.submit_task(follower_key(event), self._request(follower, settled))
+            request = self._request(follower, settled)
+        except Exception:  # A `resource_key` function can raise anything, and must not block later events.
+            _log.exception("The on_settled task %s of task %s is skipped.", follower.name, settled.task_id)
+            return
+        try:
+            client.submit_task(follower_key(event), request)
         except IdempotencyConflict:
             _log.debug("Another version of the code has submitted %s for task %s.", follower.name, settled.task_id)
-        except (TypeError, KeyError, ConfigError, InvalidRequest, PayloadTooLarge) as error:  # A retry would fail too.
+        except (InvalidRequest, PayloadTooLarge) as error:  # A retry would fail too.
             _log.error("The on_settled task %s of task %s is skipped: %r", follower.name, settled.task_id, error)
 
     def _request(self, follower: AppTask[Any, Any], settled: Task) -> SubmitTask:

@@ -65,6 +65,8 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> TaskOptions:
     """A default is left out for a task that cannot use it, so that it is not an error for that task."""
     merged = options.over(defaults)
+    if options.process:
+        merged = replace(merged, steps=options.steps)
     if merged.retry_policy is None:
         merged = replace(merged, retry_on=options.retry_on)
     if merged.schedule is None:

@@ -255,7 +255,9 @@ def _with_options(task: Any, **options: Any) -> Any:
     """
     changed = copy.copy(task)
     for name, value in options.items():
-        if hasattr(changed, name):  # a task that was defined for another backend lacks Orbit's options
+        # A task that was defined for another backend lacks Orbit's options. A key function stays, because the copy
+        # can be enqueued with other arguments.
+        if hasattr(changed, name) and not callable(getattr(changed, name)):
             object.__setattr__(changed, name, value)
     return changed
 

@@ -3,7 +3,7 @@
 `@task(on_settled="shop.tasks.charge_settled")` names the task that is then enqueued, with the arguments of the first
 one, `outcome` and, if it has such a parameter, `result`. Reconciliations are read from Orbit's event feed. The feed's
 cursor is committed together with the new task, so none is missed. The task's idempotency key prevents duplicates when
-several processes read the feed.
+several processes read the feed. The tasks of the project's Apps are followed in the same pass.
 """
 
 import logging
@@ -11,16 +11,21 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from django.db import Error as DatabaseError
 from django.db import router, transaction
 
+from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.contrib.django.destinations import orbit_backends
 from orbit_sdk.contrib.django.models import FeedPosition
 from orbit_sdk.contrib.django.options import options_of
+from orbit_sdk.contrib.django.outbox import OutboxConflict
 from orbit_sdk.contrib.django.payloads import known_task, read_payload
 from orbit_sdk.contrib.django.polling import poll
-from orbit_sdk.contrib.django.task_worker import project_task
-from orbit_sdk.errors import InvalidRequest
+from orbit_sdk.contrib.django.task_worker import ProjectTasks, project_task
+from orbit_sdk.errors import IdempotencyConflict, InvalidRequest, OrbitError
 from orbit_sdk.models.events import Event
+from orbit_sdk.states import EventType
 from orbit_sdk.tasks.settled import follower_key, follower_kwargs, settled_task
 
 _log = logging.getLogger("orbit_sdk.settled")
@@ -50,21 +55,23 @@ class SettledTasks:
         position = FeedPosition.objects.using(router.db_for_write(FeedPosition)).first() or FeedPosition()
         page = self._client.events(after=position.cursor or None, wait_ms=wait_ms)
         if page.items:
+            self._follow_app_tasks([event for event in page.items if event.type is EventType.RECONCILED])
             followers = [follower for event in page.items if (follower := self._follower(event)) is not None]
             with transaction.atomic(using=router.db_for_write(FeedPosition)):
                 for follower, args, kwargs in followers:
-                    try:
-                        follower.enqueue(*args, **kwargs)
-                    except InvalidRequest as error:  # The arguments are too large, so a retry would fail too.
-                        _log.error(
-                            "The on_settled task %s cannot be enqueued and is skipped: %s (key %s)",
-                            follower.module_path,
-                            error,
-                            follower.key,
-                        )
+                    _enqueue(follower, args, kwargs)
                 position.cursor = page.next_cursor
                 position.save()
         return len(page.items)
+
+    def _follow_app_tasks(self, events: list[Event]) -> None:
+        """These are submitted directly, before the cursor moves past their events."""
+        if not events:
+            return
+        for app in {app for alias in orbit_backends() for app in ProjectTasks(alias).apps}:
+            following = SettledAppTasks(app)
+            for event in events:
+                following.follow(self._client, event)
 
     def _follower(self, event: Event) -> tuple[Any, list[Any], dict[str, Any]] | None:
         """The `on_settled` task to enqueue for this event, with its arguments."""
@@ -76,8 +83,21 @@ class SettledTasks:
         if call is None or on_settled is None:
             return None
         follower = known_task(on_settled) if isinstance(on_settled, str) else on_settled
-        if follower is None:
-            _log.error("%s.on_settled: there is no task %s", settled.handler, on_settled)
+        if not hasattr(follower, "enqueue"):  # None, or a task of an App
+            _log.error("%s.on_settled: there is no Django task %s", settled.handler, on_settled)
             return None
         kwargs = follower_kwargs(follower.func, call.args, call.kwargs, settled, takes_context=follower.takes_context)
         return follower.using(key=follower_key(event)), call.args, kwargs
+
+
+def _enqueue(follower: Any, args: list[Any], kwargs: dict[str, Any]) -> None:
+    """Raise only an error that a retry can fix, because the feed does not move on until this returns."""
+    try:
+        follower.enqueue(*args, **kwargs)
+    except (OutboxConflict, IdempotencyConflict):
+        _log.info("Another version of the code has enqueued %s (key %s).", follower.module_path, follower.key)
+    except Exception as error:  # The arguments may be too large, and a `resource_key` function can raise anything.
+        if isinstance(error, DatabaseError | OrbitError) and not isinstance(error, InvalidRequest):
+            raise
+        message = "The on_settled task %s cannot be enqueued and is skipped: %s (key %s)"
+        _log.exception(message, follower.module_path, error, follower.key)

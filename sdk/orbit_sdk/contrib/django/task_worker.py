@@ -8,9 +8,11 @@ from django.apps import apps
 from django.utils.module_loading import autodiscover_modules, import_string
 
 from orbit_sdk.app import App
+from orbit_sdk.app.settled import SettledAppTasks
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.compat import Task, task_backends
 from orbit_sdk.contrib.django.execution import register_task
+from orbit_sdk.contrib.django.options import options_of
 from orbit_sdk.contrib.django.payloads import VERSION, declared_task, read_payload
 from orbit_sdk.encoding.jsoncodec import decode
 from orbit_sdk.encoding.names import is_id
@@ -53,13 +55,16 @@ class ProjectTasks:
     def follow_settled(self) -> bool:
         """Whether a task has `on_settled`, including tasks that were imported after the start."""
         known = OrbitBackend.known_tasks.copy().items()
-        return any(alias == self.backend.alias and task.on_settled is not None for (alias, _), task in known)
+        options = [options_of(task, self.backend) for (alias, _), task in known if alias == self.backend.alias]
+        options += [task.options for app in self.apps for task in app.tasks.values()]
+        return any(one.on_settled is not None for one in options)
 
     def register(self, handlers: Handlers) -> None:
         """Add every task to `handlers`. Raises ConfigError."""
         register(handlers, self.backend.alias)
         for app in self._apps.values():
             app.register(handlers)
+            SettledAppTasks(app)  # refuses an `on_settled` that names no task
 
 
 def discover(alias: str) -> dict[str, Any]:

@@ -1,0 +1,128 @@
+"""Options that come from several places, or that meet in one task."""
+
+import sys
+from decimal import Decimal
+
+import pytest
+from django.test import override_settings
+
+from orbit_sdk import App, Config, ConfigError, Unknown
+from orbit_sdk.contrib.django import task
+from orbit_sdk.contrib.django.backend import OrbitBackend
+from orbit_sdk.contrib.django.options import options_of
+from orbit_sdk.contrib.django.settled import SettledTasks
+from orbit_sdk.contrib.django.task_worker import ProjectTasks
+from orbit_sdk.testing import orbit_in_memory
+from orbit_sdk.worker.handling.handlers import Handlers
+from tests.sdk.contrib.test_backend import sent, settings_of
+
+pytestmark = pytest.mark.django_db
+OUTCOMES = []
+
+
+def ping():
+    return None
+
+
+def charge(order):
+    raise Unknown("the bank did not answer")
+
+
+def record(order, outcome):
+    OUTCOMES.append((order, outcome))
+
+
+@pytest.fixture(autouse=True)
+def orbit():
+    known = OrbitBackend.known_tasks.copy()
+    OrbitBackend.known_tasks.clear()
+    OUTCOMES.clear()
+    with orbit_in_memory() as orbit, override_settings(TASKS=settings_of()):
+        yield orbit
+    OrbitBackend.known_tasks.clear()
+    OrbitBackend.known_tasks.update(known)
+
+
+@pytest.fixture
+def app(monkeypatch):
+    """An App that a module with Django tasks defines."""
+    task(ping)
+    app = App(Config(outbox=True))
+    monkeypatch.setattr(sys.modules[__name__], "project_app", app, raising=False)
+    return app
+
+
+def settle(orbit, result):
+    orbit.run_pending()
+    row = orbit.get_task(result.id)
+    orbit.reconcile_task(row.task_id, row.revision, "SUCCEEDED", "The bank confirmed it.")
+
+
+def test_default_steps_are_left_out_for_a_task_in_a_process():
+    with override_settings(TASKS=settings_of(DEFAULTS={"steps": True, "retry_on": OSError})):
+        options = options_of(task(process=True)(charge))
+
+    assert (options.process, options.steps, options.retry_policy, options.retry_on) == (True, None, None, None)
+
+
+def test_on_settled_from_the_settings_makes_the_worker_follow_the_feed():
+    task(charge)
+    assert not ProjectTasks().follow_settled
+
+    by_name = {f"{__name__}.charge": {"on_settled": f"{__name__}.record"}}
+    with override_settings(TASKS=settings_of(TASK_OPTIONS=by_name)):
+        assert ProjectTasks().follow_settled
+
+
+def test_the_projects_worker_follows_on_settled_of_an_app_task(orbit, app):
+    charging = app.task(name="charge", on_settled="record")(charge)
+    app.task(name="record")(record)
+    settle(orbit, charging.delay(Decimal("1.5")))
+
+    orbit.run_pending()
+
+    assert ProjectTasks().follow_settled
+    assert [outcome for _, outcome in OUTCOMES] == ["SUCCEEDED"]
+
+
+def test_the_projects_worker_refuses_an_app_task_with_an_unknown_on_settled(app):
+    app.task(name="charge", on_settled="missing")(charge)
+
+    with pytest.raises(ConfigError, match="on_settled"):
+        ProjectTasks().register(Handlers())
+
+
+@pytest.mark.parametrize("of_app", [False, True])
+def test_a_follower_whose_resource_key_fails_does_not_block_later_ones(orbit, app, caplog, of_app):
+    define = app.task if of_app else task
+    follower = define(resource_key=lambda order, outcome: f"part-{1 // order}")(record)
+    charging = define(on_settled=follower)(charge)
+    results = charging.enqueue_many([((0,), {}), ((1,), {})])
+    for result in results:
+        settle(orbit, result)
+
+    orbit.run_pending()
+
+    assert OUTCOMES == [(1, "SUCCEEDED")]
+    assert "is skipped" in caplog.text
+
+
+def test_a_follower_that_other_code_has_enqueued_does_not_block_the_feed(orbit):
+    follower = task(record)
+    settle(orbit, task(on_settled=follower)(charge).enqueue(1))
+    event = orbit.events().items[-1]
+    follower.using(key=f"settled:{event.task_id}:{event.revision}", timeout=5).enqueue(1, outcome="SUCCEEDED")
+
+    orbit.run_pending()
+
+    assert OUTCOMES == [(1, "SUCCEEDED")]
+    assert SettledTasks(orbit).run_once() == 0
+
+
+def test_the_task_of_a_result_computes_its_keys_for_each_new_call(orbit):
+    defined = task(key=lambda order: f"charge-{order}", resource_key=lambda order: f"order-{order}")(charge)
+    first = defined.get_result(defined.enqueue(1).id)
+
+    second = first.task.enqueue(2)
+
+    assert orbit.get_task(sent(orbit, second)).resource_key == "order-2"

@@ -10,7 +10,7 @@ from orbit_sdk.contrib.django.schedules import find_schedules
 from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
-from orbit_sdk.testing.plans import ScheduleClock
+from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.worker.handling.handlers import Handlers
 
 

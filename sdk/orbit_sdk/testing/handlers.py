@@ -1,25 +1,19 @@
 """Runs a handler in the calling thread, as a worker would."""
 
-import asyncio
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
 from orbit_sdk.credentials import Credentials
 from orbit_sdk.encoding.instants import format_instant
-from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
-from orbit_sdk.encoding.values import marked
+from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.models.batches import BatchItem
 from orbit_sdk.models.tasks import Accepted, Receipt, SubmitTask, TaskError
-from orbit_sdk.worker.handling.context import Context, OfferedTask, Progress
-from orbit_sdk.worker.handling.handlers import Handler, Handlers, RunIn
+from orbit_sdk.simulation.attempts import LocalAttempt
+from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.handling.publishing import ChildPublisher
-from orbit_sdk.worker.handling.steps import Steps
-from orbit_sdk.worker.outcomes import Report
-from orbit_sdk.worker.running.execution import execute, execute_coroutine
 
 
 @dataclass(frozen=True)
@@ -59,75 +53,6 @@ class _Recorder(ChildPublisher):
 
     def outcomes(self, task_ids: Sequence[str]) -> None:
         """None has ended: they are never run."""
-
-
-class Died(BaseException):
-    """Simulates a worker crash. It is not a SystemExit, which cannot be caught from an event loop."""
-
-
-class LocalAttempt:
-    """An attempt that runs without a worker and records what its handler reports.
-
-    `steps` holds results from earlier attempts. `dies` simulates a crash: (step, "after") just after the step is
-    recorded, or (step, "report") just before.
-    """
-
-    def __init__(
-        self,
-        handler: Handler,
-        offer: Mapping[str, Any],
-        *,
-        publisher: ChildPublisher,
-        numbers: Numbers,
-        steps: Mapping[str, Any],
-        dies: tuple[str, str] | None = None,
-        now: Callable[[], datetime] = lambda: datetime.now(UTC),
-    ) -> None:
-        self._handler = handler
-        self._dies = dies
-        self.has_died = False
-        self.progress: list[Progress] = []
-        self.steps = dict(steps)
-        self.open_step: str | None = None
-        task = OfferedTask(decode(encode(offer), numbers=numbers))
-        self.context = Context(
-            attempt_id=secrets.token_hex(16),
-            fencing_token=str(task.attempt),
-            task=task,
-            publisher=publisher,
-            on_progress=self.progress.append,
-        )
-        # Through JSON, as on the wire: the store keeps the numbers of signals as text.
-        done = [
-            {"name": name, "state": "DONE", "result": decode(encode(marked(result)), numbers=numbers)}
-            for name, result in steps.items()
-        ]
-        self.context._steps = Steps(task, done, self._record, in_coroutine=handler.run_in is RunIn.COROUTINE, now=now)
-
-    def run(self) -> Report:
-        if self._handler.run_in is RunIn.COROUTINE:
-            return asyncio.run(self._run_coroutine())
-        return execute(self._handler, self.context, with_traceback=True)
-
-    async def _run_coroutine(self) -> Report:
-        if self.context.cancelled and (task := asyncio.current_task()) is not None:
-            task.cancel()
-        return await execute_coroutine(self._handler, self.context, with_traceback=True)
-
-    def _record(self, name: str, event: str, result: str | None) -> Future[None]:
-        self._die_if(event == "DONE" and self._dies == (name, "report"))
-        self.open_step = name if event == "BEGUN" else None if name == self.open_step else self.open_step
-        if event == "DONE":
-            self.steps[name] = decode(result or "null")
-            self._die_if(self._dies == (name, "after"))
-        committed: Future[None] = Future()
-        committed.set_result(None)
-        return committed
-
-    def _die_if(self, is_due: bool) -> None:
-        self.has_died |= is_due
-        if self.has_died:
-            raise Died
 
 
 def run_handler(

@@ -12,7 +12,7 @@ from orbit_sdk import App, Config, ConfigError, FailedPrecondition, Retry, Submi
 from orbit_sdk.contrib.django import compat, task
 from orbit_sdk.contrib.django.backend import OrbitBackend
 from orbit_sdk.contrib.django.checks import check_tasks
-from orbit_sdk.contrib.django.tasks import let_other_backends_take_our_options
+from orbit_sdk.contrib.django.other_backends import let_other_backends_take_our_options
 from orbit_sdk.testing import orbit_in_memory
 
 pytestmark = pytest.mark.django_db
@@ -199,7 +199,7 @@ def poll_forever(context):
 
 
 def test_the_immediate_backend_ends_a_loop_of_sleeps(monkeypatch):
-    monkeypatch.setattr("orbit_sdk.testing.immediate.STEPS_MAX", 5)
+    monkeypatch.setattr("orbit_sdk.contrib.django.immediate.STEPS_MAX", 5)
     with project(IMMEDIATE):
         result = task(poll_forever, takes_context=True, steps=True).enqueue()
 

@@ -3,12 +3,11 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
-from importlib import import_module
 from typing import Any, Self
 
 from asgiref.sync import sync_to_async
 
-from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch, package
+from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch
 from orbit_sdk.contrib.django.options import own_options
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
 from orbit_sdk.errors import ConfigError
@@ -121,15 +120,3 @@ def as_invalid_task(task: Any) -> Iterator[None]:
         # Django has not yet checked that `func` is a function, so it may have no `module_path`.
         name = task.module_path if hasattr(task.func, "__qualname__") else repr(task.func)
         raise InvalidTaskError(f"{name}: {error}") from error.__cause__
-
-
-def let_other_backends_take_our_options() -> None:
-    """Make Django's ImmediateBackend and DummyBackend accept Orbit's options, and the first provide its context."""
-    for module, name in (("immediate", "ImmediateBackend"), ("dummy", "DummyBackend")):
-        getattr(import_module(f"{package}.backends.{module}"), name).task_class = OrbitTask
-    import_module(f"{package}.backends.immediate").ImmediateBackend.enqueue = _enqueue_immediately
-
-
-def _enqueue_immediately(self: Any, task: Any, args: Any, kwargs: Any) -> Any:
-    # Imported on first use, so that only projects which use this backend load the test helpers.
-    return import_module("orbit_sdk.testing.immediate").enqueue(self, task, args, kwargs)

@@ -20,10 +20,10 @@ from orbit_sdk.contrib.django.payloads import VERSION, Call
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult
 from orbit_sdk.errors import FailedPrecondition
 from orbit_sdk.models.tasks import SubmitTask, Task
+from orbit_sdk.simulation.orbit import SimulatedOrbit
+from orbit_sdk.simulation.store import TaskRow
 from orbit_sdk.states import ENDS, TaskState
 from orbit_sdk.tasks.controls import Control, DirectControl, Refusal
-from orbit_sdk.testing.memory import InMemoryOrbit
-from orbit_sdk.testing.store import TaskRow
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handler, Handlers
 from orbit_sdk.worker.handling.publishing import ChildPublisher
@@ -126,7 +126,7 @@ def _now() -> datetime:
     return results.project_time(datetime.now(UTC))
 
 
-class _ImmediateOrbit(InMemoryOrbit):
+class _ImmediateOrbit(SimulatedOrbit):
     """Holds one enqueued task and its descendants."""
 
     def __init__(self, backend: Any, root: ImmediateResult) -> None:

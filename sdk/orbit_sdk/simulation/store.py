@@ -15,8 +15,8 @@ from orbit_sdk.encoding.typed_json import Model
 from orbit_sdk.encoding.wire import without_none
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Receipt
+from orbit_sdk.simulation.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.states import ENDS, EventType, Policy, TaskState
-from orbit_sdk.testing.submissions import Refused, digest_of, invalid, read_submission
 from orbit_sdk.worker.outcomes import Report
 
 _KEY_REUSED = "the idempotency key was already used with different content"

@@ -1,0 +1,385 @@
+"""An in-memory Orbit: the real client, with a transport backed by a `Store`.
+
+It simulates idempotency, conflicts, quotas, batch statuses and, on demand, lost responses and unknown outcomes. Plans
+and operations are not supported. Call `run_pending` to run tasks.
+"""
+
+import re
+import secrets
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from orbit_sdk.app import App
+from orbit_sdk.app.schedules import app_schedules
+from orbit_sdk.app.settled import SettledAppTasks
+from orbit_sdk.client.asynchronous import AsyncOrbitClient
+from orbit_sdk.client.blocking import OrbitClient
+from orbit_sdk.credentials import Credentials
+from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode
+from orbit_sdk.encoding.references import reference_of
+from orbit_sdk.encoding.wire import Request, Response, without_none
+from orbit_sdk.errors import ConnectionLost, InvalidRequest
+from orbit_sdk.models.queues import Queue
+from orbit_sdk.models.tasks import Task
+from orbit_sdk.simulation.attempts import LocalAttempt
+from orbit_sdk.simulation.plans import ScheduleClock
+from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
+from orbit_sdk.simulation.submissions import Refused
+from orbit_sdk.states import BatchStatus, Policy, TaskState
+from orbit_sdk.worker.handling.context import OfferedTask
+from orbit_sdk.worker.handling.flows import FLOW_HANDLER, built_in_handler
+from orbit_sdk.worker.handling.handlers import Handler, Handlers
+from orbit_sdk.worker.handling.publishing import ChildPublisher
+from orbit_sdk.worker.worker import Worker
+
+Json = dict[str, Any]
+
+_BATCH_STOPPED = {"code": "BATCH_STOPPED", "message": "not tried in this request"}
+_ID = re.compile("(?<=/)[0-9a-f]{32}")
+_AGED_STEP = timedelta(seconds=30)
+_OFFERED = {*OfferedTask.__annotations__, "available_at", "deadline_at"}
+
+
+@dataclass
+class _Faults:
+    lost_answers: list[bool] = field(default_factory=list)
+    unknown_commits: list[bool] = field(default_factory=list)
+    garbled_answers: int = 0
+    deaths: list[tuple[str, str]] = field(default_factory=list)
+
+
+class SimulatedOrbit(OrbitClient):
+    """A client with its own in-memory Orbit. `orbit_sdk.testing.InMemoryOrbit` is its public form."""
+
+    def __init__(
+        self,
+        *,
+        queues: Sequence[str] = (),
+        policy: Policy | str = Policy.AGED,
+        default_priority: int = 0,
+        decimals: bool = False,
+    ) -> None:
+        self.store = Store(policy=Policy(policy), default_priority=default_priority)
+        self.faults = _Faults()
+        self._schedule_clock = ScheduleClock()
+        known = {name: self.store.add_queue(name).queue_id for name in queues}
+        credentials = Credentials("http://in-memory.invalid", "in-memory", queues=known, policy=Policy(policy))
+        transport = _MemoryTransport(self.store, self.faults)
+        super().__init__(credentials=credentials, timeout=1.0, decimals=decimals, transport=transport)
+
+    def as_async(self) -> AsyncOrbitClient:
+        """Return an async client for the same in-memory Orbit."""
+        transport = _AsyncMemoryTransport(_MemoryTransport(self.store, self.faults))
+        return AsyncOrbitClient.from_credentials(self.credentials, transport=transport)
+
+    # -- What goes wrong on demand
+
+    def lose_next_answer(self, *, took_effect: bool = True) -> None:
+        """Make the next request raise ConnectionLost. `took_effect` sets whether it is applied first."""
+        self.faults.lost_answers.append(took_effect)
+
+    def unknown_next_commit(self, *, took_effect: bool = True) -> None:
+        """Make the commit of the next accepted item have an unknown outcome.
+
+        A single submission gets a 503 response. In a batch, the item is UNKNOWN and the rest are NOT_ATTEMPTED.
+        """
+        self.faults.unknown_commits.append(took_effect)
+
+    def garble_next_answer(self) -> None:
+        """Apply the next request, but corrupt its response so that it raises UnverifiableResponse."""
+        self.faults.garbled_answers += 1
+
+    def become_unknown(self, task_id: str) -> None:
+        """Simulate losing the worker during a task that is not safe to repeat."""
+        with self.store.lock:
+            task = self.store.task(task_id)
+            if not task.attempts:
+                self.store.begin_attempt(task)
+            self.store.end_attempt(task, "LOST")
+            self.store.move(task, TaskState.UNKNOWN)
+
+    def die_after(self, step: str) -> None:
+        """Simulate a worker crash just after this step is next recorded as done."""
+        self.faults.deaths.append((step, "after"))
+
+    def die_before_report(self, step: str) -> None:
+        """Simulate a worker crash after this step next runs, but before its result is recorded."""
+        self.faults.deaths.append((step, "report"))
+
+    def advance(self, seconds: float) -> None:
+        """Advance the clock used for delays, backoff, deadlines and schedules."""
+        with self.store.lock:
+            self._schedule_clock.jump(self.store.now(), timedelta(seconds=seconds))
+            self.store.moved += timedelta(seconds=seconds)
+            self.store.let_time_pass()
+
+    # -- Running what is ready
+
+    def run_pending(self, handlers: Worker | Handlers | App, *, limit: int | None = None) -> int:
+        """Run the ready tasks that `handlers` can run, and return the number of attempts."""
+        if isinstance(handlers, App):
+            self._schedule_clock.fire(self, partial(app_schedules, handlers))
+            settled = SettledAppTasks(handlers)
+            while settled.run_once(self):
+                pass
+        known = handlers if isinstance(handlers, Handlers) else handlers.handlers
+        ran = 0
+        while limit is None or ran < limit:
+            with self.store.lock:
+                self.store.let_time_pass()
+                ready = [
+                    (task, handler)
+                    for task in self.store.tasks.values()
+                    if task.state is TaskState.READY
+                    and not self.store.queues[task.queue_id].paused
+                    and (handler := _handler_of(task, known))
+                ]
+                if not ready:
+                    break
+                task, handler = min(ready, key=lambda pair: self._claim_order(pair[0]))
+                self.store.start(task)
+            self._run(task, handler)
+            ran += 1
+        return ran
+
+    def _claim_order(self, task: TaskRow) -> tuple[Any, datetime]:
+        aged = self.store.policy is Policy.AGED
+        return task.available_at - task.priority * _AGED_STEP if aged else -task.priority, task.available_at
+
+    def _new_publisher(self) -> ChildPublisher:
+        return ChildPublisher(self.credentials, client=self)
+
+    def _run(self, task: TaskRow, handler: Handler) -> None:
+        offer = {name: value for name, value in as_json(task, Task).items() if name in _OFFERED}
+        offer |= {"payload": task.document["payload"], "attempt": task.attempts}
+        death = next((death for death in self.faults.deaths if death[0] not in task.steps), None)
+        publisher = self._new_publisher()
+        attempt = LocalAttempt(
+            handler, offer, publisher=publisher, numbers=self._numbers, steps=task.steps, dies=death, now=self.store.now
+        )
+        report = attempt.run()
+        with self.store.lock:
+            task.steps |= attempt.steps  # signals may have come meanwhile
+            task.open_step = attempt.open_step
+            if attempt.progress:
+                percent, message = attempt.progress[-1]
+                task.progress = without_none({"percent": percent, "message": message})
+            if attempt.has_died and death is not None:
+                self.faults.deaths.remove(death)
+                self.store.lose_worker(task)
+            else:
+                self.store.finish(task, report)
+
+
+def _handler_of(task: TaskRow, handlers: Handlers) -> Handler | None:
+    name, version = task.document["handler"], task.document["handler_version"]
+    return built_in_handler(name, version) or handlers.get(name, version)
+
+
+class _MemoryTransport:
+    """Answers the requests of the HTTP API from the store."""
+
+    def __init__(self, store: Store, faults: _Faults) -> None:
+        self._store = store
+        self._faults = faults
+
+    def send(self, request: Request, *, timeout: float) -> Response:
+        with self._store.lock:
+            if self._faults.lost_answers:
+                if self._faults.lost_answers.pop(0):  # it took effect
+                    self._serve(request)
+                raise ConnectionLost(f"no response to {request.method} {request.path}: simulated connection loss")
+            status, members = self._serve(request)
+            body = encode({"request_id": secrets.token_hex(16), **members})
+            if self._faults.garbled_answers:
+                self._faults.garbled_answers -= 1
+                body = body[: len(body) // 2]
+            return Response(status, {"content-type": "application/json"}, body)
+
+    def close(self) -> None:
+        """There is nothing to close."""
+
+    def _serve(self, request: Request) -> tuple[int, Json]:
+        """The status and the members of the envelope."""
+        route = f"{request.method} {_ID.sub('{id}', request.path)}"
+        asked_id = "".join(_ID.findall(request.path))
+        row_id = self._resolve(asked_id) if request.path.startswith("/v1/tasks/") else asked_id
+        try:
+            if route == "POST /v1/queues":
+                return 201, {"data": _queue(self._store.add_queue(**decode(request.body or b"")))}
+            serve = self._serve_queues if request.path.startswith("/v1/queues") else self._serve_tasks
+            if (data := serve(route, row_id, request)) is None:
+                raise InvalidRequest("", f"InMemoryOrbit does not support {request.method} {request.path}")
+        except Refused as refusal:
+            return refusal.status, {"error": refusal.error}
+        if row_id != asked_id:
+            data = {**data, "resolved": {"reference": asked_id, "task_id": row_id}}
+        is_new = "receipt" in data and not data["receipt"]["deduplicated"]
+        return 201 if is_new else 200, {"data": data}
+
+    def _resolve(self, task_id: str) -> str:
+        """The ID of the task that has `task_id` as its reference, or else `task_id` itself."""
+        if task_id not in self._store.tasks:
+            for (operation, key), (_, receipt) in self._store.records.items():
+                if operation == "task.submit" and reference_of(key) == task_id:
+                    return str(receipt["task_id"])
+        return task_id
+
+    def _serve_tasks(self, route: str, task_id: str, request: Request) -> Json | None:
+        store, query, key = self._store, dict(request.query), request.headers.get("Idempotency-Key", "")
+        document = decode(request.body or b"{}", numbers=Numbers.LITERAL)
+        match route:
+            case "POST /v1/tasks":
+                return self._accepted(key, self._submit(key, document))
+            case "POST /v1/tasks:batch":
+                return self._submit_batch(document["items"])
+            case "GET /v1/tasks":
+                return _page(self._find_tasks(request), query)
+            case "GET /v1/tasks/{id}":
+                return _task(store.task(task_id))
+            case "GET /v1/tasks/{id}/steps":
+                return _steps(store.task(task_id))
+            case "GET /v1/tasks/{id}/attempts":
+                return _page(store.task(task_id).history, query)
+            case "GET /v1/tasks/{id}/events":
+                task = store.task(task_id)
+                return _page([event for event in store.events if event["task_id"] == task.task_id], query)
+            case "POST /v1/tasks/{id}:cancel":
+                task = store.cancel(task_id, document["revision"])
+                if document.get("children") or task.document["handler"] == FLOW_HANDLER:
+                    store.cancel_children(task)
+                return _task(task)
+            case "POST /v1/tasks/{id}:reconcile":
+                return _task(store.reconcile(task_id, document))
+            case "POST /v1/tasks/{id}:signal":
+                return _task(store.signal(key, task_id, **document))
+            case "POST /v1/tasks/{id}:dismiss":
+                return _task(store.dismiss(task_id, document))
+            case "POST /v1/tasks/{id}:replay":
+                return self._accepted(key, store.replay(key, task_id, document))
+            case "GET /v1/events":
+                after = query.get("after", "")
+                events = [event for event in store.events if event["cursor"] > after][: int(query.get("limit", 50))]
+                return {"items": events, "next_cursor": events[-1]["cursor"] if events else after or "0"}
+        return None
+
+    def _serve_queues(self, route: str, queue_id: str, request: Request) -> Json | None:
+        store, document = self._store, decode(request.body or b"{}")
+        match route:
+            case "GET /v1/queues":
+                return _page([as_json(queue, Queue) for queue in store.queues.values()], dict(request.query))
+            case "GET /v1/queues/{id}":
+                return _queue(store.queue(queue_id))
+            case "GET /v1/queues/{id}/stats":
+                return {"stats": self._stats(store.queue(queue_id))}
+            case "PATCH /v1/queues/{id}":
+                queue = store.queue(queue_id)
+                if document["revision"] != (current := str(queue.revision)):
+                    raise Refused("REVISION_CONFLICT", "the queue changed", field="revision", current=current)
+                queue.__dict__.update(document, revision=queue.revision + 1)
+                return _queue(queue)
+            case "POST /v1/queues/{id}:pause" | "POST /v1/queues/{id}:resume":
+                queue = store.queue(queue_id)
+                queue.paused, queue.pause_reason = route.endswith(":pause"), document.get("reason")
+                return _queue(queue)
+        return None
+
+    def _submit(self, key: str, document: Json) -> Json:
+        """Returns the receipt. Raises Refused, with UNAVAILABLE for a commit whose outcome is to be unknown."""
+        if self._faults.unknown_commits and ("task.submit", key) not in self._store.records:
+            if self._faults.unknown_commits.pop(0):
+                self._store.accept("task.submit", key, document)
+            raise Refused("UNAVAILABLE", "the outcome could not be learned")
+        return self._store.accept("task.submit", key, document)
+
+    def _accepted(self, key: str, receipt: Json) -> Json:
+        return {**_task(self._store.tasks[receipt["task_id"]]), "receipt": receipt, "idempotency_key": key}
+
+    def _submit_batch(self, items: list[Json]) -> Json:
+        results: list[Json] = []
+        stopped = False
+        for index, item in enumerate(items):
+            key = item["idempotency_key"]
+            result: Json = {"status": "NOT_ATTEMPTED", "error": _BATCH_STOPPED}
+            if not stopped:
+                try:
+                    result = {"status": "ACCEPTED", "receipt": self._submit(key, item["task"])}
+                except Refused as refusal:
+                    stopped = refusal.status == 503
+                    result = {"status": "UNKNOWN" if stopped else "REJECTED", "error": refusal.error}
+            results.append({"index": index, "idempotency_key": key, **result})
+        counts = Counter(result["status"] for result in results)
+        return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
+
+    def _find_tasks(self, request: Request) -> list[Json]:
+        query = dict(request.query)
+        if "parent_task_id" in query:
+            query["parent_task_id"] = self._resolve(query["parent_task_id"])
+        states = [value for name, value in request.query if name == "state"]
+        equal = ("queue_id", "handler", "priority", "resource_key", "parent_task_id")
+        self._store.let_time_pass()
+        rows = [(task, as_json(task, Task)) for task in reversed(self._store.tasks.values())]
+        return [
+            shown
+            for task, shown in rows
+            if all(query.get(name) in (None, str(shown.get(name))) for name in equal)
+            and (not states or task.state in states)
+            and query.get("dead") in (None, "true" if self._store.is_dead(task) else "false")
+            and query.get("created_from", "") <= shown["created_at"] < query.get("created_to", "9")
+        ]
+
+    def _stats(self, queue: QueueRow) -> Json:
+        self._store.let_time_pass()
+        tasks = [task for task in self._store.tasks.values() if task.queue_id == queue.queue_id]
+        counts = Counter(task.state for task in tasks)
+        now = self._store.now()
+        waits_ms: dict[str, list[int]] = {}
+        for task in tasks:
+            if task.state in (TaskState.READY, TaskState.SCHEDULED):
+                wait_ms = max(0, (now - task.available_at) // timedelta(milliseconds=1))
+                waits_ms.setdefault(str(task.priority), []).append(wait_ms)
+        return {
+            "counts": {state: counts[state] for state in TaskState},
+            "backlog_by_priority": {priority: len(waits) for priority, waits in waits_ms.items()},
+            "oldest_waiting_ms_by_priority": {priority: max(waits) for priority, waits in waits_ms.items()},
+            "running": counts[TaskState.RUNNING],
+            "reserved": 0,
+        }
+
+
+def _task(task: TaskRow) -> Json:
+    return {"task": without_none({**as_json(task, Task), "progress": task.progress})}
+
+
+def _queue(queue: QueueRow) -> Json:
+    return {"queue": as_json(queue, Queue)}
+
+
+def _steps(task: TaskRow) -> Json:
+    steps = [{"name": name, "state": "DONE", "result": result} for name, result in task.steps.items()]
+    if task.open_step is not None:
+        steps.append({"name": task.open_step, "state": "OPEN"})
+    return {"items": [{**step, "attempt": task.attempts} for step in steps]}
+
+
+def _page(items: list[Json], query: Mapping[str, str]) -> Json:
+    start = int(query.get("cursor", 0))
+    end = start + int(query.get("limit", 50))
+    return {"items": items[start:end], "next_cursor": str(end) if end < len(items) else None}
+
+
+class _AsyncMemoryTransport:
+    """The same for coroutines: nothing here waits for anything."""
+
+    def __init__(self, transport: _MemoryTransport) -> None:
+        self._transport = transport
+
+    async def send(self, request: Request, *, timeout: float) -> Response:  # noqa: ASYNC109 (the client's interface)
+        return self._transport.send(request, timeout=timeout)
+
+    async def close(self) -> None:
+        """There is nothing to close."""

@@ -21,7 +21,9 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sql
 
 
 def test_the_first_task_returns_its_result(orbit_server: RunningOrbit, tmp_path: Path) -> None:
-    settings, tasks, enqueue, more_tasks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    settings, tasks, enqueue, more_tasks = re.findall(
+        r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
+    )
     shell = Shell.in_new_namespace(tmp_path, orbit_server, "default", policy="AGED")
     shell.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     (tmp_path / "shop").mkdir()

@@ -249,6 +249,18 @@ def test_a_paused_plan_has_a_cell_for_its_next_firing_too(api: FakeApi, orbit: O
     assert orbit("plan list").out.splitlines()[1].split("\t") == [OTHER, "nightly", "1", "yes", "-"]
 
 
+def test_the_plan_list_marks_a_plan_that_was_removed_from_its_code(api: FakeApi, orbit: Orbit) -> None:
+    api.page(plan_object(source="shop", removed=True, next_fire_times=[]))
+
+    assert orbit("plan list").out.splitlines()[1].endswith("\tremoved from its code")
+
+
+def test_a_plan_shows_its_interval_with_a_unit(api: FakeApi, orbit: Orbit) -> None:
+    api.success({"plan": plan_object(definition={"schedule": {"interval_ms": 5000}})})
+
+    assert "every 5000 ms" in orbit(f"plan show {OTHER}").out
+
+
 # -- dlq
 
 

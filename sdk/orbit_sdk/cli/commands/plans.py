@@ -23,11 +23,12 @@ Note = Annotated[str | None, Option(help="A note to store with the plan.")]
 
 def _show(plan: Plan) -> None:
     schedule = plan.definition.get("schedule", {})
+    is_interval = "interval_ms" in schedule
     lines = {
         "plan": plan.plan_id,
         "name": plan.name,
         "version": f"{plan.active_version} of {plan.versions}",
-        "schedule": " ".join(str(value) for value in schedule.values()),
+        "schedule": f"every {schedule['interval_ms']} ms" if is_interval else " ".join(map(str, schedule.values())),
         "paused": ("yes" if plan.paused else "no") + (f" ({plan.note})" if plan.note else ""),
         "revision": plan.revision,
         "last fired": plan.last_fired_at,
@@ -50,7 +51,8 @@ def list_(limit: Limit = 50, cursor: str | None = None) -> None:
     rows = []
     for plan in session.one_page.list_plans(page_size=limit, cursor=cursor):
         next_time = plan.next_fire_times[0] if plan.next_fire_times else None
-        rows.append((plan.plan_id, plan.name, plan.active_version, "yes" if plan.paused else "no", next_time))
+        upcoming = "removed from its code" if plan.removed else next_time
+        rows.append((plan.plan_id, plan.name, plan.active_version, "yes" if plan.paused else "no", upcoming))
     session.show_page(("plan", "name", "version", "paused", "next"), rows)
 
 

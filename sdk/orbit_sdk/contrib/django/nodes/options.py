@@ -170,7 +170,8 @@ def _url(text: str) -> str:
     try:
         return text and Credentials(url=text, token="unused").url  # noqa: S106
     except ConfigError:
-        raise ConfigError('NODE["URL"] must be an http or https URL, such as https://orbit.example.com') from None
+        rule = "must be an http or https URL, such as https://orbit.example.com"
+        raise ConfigError(f'NODE["URL"] {rule}. The URL of a database belongs in NODE["DATABASE_URL"]') from None
 
 
 def _allowed_hosts(hosts: object) -> tuple[str, ...]:

@@ -100,7 +100,7 @@ from orbit_sdk import Worker
 from orbit_sdk.worker.events import EventLog
 
 class Reporting(Worker):
-    def run(self, json):
+    def run(self, **options):
         logging.getLogger("shop").error("%s", {TEXT!r}, exc_info=ValueError({TEXT!r}))
         fields = dict(handler="h", task_id="t", seconds=1, state="FAILED", code="E", message={TEXT!r} + "\\nforged")
         EventLog(quiet=False).emit("task_failed", **fields)

@@ -112,7 +112,7 @@ def settle_in_the_admin(shop: Shop, task: Task) -> None:
             return str(answer.raise_for_status().text)
 
         send("/admin/login/", username=user, password=password)
-        page = f"/admin/tasks_app/task/{task.task_id}/do/reconcile/"
+        page = f"/admin/tasks_app/task/{task.task_id}/do/decide/"
         send(page, decision="CONTINUE", result='"R-77"', reason="the bank has it")
 
 

@@ -48,7 +48,7 @@ RUNS: list[tuple[str, list[Bug]]] = [
                 "work that must not be repeated fails with its worker",
                 "failed without anybody's decision",
                 "tasks_app/rules/endings.py",
-                "return _end(TaskState.UNKNOWN, AttemptState.LOST, losses)\n",
+                "return _end(TaskState.UNKNOWN, AttemptState.LOST, losses, error_code=cause)\n",
                 "return _end(TaskState.FAILED, AttemptState.LOST, losses, error_code=WORKER_LOST)\n",
             ),
             Bug(

@@ -168,6 +168,6 @@ def test_every_tenant_is_served_during_a_flood_that_delays_the_event_loop(start_
             assert socket.recv(20) == "step"
     assert node.get("/v1/echo", token="tenant-0").status == 200
     assert node.state("calls") - calls < len(waiting), "they came before, and still wait"
-    assert set(re.findall(r"slowed down .*caller=(\S+)", node.log)) == {"tenant-busy"}
+    assert set(re.findall(r"throttling a caller .*caller=(\S+)", node.log)) == {"tenant-busy"}
     node.terminate()
     assert {connection.read_reply().status for connection in waiting} == {200}

@@ -4,6 +4,7 @@ import copy
 import logging
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
@@ -11,9 +12,11 @@ from django.conf import settings
 from django.db import DatabaseError
 from django.utils import timezone
 
+from orbit_sdk import in_memory
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.contrib.django import compat, tasks
 from orbit_sdk.contrib.django.compat import TaskResultDoesNotExist, TaskResultStatus
+from orbit_sdk.contrib.django.deferred import DeferredRead
 from orbit_sdk.contrib.django.payloads import VERSION, Call, known_task, read_payload
 from orbit_sdk.encoding.instants import parse_instant
 from orbit_sdk.encoding.jsoncodec import decode
@@ -24,7 +27,7 @@ from orbit_sdk.states import EventType, RetryMode, TaskState
 if TYPE_CHECKING:
     from orbit_sdk.contrib.django.backend import OrbitBackend
     from orbit_sdk.contrib.django.models import OutboxEntry
-    from orbit_sdk.worker.handling.context import Context
+    from orbit_sdk.worker.handling.context import Context, OfferedTask
 
 _log = logging.getLogger("orbit_sdk.tasks")
 APP = "orbit_sdk.contrib.django"
@@ -41,6 +44,8 @@ STATUS = {
     TaskState.EXPIRED: TaskResultStatus.FAILED,
 }
 _PAGE_SIZE = 200
+_ENQUEUE_OPTIONS = ("queue_name", "run_after", "retry", "key")  # that an offer does not have
+_INCOMPLETE = "The result of task %s is incomplete, because reading it failed: %s"
 
 
 def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, alias: str) -> tasks.OrbitTaskResult:
@@ -67,35 +72,58 @@ def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, a
 def running_result(backend: "OrbitBackend", task: Any, ctx: "Context", call: Call) -> tasks.OrbitTaskResult:
     """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
 
-    Queries the project's database or Orbit, so a coroutine must call it in a thread. If neither can be read, the task
-    still runs: the failure is logged, and the result has only what the offer says.
+    The time and the options of the enqueue are not in the offer. They are read from the project's database or from
+    Orbit on first access. If a read fails, the task still runs: the failure is logged, and the result has what the
+    offer and the task's definition say.
     """
     offered = ctx.task
-    task = _with_options(task, priority=call.priority, backend=backend.alias, resource_key=offered.resource_key)
+    known = {"priority": call.priority, "backend": backend.alias, "resource_key": offered.resource_key}
+    result_id = call.reference or offered.task_id
     result = new_result(
-        task, call.reference or offered.task_id, args=call.args, kwargs=call.kwargs, alias=backend.alias
+        _with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias
     )
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
     result._set(
-        status=TaskResultStatus.RUNNING,
-        enqueued_at=min(project_time(offered.available_at), now),
-        started_at=now,
-        last_attempted_at=now,
-        worker_ids=worker_ids(ctx.attempt),
+        status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids(ctx.attempt)
     )
-    try:
-        entry = None if call.reference is None else find_entry(call.reference)
-        if entry is not None:
-            _read_entry(result, entry)
-        else:
-            _read_submission(result, backend.client, backend.client.get_task(offered.task_id))
-        if ctx.attempt > 1:
-            earlier = [item for item in _attempts(backend.client, offered.task_id) if item.attempt < ctx.attempt]
-            result._set(errors=_errors_of(earlier), started_at=project_time(earlier[0].started_at) if earlier else now)
-    except (OrbitError, DatabaseError) as error:
-        _log.warning("The result of task %s is incomplete, because reading it failed: %s", result.id, error)
+    read = partial(_read_enqueue, backend, task, offered, call.reference, now)
+    # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
+    if isinstance(task, tasks.OrbitTask) and in_memory.orbit is None:
+        load = DeferredRead(read)
+        result._defer(["enqueued_at"], load)
+        result.task._defer([name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
+    else:
+        _apply_enqueue(result, read())
+    if ctx.attempt > 1:
+        _read_earlier_attempts(result, backend, offered)
     return result
+
+
+def _read_enqueue(
+    backend: "OrbitBackend", task: Any, offered: "OfferedTask", reference: str | None, started_at: datetime
+) -> dict[str, Any]:
+    """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
+    values = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
+    values["enqueued_at"] = min(project_time(offered.available_at), started_at)
+    try:
+        entry = None if reference is None else find_entry(reference)
+        if entry is not None:
+            return values | _enqueue_of_entry(entry)
+        return values | _enqueue_of_submission(task, backend.client, backend.client.get_task(offered.task_id))
+    except (OrbitError, DatabaseError) as error:
+        _log.warning(_INCOMPLETE, reference or offered.task_id, error)
+        return values
+
+
+def _read_earlier_attempts(result: Any, backend: "OrbitBackend", offered: "OfferedTask") -> None:
+    try:
+        earlier = [item for item in _attempts(backend.client, offered.task_id) if item.attempt < offered.attempt]
+    except OrbitError as error:
+        _log.warning(_INCOMPLETE, result.id, error)
+        return
+    if earlier:
+        result._set(errors=_errors_of(earlier), started_at=project_time(earlier[0].started_at))
 
 
 # -- Stored results
@@ -105,7 +133,7 @@ def result_of_entry(backend: "OrbitBackend", result_id: str, entry: "OutboxEntry
     """The result of a task that went through the outbox. Raises TaskResultDoesNotExist."""
     request = decode(entry.request)
     result = _stored_result(backend, result_id, request["handler"], request["handler_version"], request["payload"])
-    _read_entry(result, entry)
+    _apply_enqueue(result, _enqueue_of_entry(entry))
     result.metadata.update(orbit_state=str(entry.state))
     if entry.task_id:
         _read_outcome(result, backend.client, _get_task(backend.client, entry.task_id, result_id))
@@ -118,7 +146,7 @@ def result_of_task(backend: "OrbitBackend", result_id: str) -> tasks.OrbitTaskRe
     """The result of a task that has no outbox entry, or none any more. Raises TaskResultDoesNotExist."""
     row = _get_task(backend.client, result_id, result_id)
     result = _stored_result(backend, result_id, row.handler, row.handler_version, row.payload)
-    _read_submission(result, backend.client, row)
+    _apply_enqueue(result, _enqueue_of_submission(result.task, backend.client, row))
     _read_outcome(result, backend.client, row)
     return result
 
@@ -187,35 +215,38 @@ def _stored_result(
     return new_result(task, result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias)
 
 
-def _read_entry(result: Any, entry: "OutboxEntry") -> None:
-    """Copy the time and the options of the enqueue from the outbox entry."""
+def _enqueue_of_entry(entry: "OutboxEntry") -> dict[str, Any]:
+    """The time and the options of the enqueue, from the outbox entry."""
     request = decode(entry.request)
     run_after = request.get("available_at")
-    task = _with_options(
-        result.task,
-        queue_name=request["queue"],
-        run_after=run_after and project_time(parse_instant(run_after)),
-        retry=request.get("retry", {}).get("max_attempts"),
-        resource_key=request.get("resource_key"),
-        key=None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
-    )
-    result._set(task=task, enqueued_at=entry.created_at)
+    return {
+        "enqueued_at": entry.created_at,
+        "queue_name": request["queue"],
+        "run_after": run_after and project_time(parse_instant(run_after)),
+        "retry": request.get("retry", {}).get("max_attempts"),
+        "resource_key": request.get("resource_key"),
+        "key": None if entry.key.startswith(GENERATED_KEY_PREFIX) else entry.key,
+    }
 
 
-def _read_submission(result: Any, client: OrbitClient, row: Task) -> None:
-    """Copy the time and the options of the enqueue from Orbit's task, which does not have the key."""
+def _enqueue_of_submission(task: Any, client: OrbitClient, row: Task) -> dict[str, Any]:
+    """The time and the options of the enqueue, from Orbit's task, which does not have the key."""
     # A retry moves `available_at`, so it is the requested time only until the first attempt has failed.
     was_rescheduled = row.attempts > 1 or (row.attempts == 1 and STATUS[row.state] is TaskResultStatus.READY)
     is_deferred = row.available_at > row.created_at and not was_rescheduled
     queue_name = client.credentials.queue_name(row.queue_id)
-    task = _with_options(
-        result.task,
-        queue_name=result.task.queue_name if queue_name == row.queue_id else queue_name,
-        run_after=project_time(row.available_at) if is_deferred else None,
-        retry=row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else None,
-        resource_key=row.resource_key,
-    )
-    result._set(task=task, enqueued_at=project_time(row.created_at))
+    return {
+        "enqueued_at": project_time(row.created_at),
+        "queue_name": task.queue_name if queue_name == row.queue_id else queue_name,
+        "run_after": project_time(row.available_at) if is_deferred else None,
+        "retry": row.max_attempts if row.retry.get("mode") == RetryMode.SAFE else None,
+        "resource_key": row.resource_key,
+    }
+
+
+def _apply_enqueue(result: Any, values: dict[str, Any]) -> None:
+    options = {name: value for name, value in values.items() if name != "enqueued_at"}
+    result._set(task=_with_options(result.task, **options), enqueued_at=values["enqueued_at"])
 
 
 def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:

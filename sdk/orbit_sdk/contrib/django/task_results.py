@@ -7,14 +7,19 @@ from typing import Any, TypeVar
 from asgiref.sync import sync_to_async
 
 from orbit_sdk.contrib.django.compat import TaskResult
+from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.tasks.controls import Control, Controls, DirectControl
 
 T = TypeVar("T")
 
 
+class _DeferrableResult(DeferredFields, TaskResult):
+    __slots__ = ("_load_deferred",)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTaskResult(Controls, TaskResult):
+class OrbitTaskResult(Controls, _DeferrableResult):
     """A task result that includes the task's state in Orbit, and can cancel and signal the task and read its progress.
 
     `metadata["orbit_state"]` is PENDING until the task reaches Orbit, and then its Orbit state. If Orbit rejects the

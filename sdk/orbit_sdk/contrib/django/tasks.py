@@ -8,6 +8,7 @@ from typing import Any, Self
 from asgiref.sync import sync_to_async
 
 from orbit_sdk.contrib.django.compat import InvalidTaskError, Task, TaskResultMismatch
+from orbit_sdk.contrib.django.deferred import DeferredFields
 from orbit_sdk.contrib.django.options import own_options
 from orbit_sdk.contrib.django.task_results import OrbitTaskResult as OrbitTaskResult
 from orbit_sdk.errors import ConfigError
@@ -30,8 +31,12 @@ class OrbitTaskExpired(Exception):
     """The task's deadline passed."""
 
 
+class _DeferrableTask(DeferredFields, Task):
+    __slots__ = ("_load_deferred",)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class OrbitTask(Task):
+class OrbitTask(_DeferrableTask):
     """A Django task with Orbit's options.
 
     The fields hold the values as they were given. `options_of(task)` returns the options in effect, which include

@@ -1,0 +1,61 @@
+"""Loads fields of a task or a result on first access, like the deferred fields of a model."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from django.db import connections
+
+Values = Mapping[str, Any]
+
+
+class DeferredFields:
+    """A base for classes with slots. The class must provide the slot `_load_deferred`, outside its dataclass fields."""
+
+    __slots__ = ()
+
+    def _defer(self, names: Iterable[str], load: Callable[[], Values]) -> None:
+        """Empty these fields. The first access to one takes its value from `load()`."""
+        object.__setattr__(self, "_load_deferred", dict.fromkeys(names, load))
+        for name in self._load_deferred:
+            object.__delattr__(self, name)
+
+    def __getattr__(self, name: str) -> Any:
+        # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
+        load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
+        if load is not None:
+            object.__setattr__(self, name, load()[name])
+        return object.__getattribute__(self, name)
+
+
+class DeferredRead:
+    """Calls `read` once, on first use. It may query the database, wherever in a task that first use is."""
+
+    def __init__(self, read: Callable[[], Values]) -> None:
+        self._read = read
+        self._values: Values | None = None
+        self._lock = threading.Lock()
+
+    def __call__(self) -> Values:
+        with self._lock:
+            if self._values is None:
+                self._values = self._read() if _may_query_here() else self._read_in_thread()
+            return self._values
+
+    def _read_in_thread(self) -> Values:
+        with ThreadPoolExecutor(1, thread_name_prefix="orbit-result") as thread:
+            try:
+                return thread.submit(self._read).result()
+            finally:
+                thread.submit(connections.close_all)
+
+
+def _may_query_here() -> bool:
+    """Django refuses a query in an event loop. Inside a task's transaction, a query could affect it or fail with it."""
+    if asyncio._get_running_loop() is not None:
+        return False
+    in_transaction = [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
+    # On SQLite, another connection would wait for the lock of a transaction that has written, which waits for it.
+    return all(one.vendor == "sqlite" and not one.needs_rollback for one in in_transaction)

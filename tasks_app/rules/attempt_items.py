@@ -38,6 +38,7 @@ class Answer(Enum):
 
 
 START_REFUSALS: Final = (Answer.LEASE_LOST, Answer.CANCELED, Answer.EXPIRED, Answer.QUEUE_PAUSED, Answer.LIMITED)
+FREES_SLOT: Final = (Answer.COMMITTED, Answer.ALREADY, Answer.LOST)  # answers to a finish
 
 
 @dataclass(slots=True)
@@ -48,7 +49,7 @@ class Held:
     attempt_id: str
     fencing_token: int
     namespace_id: str
-    unsent: bool = False  # its claim started it, and the offer never left the node
+    unsent: bool = False  # its claim started it, but it never ran: the offer was not sent, or the worker says so
     queue_scope: frozenset[str] | None = None  # of the connection's credential; None: every queue
 
 
@@ -85,6 +86,11 @@ class Item:
     @property
     def attempt_id(self) -> str:
         return self.held.attempt_id
+
+    @property
+    def attempts(self) -> tuple[Held, ...]:
+        """The attempts that the item's transaction acts on."""
+        return (self.held,)
 
 
 @dataclass(slots=True)
@@ -150,7 +156,17 @@ class FinishItem(Item):
     retryable: bool = True
     retry_after_ms: int | None = None
     wait: Wait | None = None  # exactly with WAITING
+    next: Held | None = None  # a reservation that takes over the slot
+    starter: Starter | None = None  # the session that starts `next`; None if it is not to start in this transaction
     connection_id: str = ""  # the connection that has a free slot afterwards
+
+    @property
+    def attempts(self) -> tuple[Held, ...]:
+        return (self.held,) if self.next is None or self.starter is None else (self.held, self.next)
+
+    @property
+    def next_start(self) -> StartItem | None:
+        return None if self.next is None or self.starter is None else StartItem(self.next, self.starter)
 
     def digest(self) -> bytes:
         """Identifies a repeat of this report. Digests are stored, so their content must not change."""
@@ -186,3 +202,4 @@ class Result:
     message: str | None = None  # why the item is INVALID, or why the progress of a renewal was dropped
     code: str = "INVALID_ARGUMENT"  # goes with `message`
     steps: tuple[RecordedStep, ...] = ()  # STARTED, for a worker that knows steps
+    next: "Result | None" = None  # the answer to `FinishItem.next`

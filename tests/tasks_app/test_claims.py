@@ -413,7 +413,8 @@ def test_a_start_that_was_never_sent_goes_back_without_an_attempt(tenant: Tenant
     assert f.claim_one(tenant).task.fencing_token == offer.task.fencing_token + 1
 
 
-def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant, running: Offer):
+def test_a_cancel_is_not_lost_with_a_start_that_was_never_sent(tenant: Tenant):
+    running = f.running(tenant, retry=f.SAFE)
     f.cancel(tenant, running)
     attempts.release([f.held(running, unsent=True)])
     assert f.state(running) is TaskState.CANCELED

@@ -90,3 +90,15 @@ def test_a_resource_key_is_handed_on_in_one_commit(tenant: Tenant, cost_of: Call
     assert len(outcome.offers) == 1
     assert_at_most(both, round_trips=19, sent=28)
     assert_at_most(start, round_trips=3, sent=10)
+
+
+def test_the_next_starts_share_the_commit_of_the_finishes(tenant: Tenant, cost_of: Callable[..., Any], count: int):
+    f.submit_together(tenant, *({} for _ in range(2 * count)))
+    running, reserved = f.run_all(tenant, count), f.claim(tenant, limit=count).offers
+    reports = [
+        f.report_of(ended, next=f.held(following), starter=f.starter(tenant))
+        for ended, following in zip(running, reserved, strict=True)
+    ]
+    _, both = cost_of(lambda: attempts.finish(reports, wait=False))
+    assert {f.state(offer) for offer in reserved} == {TaskState.RUNNING}
+    assert_at_most(both, round_trips=3, sent=14)

@@ -59,6 +59,7 @@ class FullConnection:
 
     connection_id = "c"
     starts_at_once = None
+    reserve = 0
 
     def __init__(self) -> None:
         self.told: list[Answer] = []

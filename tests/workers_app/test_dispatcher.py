@@ -63,6 +63,7 @@ class Connection:
     """One that is registered with the dispatcher and wants `capacity` tasks."""
 
     starts_at_once = None
+    reserve = 0
 
     def __init__(
         self, dispatcher: Dispatcher, capacity: int, *queues: str, name: str = "c1", application: str = "a"

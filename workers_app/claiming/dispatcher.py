@@ -34,6 +34,7 @@ class Claiming(Protocol):
     """A connection as the dispatcher sees it."""
 
     connection_id: str
+    reserve: int  # how many of the tasks that it holds may be waiting for a slot
 
     @property
     def starts_at_once(self) -> Starter | None:
@@ -180,7 +181,8 @@ class Dispatcher:
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
         allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
-        order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, connection.starts_at_once)
+        starter, starts_ahead = connection.starts_at_once, connection.reserve > 0
+        order = ClaimOrder(claimant, turn.queue_ids, turn.limit, turn.urgent_limit, allocate, starter, starts_ahead)
         self._claims.spawn(self._run(turn, order, connection, claim(order)), "claim")
         # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)

@@ -56,13 +56,14 @@ class AttemptMessages:
         starts = [StartItem(item.held, self.starter) for item in items]
         results = await self._commit(self.queues.start, starts, malformed=Answer.LEASE_LOST)
         for item, result in zip(items, results, strict=True):
-            if result.answer is Answer.STARTED and result.lease_until is not None:
-                self._started(item.held, result.lease_until)
-            else:
-                self._forget(item.held)
+            self._note_start(item.held, result)
         return results
 
-    def _started(self, held: Held, lease_until: int) -> None:
+    def _note_start(self, held: Held, result: Result) -> None:
+        lease_until = result.lease_until
+        if result.answer is not Answer.STARTED or lease_until is None:
+            self._forget(held)
+            return
         attempt = self.held.get(held.attempt_id)
         if attempt is None:
             # Another connection started it before, or the start committed while the attempt was being revoked here.
@@ -127,6 +128,8 @@ class AttemptMessages:
         for item in items:
             if self.held.get(item.attempt_id) is not None:
                 item.connection_id = self.connection_id
+            if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
+                item.starter = self.starter
         results = await self._commit(self.queues.finish, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -135,6 +138,20 @@ class AttemptMessages:
                 attempt = self.held.drop(item.attempt_id)
                 task_id = attempt_items.UNKNOWN_TASK if attempt is None else attempt.task_id
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
+            if item.next is not None and result.next is not None:
+                self._note_start(item.next, result.next)
+        return await self._start_remaining(items, results)
+
+    async def _start_remaining(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
+        """Starts each `next` that has a free slot but could not start in the transaction of its finish."""
+        remaining = {
+            number: Item(item.next)
+            for number, (item, result) in enumerate(zip(items, results, strict=True))
+            if item.next is not None and result.next is None and result.answer in attempt_items.FREES_SLOT
+        }
+        if remaining:
+            for number, started in zip(remaining, await self.start(list(remaining.values())), strict=True):
+                results[number] = replace(results[number], next=started)
         return results
 
     async def release(self, items: Sequence[Item]) -> list[Result]:
@@ -143,7 +160,7 @@ class AttemptMessages:
             if result.answer is Answer.RELEASED:
                 self.held.drop(item.attempt_id)
             else:
-                self._forget(item.held, running=False)
+                self._forget(item.held, running=item.held.unsent)
         return results
 
     async def release_unstarted(self, attempts: Sequence[HeldAttempt]) -> list[str]:
@@ -160,10 +177,10 @@ class AttemptMessages:
         """Commits the valid items. `malformed` is the answer to an id or token that Orbit cannot have issued."""
         refusals = [_refusal(item, malformed) for item in items]
         valid = [item for item, refusal in zip(items, refusals, strict=True) if refusal is None]
-        for item in valid:
-            item.held.namespace_id, item.held.queue_scope = self.principal.namespace_id, self.principal.queue_scope
-            if (attempt := self.held.get(item.attempt_id)) is not None:
-                item.held.task_id = attempt.task_id
+        for held in (held for item in valid for held in item.attempts):
+            held.namespace_id, held.queue_scope = self.principal.namespace_id, self.principal.queue_scope
+            if (attempt := self.held.get(held.attempt_id)) is not None:
+                held.task_id = attempt.task_id
         results = iter(await queue.run(valid, application_id=self.principal.application_id) if valid else ())
         return [refusal or next(results) for refusal in refusals]
 

@@ -104,7 +104,7 @@ class CommitQueues:
         )
         self.finish: CommitQueue[FinishItem] = CommitQueue(self._finish, self.pool, load=load)
         self.release: CommitQueue[Item] = CommitQueue(
-            in_thread(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool, load=load
+            _located(lambda items: attempts.release([item.held for item in items], wait=False)), self.pool, load=load
         )
 
     async def _finish(self, items: Sequence[FinishItem], pool: BoundedPool, key: Hashable) -> Sequence[Result]:
@@ -138,8 +138,9 @@ def _with_tasks(items: Sequence[T]) -> Sequence[T]:
     """Looks up the tasks of attempts that their connection does not hold. Unknown attempts are answered LOST."""
     unknown: dict[tuple[str, frozenset[str] | None], list[Held]] = defaultdict(list)
     for item in items:
-        if item.held.task_id == UNKNOWN_TASK:
-            unknown[item.held.namespace_id, item.held.queue_scope].append(item.held)
+        for held in item.attempts:
+            if held.task_id == UNKNOWN_TASK:
+                unknown[held.namespace_id, held.queue_scope].append(held)
     for (namespace_id, queue_scope), missing in unknown.items():
         tasks = attempts.locate(namespace_id, [held.attempt_id for held in missing], queue_scope)
         for held in missing:

@@ -31,7 +31,7 @@ from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Dispatcher
 from workers_app.connections.attempt_messages import AttemptMessages
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.freed_slots import FreedSlots
+from workers_app.connections.freed_slots import FreedSlots, worth_claiming
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.offer_queue import OfferQueue
 from workers_app.connections.states import ServerDrain, State, WorkerDrain
@@ -89,6 +89,7 @@ class WorkerConnection:
         # The session. `hello` sets these.
         self.claimant: Claimant | None = None
         self.capacity = 0
+        self.reserve = 0  # The part of the capacity that is beyond the worker's slots. `resize` sets it.
         self._normal_reserved_slots = 0
         self._starts_on_offer = False
         self._capabilities: dict[int, client_messages.Capability] = {}
@@ -268,7 +269,8 @@ class WorkerConnection:
         await self._outlet.send(answer)
         if isinstance(message, client_messages.Drain) and self._worker_drain is WorkerDrain.REQUESTED:
             self._worker_drain = WorkerDrain.ANSWERED
-        self._slots.changed(by_end=isinstance(message, client_messages.Finish), is_any_left=len(self.held) > 0)
+        may_delay = isinstance(message, client_messages.Finish) and not self.reserve
+        self._slots.changed(by_end=may_delay, is_any_left=len(self.held) > 0)
         self._close_if_drained()
 
     async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
@@ -290,7 +292,7 @@ class WorkerConnection:
                 await self._append_logs(message)
                 return server_messages.logged(re=seq)
             case client_messages.Resize():
-                await self._resize(message.capacity)
+                await self._resize(message.capacity, message.reserve)
                 return server_messages.resized(re=seq, capacity=message.capacity)
             case client_messages.Drain():
                 await self._drain_for_worker()
@@ -310,11 +312,13 @@ class WorkerConnection:
             lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
             await self._in_db_thread(lambda: logs.append(lines))
 
-    async def _resize(self, capacity: int) -> None:
-        self.capacity = capacity
+    async def _resize(self, capacity: int, reserve: int) -> None:
+        slots_change = capacity - reserve != self.capacity - self.reserve
+        self.capacity, self.reserve = capacity, reserve
         self._update_claim_request()
+        if slots_change:
+            self._store_capacity()
         await self._shrink()
-        self._store_capacity()
 
     async def _shrink(self) -> None:
         """Revokes unstarted reservations beyond the capacity, newest first."""
@@ -324,9 +328,9 @@ class WorkerConnection:
             await self._revoke(attempt_id, RevokeReason.CAPACITY)
 
     def _store_capacity(self) -> None:
-        """Stores the capacity in the background, because only operators read it."""
+        """Stores the capacity, without the reserve. It runs in the background, because only operators read it."""
         session_id = self._attempts.starter.session_id
-        capacity = self.capacity
+        capacity = self.capacity - self.reserve
         draining = self._worker_drain is not WorkerDrain.NONE
         self._background.spawn(
             self._in_db_thread(
@@ -370,12 +374,12 @@ class WorkerConnection:
         held = len(self.held) - ended
         if not self._takes_offers or self._offers or self._normal_reserved_slots:
             return 0
-        if held and self._slots.more_will_end:
+        if held and not self.reserve and self._slots.more_will_end:
             return 0
-        return max(0, self.capacity - held)
+        return worth_claiming(self.capacity - held, self.reserve)
 
     def _update_claim_request(self) -> None:
-        wanted = 0 if self._offers else self._free_slots
+        wanted = 0 if self._offers else worth_claiming(self._free_slots, self.reserve)
         self._node.dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def _stop_claiming(self) -> None:

@@ -2,6 +2,8 @@
 
 Very short tasks that were offered together finish within milliseconds of each other. One claim for all their slots
 costs as much as a claim for one slot, and the tasks of that claim finish together again.
+
+A worker with a reserve needs no delay: its slots take tasks from the reserve, which is refilled when it is half empty.
 """
 
 import asyncio
@@ -12,6 +14,11 @@ from typing import Final
 # If a task finishes this soon after its offer, the tasks offered with it probably will too.
 BRIEF_SECONDS: Final = 0.02
 MOMENT_SECONDS: Final = 0.005
+
+
+def worth_claiming(free: int, reserve: int) -> int:
+    """How many tasks to request for a connection with `free` capacity, of which up to `reserve` is beyond its slots."""
+    return free if free > 0 and 2 * free >= reserve else 0
 
 
 class FreedSlots:

@@ -47,6 +47,7 @@ _PERCENTS: Final = {plain_integer(percent): percent for percent in range(101)}
 _HELD: Final = ("attempt_id", "fencing_token")
 _HELD_MEMBERS: Final = frozenset(_HELD)
 _FINISH_MEMBERS: Final = _HELD_MEMBERS | {"outcome"}
+_OPTIONAL_MEMBERS: Final = {"resize": ("reserve",)}  # by type of message
 
 _REPORT_MEMBERS: Final = ("result", "error", "retryable", "retry_after_ms", "wait")
 # For each outcome that a worker may report: the member that it requires, and those that it allows.
@@ -104,6 +105,7 @@ class Heartbeat:
 class Resize:
     seq: int
     capacity: int
+    reserve: int = 0  # the part of `capacity` that is beyond the worker's slots
 
 
 @dataclass
@@ -142,9 +144,9 @@ ClientMessage = Hello | SequencedMessage
 _READERS: Final[dict[str, tuple[tuple[str, ...], Callable[[int, Fields], SequencedMessage]]]] = {
     "heartbeat": ((), lambda seq, fields: Heartbeat(seq)),
     "drain": ((), lambda seq, fields: Drain(seq)),
-    "resize": (("capacity",), lambda seq, fields: Resize(seq, _integer(fields, "capacity", 0, limits.CAPACITY_MAX))),
+    "resize": (("capacity",), lambda seq, fields: _resize(seq, fields)),
     "start": (("items",), lambda seq, fields: Start(seq, _items(fields, _bare_item, _usual_bare_item))),
-    "release": (("items",), lambda seq, fields: Release(seq, _items(fields, _bare_item, _usual_bare_item))),
+    "release": (("items",), lambda seq, fields: Release(seq, _items(fields, _release_item, _usual_bare_item))),
     "renew": (("items",), lambda seq, fields: Renew(seq, _items(fields, _renew_item, _usual_renew_item))),
     "finish": (("items",), lambda seq, fields: Finish(seq, _items(fields, _finish_item, _usual_finish_item))),
     "step": (("items",), lambda seq, fields: Step(seq, _items(fields, _step_item))),
@@ -168,7 +170,8 @@ def parse_client_message(text: str) -> ClientMessage:
         if kind is None or kind not in _READERS:
             raise InvalidArgument.field("type", "is required" if kind is None else "is not a known message type")
         members, read = _READERS[kind]
-        return read(seq or _seq(fields), read_object(node, required=("type", "seq", *members)))
+        required, optional = ("type", "seq", *members), _OPTIONAL_MEMBERS.get(kind, ())
+        return read(seq or _seq(fields), read_object(node, required=required, optional=optional))
     except InvalidArgument as fault:
         raise ProtocolError(fault.message, seq=seq) from None
 
@@ -212,6 +215,11 @@ def _hello(node: Node) -> Hello:
     )
 
 
+def _resize(seq: int, fields: Fields) -> Resize:
+    capacity = _integer(fields, "capacity", 0, limits.CAPACITY_MAX)
+    return Resize(seq, capacity, _integer(fields, "reserve", 0, capacity))
+
+
 def _capability(node: Node) -> Capability:
     fields = read_object(node, required=Capability._fields)
     return Capability(_printable(fields, "handler"), _printable(fields, "handler_version"))
@@ -237,8 +245,8 @@ def _items(
 # -- The usual items
 
 
-def _usual_held(value: Any, members: frozenset[str], optional: str | None = None) -> Held | None:
-    if type(value) is not dict or value.keys() - {optional} != members:
+def _usual_held(value: Any, members: frozenset[str], *optional: str) -> Held | None:
+    if type(value) is not dict or value.keys() - optional != members:
         return None
     attempt_id, token = value["attempt_id"], value["fencing_token"]
     if not is_id(attempt_id) or type(token) is not str:
@@ -268,10 +276,13 @@ def _usual_renew_item(value: Any) -> RenewItem | None:
 
 
 def _usual_finish_item(value: Any) -> FinishItem | None:
-    held = _usual_held(value, _FINISH_MEMBERS, "result")
+    held = _usual_held(value, _FINISH_MEMBERS, "result", "next")
     if held is None or value["outcome"] != Report.SUCCEEDED or value.get("result") is not None:
         return None
-    return FinishItem(held, Report.SUCCEEDED, "null")
+    if "next" not in value:
+        return FinishItem(held, Report.SUCCEEDED, "null")
+    following = _usual_held(value["next"], _HELD_MEMBERS)
+    return None if following is None else FinishItem(held, Report.SUCCEEDED, "null", next=following)
 
 
 # -- Any item
@@ -289,6 +300,13 @@ def _token(text: str) -> int:
 
 def _bare_item(node: Node) -> Item:
     return Item(_held(read_object(node, required=_HELD)))
+
+
+def _release_item(node: Node) -> Item:
+    fields = read_object(node, required=_HELD, optional=("unstarted",))
+    held = _held(fields)
+    held.unsent = fields.boolean("unstarted") or False
+    return Item(held)
 
 
 def _renew_item(node: Node) -> RenewItem:
@@ -328,7 +346,7 @@ def _step_item(node: Node) -> StepItem:
 
 
 def _finish_item(node: Node) -> FinishItem:
-    fields = read_object(node, required=(*_HELD, "outcome"), optional=_REPORT_MEMBERS)
+    fields = read_object(node, required=(*_HELD, "outcome"), optional=(*_REPORT_MEMBERS, "next"))
     item = FinishItem(_held(fields), _choice(fields, "outcome", _OUTCOMES), _raw(fields, "result"))
     if item.outcome is Report.SUCCEEDED and item.result is None:
         item.result = "null"
@@ -340,6 +358,8 @@ def _finish_item(node: Node) -> FinishItem:
     wait, wait_fault = fields.object("wait", optional=("until", "signals", "children")), None
     if wait is not None:
         item.wait, wait_fault = _wait(wait)
+    if following := fields.object("next", required=_HELD):
+        item.next = _held(following)
     item.fault = _combination_fault(item.outcome, fields) or wait_fault or _bounds_fault(item)
     return item
 

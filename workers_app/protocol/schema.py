@@ -147,6 +147,10 @@ def _client_messages() -> dict[str, Schema]:
         0, LOG_LINES_DROPPED_MAX, default=0, description="The number of lines dropped before these lines."
     )
     handler = exact_object({"handler": ref("name"), "handler_version": ref("name")})
+    reserve = integer(
+        0, limits.CAPACITY_MAX, default=0, description="The part of `capacity` that is beyond the worker's slots."
+    )
+    unstarted = described(flag, "The offer included `started`, but the worker has not run the task.")
     hello = exact_object(
         {
             "type": {"const": "hello"},
@@ -183,10 +187,10 @@ def _client_messages() -> dict[str, Schema]:
             **hello,
         },
         "heartbeat": _asked("heartbeat"),
-        "resize": _asked("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}),
+        "resize": _asked("resize", {"capacity": integer(0, limits.CAPACITY_MAX)}, {"reserve": reserve}),
         "drain": _asked("drain"),
         "start": _asked("start", {"items": held}),
-        "release": _asked("release", {"items": held}),
+        "release": _asked("release", {"items": _items(_attempt({}, {"unstarted": unstarted}))}),
         "log": _asked("log", {"items": _items(_attempt({"text": text}, {"dropped": dropped}))}),
         "renew": _asked("renew", {"items": _items(_attempt({}, {"progress": progress}))}),
         "step": _asked("step", {"items": _items({"oneOf": _step_items()})}),
@@ -215,12 +219,13 @@ def _finish_items() -> list[Schema]:
     until = {"type": "string", "format": "date-time", "description": f"At most {limits.HORIZON_DAYS_MAX:,} days ahead."}
     wait = exact_object({}, {"until": until, "signals": signals, "children": {"const": True}})
     wait = {"description": "The task resumes when the first of these conditions is met.", **wait, "minProperties": 1}
+    following = {"next": described(ref("held_item"), "A reservation to start in the slot that this attempt frees.")}
     return [
-        _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result}),
-        _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry),
-        _attempt({"outcome": {"const": Report.CANCELED.value}}, error),
-        _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}),
-        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}),
+        _attempt({"outcome": {"const": Report.SUCCEEDED.value}}, {"result": result, **following}),
+        _attempt({"outcome": {"const": Report.FAILED.value}, **error}, retry | following),
+        _attempt({"outcome": {"const": Report.CANCELED.value}}, error | following),
+        _attempt({"outcome": {"const": Report.UNKNOWN.value}, **error}, following),
+        _attempt({"outcome": {"const": Report.WAITING.value}, "wait": wait}, following),
     ]
 
 
@@ -236,6 +241,12 @@ def _server_messages() -> dict[str, Schema]:
     examples = sorted({*ERROR_CODES.values(), *CLOSE_CODES, "UNAVAILABLE"})
     error_code = {"type": "string", "pattern": "^[A-Z][A-Z_]{0,62}$", "examples": examples}
     held = _attempt({"task_id": ref("id"), "state": _enum(sorted(LEASED)), **lease})
+    starts = (_item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)}))
+    following = {"next": {"description": "The result of starting the item's `next`.", "oneOf": list(starts)}}
+    start_next = described(
+        BOOLEAN, "The node supports `next` in `finish`, `reserve` in `resize` and `unstarted` in `release`."
+    )
+    log_bytes_max = integer(1, description="Log bytes kept per attempt. Sent only if `hello` set `logs`.")
     return {
         "welcome": exact_object(
             {
@@ -251,20 +262,22 @@ def _server_messages() -> dict[str, Schema]:
                 "resumed": BOOLEAN,
                 "held": {"type": "array", "items": held, "maxItems": limits.CAPACITY_MAX},
             },
-            {"log_bytes_max": integer(1, description="Log bytes kept per attempt. Sent only if `hello` set `logs`.")},
+            {"log_bytes_max": log_bytes_max, "start_next": start_next},
         ),
         "heartbeat_ack": _answer("heartbeat_ack", {"server_time": ref("instant")}),
         "logged": _answer("logged", {}),
         "resized": _answer("resized", {"capacity": integer(0, limits.CAPACITY_MAX)}),
         "draining": _answer("draining", {"running": integer(0)}),
         "drained": exact_object({"type": {"const": "drained"}}),
-        "started": _answers(
-            "started", _item("STARTED", lease, {"steps": steps}), _item("REFUSED", {"code": _enum(START_REFUSALS)})
-        ),
+        "started": _answers("started", *starts),
         "renewed": _answers("renewed", renewed, ref("lost")),
         "stepped": _answers("stepped", _item("RECORDED"), _item("ALREADY"), ref("lost"), _item("INVALID", why)),
         "finished": _answers(
-            "finished", _item("COMMITTED", task_end), _item("ALREADY", task_end), ref("lost"), _item("INVALID", why)
+            "finished",
+            _item("COMMITTED", task_end, following),
+            _item("ALREADY", task_end, following),
+            _item("LOST", {}, following),
+            _item("INVALID", why),
         ),
         "released": _answers("released", _item("RELEASED"), ref("lost")),
         "offer": {
@@ -312,11 +325,14 @@ def _offer() -> Schema:
         exact_object({"lease_until": ref("instant")}),
         "Sent only if `hello` set `start_on_offer`. The attempt has already started, so do not send `start`.",
     )
-    return exact_object({"type": {"const": "offer"}, **attempt, "task": task}, {"started": started})
+    limited = described(
+        {"const": True}, "A start rate applies, or `max_running` is nearly reached. Do not keep the task in a reserve."
+    )
+    return exact_object({"type": {"const": "offer"}, **attempt, "task": task}, {"started": started, "limited": limited})
 
 
-def _asked(name: str, required: Schema | None = None) -> Schema:
-    return exact_object({"type": {"const": name}, "seq": ref("seq"), **(required or {})})
+def _asked(name: str, required: Schema | None = None, optional: Schema | None = None) -> Schema:
+    return exact_object({"type": {"const": name}, "seq": ref("seq"), **(required or {})}, optional)
 
 
 def _answer(name: str, required: Schema) -> Schema:

@@ -72,6 +72,7 @@ def welcome(
         "max_message_bytes": max_message_bytes,
         "namespace_policy": namespace_policy.value,
         "resumed": resumed,
+        "start_next": True,
         "held": [
             {
                 "attempt_id": task.attempt_id,
@@ -98,6 +99,7 @@ def offer(claimed: Offer, capability: Capability, policy: Policy, queue_scope: f
         fencing_token=str(task.fencing_token),
         reserved_until=lease_until,
         started={"lease_until": lease_until} if is_running else None,
+        limited=claimed.is_limited or None,
     )
     members = _present(
         task_id=task.task_id,
@@ -121,12 +123,17 @@ def answer(
     kind: Literal["started", "renewed", "stepped", "finished", "released"], *, re: int, items: Sequence[Result]
 ) -> str:
     """The answer to a message with items."""
-    if not any(result.steps for result in items):
+    if not any(result.steps or (result.next and result.next.steps) for result in items):
         return _text({"type": kind, "re": re, "items": [_item(result) for result in items]})
-    texts = (
-        _splice(_item(one), "steps", _array(map(_step, one.steps))) if one.steps else _text(_item(one)) for one in items
-    )
-    return _splice({"type": kind, "re": re}, "items", _array(texts))
+    return _splice({"type": kind, "re": re}, "items", _array(map(_item_with_steps, items)))
+
+
+def _item_with_steps(result: Result) -> str:
+    members = _item(result)
+    if result.next is not None:
+        del members["next"]
+        return _splice(members, "next", _item_with_steps(result.next))
+    return _splice(members, "steps", _array(map(_step, result.steps))) if result.steps else _text(members)
 
 
 def _item(result: Result) -> dict[str, Any]:
@@ -141,6 +148,8 @@ def _item(result: Result) -> dict[str, Any]:
         members |= {"state": result.state.value, "revision": str(result.revision)}
     if result.message is not None:
         members |= {"code": result.code, "message": result.message}
+    if result.next is not None:
+        members["next"] = _item(result.next)
     return members
 
 

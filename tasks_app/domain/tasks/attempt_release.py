@@ -7,17 +7,19 @@ from tasks_app.domain.tasks import waits
 from tasks_app.domain.tasks.rows import LockedTasks, TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.rules.attempt_items import Answer, Held, Result
-from tasks_app.states import EventType, Lane, TaskState
+from tasks_app.states import EventType, Lane, RetryMode, Steps, TaskState
 
 _RELEASES_BEFORE_BACKOFF = 20  # some releases are normal: drains and lowered limits cause them
 
 
 def release_one(ledger: Ledger, tasks: LockedTasks, item: Held) -> Result:
-    """Releases a reserved task, or a task that was started by its claim but whose offer was never sent."""
+    """Releases a reserved task, or a task that was started by its claim but has not run."""
     row = tasks.rows.get(item.task_id)
     expected_state = TaskState.RUNNING if item.unsent else TaskState.RESERVED
     if row is None or not row.is_held_by(item, expected_state):
         return tasks.refusal(item)
+    if item.unsent and (row.retry_mode != RetryMode.SAFE or row.steps == Steps.OPEN):
+        return tasks.refusal(item)  # No claim started this, and repeating it on the worker's word is not safe.
     if item.unsent:
         _undo_start(ledger, row, item.attempt_id)
     else:
@@ -26,15 +28,16 @@ def release_one(ledger: Ledger, tasks: LockedTasks, item: Held) -> Result:
 
 
 def _undo_start(ledger: Ledger, row: TaskRow, attempt_id: str) -> None:
-    """Deletes an attempt that no worker received. The task is requeued, or canceled if that was requested."""
+    """Deletes an attempt that no worker ran. The task is requeued, or canceled if that was requested."""
     ledger.also("DELETE FROM orbit_attempt WHERE attempt_id = %s", [attempt_id])
     canceled = row.cancel_requested_at is not None
+    backoff = {} if canceled else _release_backoff(ledger.tx, row)
     ledger.move(
         row,
         TaskState.CANCELED if canceled else TaskState.READY,
         event=EventType.CANCELED if canceled else EventType.RETRY_SCHEDULED,
         data={"attempt": row.attempts, "reason": "NOT_DELIVERED"},
-        changes={"attempts": row.attempts - 1},
+        changes={"attempts": row.attempts - 1, **backoff},
     )
 
 

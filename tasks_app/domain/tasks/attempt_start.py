@@ -1,6 +1,6 @@
 """Decides whether a reserved task may start, and moves it to RUNNING. `attempts.start` runs the transaction."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -44,12 +44,14 @@ class StartBatch:
     applications: Mapping[str, _StartLimits]
 
 
-def lock_and_authorize(tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool) -> StartBatch:
+def lock_and_authorize(
+    tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool, also_lock: Collection[str] = ()
+) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip."""
     task_ids = sorted({item.held.task_id for item in items})
     starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
     credentials = [principal_query(tx, starter.credential_id) for starter in starters]
-    tasks = LockedTasks(tx, task_ids, wait=wait, also=[_limits_query(task_ids), *credentials])
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, also=[_limits_query(task_ids), *credentials])
     limit_rows, *principals = tasks.also_read
     consumers = {starter: authorized_consumer(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
     queues: dict[str, _StartLimits] = {}
@@ -102,6 +104,28 @@ def start_all(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> 
         replace(result, steps=recorded.get(item.held.task_id, ())) if result.answer is Answer.STARTED else result
         for item, result in zip(items, results, strict=True)
     ]
+
+
+def start_after_finishes(ledger: Ledger, batch: StartBatch, items: Sequence[StartItem]) -> list[Result | None]:
+    """Starts attempts in the transaction that has freed their slots. None: the item needs a separate `start`.
+
+    A start must not hold up the finishes. So it is left out if its task is locked, if it must spend a start budget,
+    which can fail, or if recorded steps must be read for it.
+    """
+    for identity, limits in (*batch.queues.items(), *batch.applications.items()):
+        limits.over_limit += ledger.running_change(identity)
+    return [
+        None if _needs_separate_start(batch, item) else _start_one(ledger, batch, item, steps_fit=True)
+        for item in items
+    ]
+
+
+def _needs_separate_start(batch: StartBatch, item: StartItem) -> bool:
+    row = batch.tasks.rows.get(item.held.task_id)
+    if row is None:
+        return item.held.task_id in batch.tasks.busy
+    limits = (batch.queues[row.queue_id], batch.applications[row.application_id])
+    return bool(row.steps) or any(one.budget is not None for one in limits)
 
 
 def _tasks_with_steps(tasks: LockedTasks, items: Sequence[StartItem]) -> dict[str, str]:

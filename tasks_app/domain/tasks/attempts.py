@@ -10,6 +10,7 @@ locked by another transaction is answered LOCKED, and the caller tries again.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
@@ -18,7 +19,7 @@ from tasks_app.domain.tasks.attempt_finish import expire_lease
 from tasks_app.domain.tasks.rows import LockedTasks
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Attempt
-from tasks_app.rules.attempt_items import FinishItem, Held, RenewItem, Result, StartItem
+from tasks_app.rules.attempt_items import FREES_SLOT, FinishItem, Held, RenewItem, Result, StartItem
 
 __all__ = ["expire_lease", "finish", "finish_in", "locate", "release", "release_in", "renew", "start"]
 
@@ -71,7 +72,11 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 
 
 def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
-    """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one."""
+    """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one.
+
+    An item's `next` starts in the same transaction if the slot is free. If the result has no `next` although the slot
+    is free, the caller must `start` it separately.
+    """
     if not items:
         return []
 
@@ -89,8 +94,20 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
-    tasks = LockedTasks(ledger.tx, {item.held.task_id for item in items}, wait=wait)
-    return attempt_finish.finish_all(ledger, tasks, items)
+    task_ids = {item.held.task_id for item in items}
+    starts = {number: start for number, item in enumerate(items) if (start := item.next_start) is not None}
+    if not starts:
+        return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, task_ids, wait=wait), items)
+
+    batch = attempt_start.lock_and_authorize(
+        ledger.tx, list(starts.values()), wait=wait, use_budgets=False, also_lock=task_ids
+    )
+    results = attempt_finish.finish_all(ledger, batch.tasks, items)
+    with_slot = {number: start for number, start in starts.items() if results[number].answer in FREES_SLOT}
+    started = attempt_start.start_after_finishes(ledger, batch, list(with_slot.values()))
+    for number, result in zip(with_slot, started, strict=True):
+        results[number] = replace(results[number], next=result)
+    return results
 
 
 def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:

@@ -16,6 +16,9 @@ from tasks_app.domain.tasks.claim_types import ClaimOrder, EmptyReason
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 
+# Permits are scarce if a claim could leave fewer than this: the next claim of another worker might be cut short.
+_SPARE_PERMITS = 32
+
 
 @dataclass(slots=True)
 class Capacity:
@@ -29,6 +32,7 @@ class Capacity:
     retry_at: int | None = None  # when a start rate allows the next start
     has_start_rate: bool = False  # on the application or on any of the queues
     has_max_running: bool = False  # on the application or on any of the queues
+    is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
 
     @property
     def open_queues(self) -> list[str]:
@@ -70,6 +74,7 @@ def from_gates(ledger: Ledger, order: ClaimOrder, gate_rows: Sequence[Sequence[A
         tx.saw_now(row.now_us)
         queue = row.queue.after(ledger.running_change(row.queue_id))
         application = row.application.after(ledger.running_change(order.claimant.application_id))
+        capacity.is_scarce |= _is_scarce(queue, order) or _is_scarce(application, order)
         if row.paused:
             capacity.reason = capacity.reason or EmptyReason.QUEUE_PAUSED
             continue
@@ -99,6 +104,11 @@ def from_gates(ledger: Ledger, order: ClaimOrder, gate_rows: Sequence[Sequence[A
         capacity.by_queue[row.queue_id] = free
     capacity.total = limit if capacity.by_queue else 0
     return capacity
+
+
+def _is_scarce(gate: Gate, order: ClaimOrder) -> bool:
+    is_nearly_full = gate.free_permits is not None and gate.free_permits < order.limit + _SPARE_PERMITS
+    return is_nearly_full or gate.budget is not None
 
 
 def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:

@@ -1,6 +1,7 @@
 """Locks the tasks that a claim has chosen, and assigns them to the worker session."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from django.conf import settings
@@ -105,10 +106,12 @@ def assign_tasks(
         if task.is_past_deadline(ledger.tx.now_us):
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)
         elif capacity.is_open(task.queue_id) and permits.acquire(task):
-            starter = order.starter if _may_start_immediately(task, locked.consumer, capacity) else None
-            _assign(ledger, task, order.claimant.session_id, starter)
+            may_start = _may_start_immediately(task, locked.consumer, capacity)
+            if order.starts_ahead and (capacity.is_scarce or not _may_start_ahead(task)):
+                may_start = False
+            _assign(ledger, task, order.claimant.session_id, order.starter if may_start else None)
             capacity.subtract(task)
-            assigned.append(offer)
+            assigned.append(replace(offer, is_limited=True) if capacity.is_scarce else offer)
     return assigned
 
 
@@ -117,6 +120,13 @@ def _may_start_immediately(task: TaskRow, consumer: Principal | None, capacity: 
     may_consume = consumer is not None and consumer.in_scope(task.queue_id)
     needs_start_message = capacity.has_start_rate or bool(task.steps)
     return may_consume and not needs_start_message and task.retry_mode == RetryMode.SAFE
+
+
+def _may_start_ahead(task: TaskRow) -> bool:
+    """Whether the task can wait for a slot after its start, and still be retried if the worker is lost meanwhile."""
+    has_spare_attempt = task.attempts + 1 < task.max_attempts and task.losses + 1 < settings.ORBIT.max_losses
+    has_time_limit = task.attempt_timeout_ms is not None or task.deadline_at is not None
+    return has_spare_attempt and not has_time_limit and task.resource_ref is None
 
 
 def _assign(ledger: Ledger, task: TaskRow, session_id: str, starter: Starter | None) -> None:

@@ -60,7 +60,7 @@ class ClaimOrder:
     `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
     `urgent_limit` is how many of the tasks may have a priority above 0 (see `normal_reserved_slots`); None means all.
     `starter` is set if the session runs its offers immediately. Tasks that are safe to retry are then started in the
-    transaction that claims them.
+    transaction that claims them. With `starts_ahead`, they may have to wait for a slot, so fewer of them qualify.
     """
 
     claimant: Claimant
@@ -69,6 +69,7 @@ class ClaimOrder:
     urgent_limit: int | None = None
     allocate: Allocate = in_order
     starter: Starter | None = None
+    starts_ahead: bool = False
 
     @property
     def max_urgent(self) -> int:
@@ -85,6 +86,7 @@ class Offer:
     resource_key: str | None
     traceparent: str | None
     parent_queue_id: str | None = None  # None without a parent, or if the parent was deleted
+    is_limited: bool = False  # it holds a scarce permit, which another worker may be waiting for
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,8 +21,9 @@ from django.db.utils import ConnectionHandler
 from orbit_project.config.databases import database_settings
 from orbit_project.config.setting_values import OutboxPlace
 from orbit_project.serving.outbox_commands import COMMAND_TABLE, LONGEST_DELAY_SECONDS, Commands
-from orbit_project.serving.outbox_commands import ENTRY_TABLE as TABLE
 from orbit_project.serving.outbox_forms import equivalent_forms
+from orbit_project.serving.outbox_updates import ENTRY_TABLE as TABLE
+from orbit_project.serving.outbox_updates import Changes, update_pending
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
@@ -166,18 +167,20 @@ class Outbox:
         principal = self._principal()
         known = queues_by_name(principal.namespace_id)
         valid = []
+        changes: dict[int, Changes] = {}
         for entry_id, key, request, attempts in entries:
             try:
                 valid.append((entry_id, attempts, request, self._submission(principal, known, key, request)))
             except OrbitError as error:
-                self._record(entry_id, attempts, error)
+                changes[entry_id] = self._changes(entry_id, attempts, error)
         if valid:
             outcomes = accept_some(principal, [submission for *_, submission in valid])
             # Entries without an outcome stay due.
             for (entry_id, attempts, request, submission), outcome in zip(valid, outcomes, strict=False):
                 is_conflict = isinstance(outcome, IdempotencyConflict)
                 same_call = self._same_call(principal, known, submission.key, request) if is_conflict else None
-                self._record(entry_id, attempts, outcome if same_call is None else same_call)
+                changes[entry_id] = self._changes(entry_id, attempts, outcome if same_call is None else same_call)
+        update_pending(self._databases["default"], changes)
 
     def submit_one(self, principal: Principal, key: str, request: str, *, any_form: bool) -> Outcome:
         """Submit one request. With `any_form`, the same call in another form is no conflict. Raises OrbitError."""
@@ -219,11 +222,11 @@ class Outbox:
         submit = read_task(parse_document(f"{{{text}}}"))
         return Submission(key=key, request=submit, digest=digest(submit, principal.policy), actor=SYSTEM)
 
-    def _record(self, entry_id: int, attempts: int, outcome: Outcome) -> None:
-        """Store the outcome, unless another relay has already marked the entry SENT or REFUSED."""
+    def _changes(self, entry_id: int, attempts: int, outcome: Outcome) -> Changes:
+        """Count the outcome in the metrics, and return the values that record it in the entry."""
         if not isinstance(outcome, OrbitError):
             telemetry.outbox_entry("sent")
-            changes: dict[str, Any] = {"state": "SENT", "task_id": outcome.receipt.task_id}
+            changes: Changes = {"state": "SENT", "task_id": outcome.receipt.task_id}
             changes |= {"error_code": "", "error_message": ""}
         elif isinstance(outcome, _PERMANENT):
             telemetry.outbox_entry("refused", entry=f"{self._place.namespace} {entry_id}", code=outcome.code)
@@ -234,9 +237,7 @@ class Outbox:
             later = self.moment(seconds=max(backoff, (outcome.retry_after_ms or 0) / 1000))
             changes = {"attempts": attempts + 1, "next_attempt_at": later}
             changes |= {"error_code": outcome.code, "error_message": outcome.message}
-        changes["updated_at"] = self.moment()
-        columns = ", ".join(f"{name} = %s" for name in changes)
-        self.execute(f"UPDATE {TABLE} SET {columns} WHERE id = %s AND state = 'PENDING'", *changes.values(), entry_id)
+        return changes | {"updated_at": self.moment()}
 
     def quoted(self, column: str) -> str:
         return self._databases["default"].ops.quote_name(column)

@@ -14,13 +14,14 @@ from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import decode_request
+from orbit_sdk.contrib.django.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.encoding.jsoncodec import Numbers, decode
 from orbit_sdk.errors import (
@@ -53,22 +54,12 @@ class CommandRelay:
         self._client = client
         self._entries = OutboxEntry.objects.using(using)
         self._commands = OutboxCommand.objects.using(using).filter(destination=destination)
-
-    def due(self) -> QuerySet[OutboxCommand]:
-        """The commands to deliver now. Signals for an entry that Orbit refused wait until it is sent again."""
-        is_unsent = Q(state=OutboxState.PENDING) | Q(state=OutboxState.REFUSED) & ~Q(
-            error_code__in=(CANCELING, CANCELED)
-        )
-        unsent_entry = self._entries.filter(is_unsent, pk=OuterRef("entry_id"))
-        return self._commands.filter(
-            ~Exists(unsent_entry), state=OutboxState.PENDING, next_attempt_at__lte=timezone.now()
-        )
+        self._table = OutboxTable(using, destination)
 
     def deliver_due(self) -> Counter[str]:
         """Deliver some of what is due. Count the commands that are now SENT, REFUSED or still PENDING."""
         outcomes: Counter[str] = Counter()
-        references = self.due().order_by("next_attempt_at").values_list("reference", flat=True)[:COMMANDS_PER_ROUND]
-        for reference in dict.fromkeys(references):
+        for reference in self._table.references_with_commands(COMMANDS_PER_ROUND):
             self._deliver_in_order(reference, outcomes)
         return outcomes
 

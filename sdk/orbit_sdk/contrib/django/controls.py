@@ -12,6 +12,7 @@ from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.command_relay import PERMANENT, CommandRelay
 from orbit_sdk.contrib.django.destinations import MAIN
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import decode, encode_text
 from orbit_sdk.errors import FailedPrecondition, OrbitError, PermissionDenied
 from orbit_sdk.models.tasks import Task
@@ -103,6 +104,7 @@ class OutboxControl:
             or is_unsent
             or self._commands.filter(state=OutboxState.PENDING, id__lt=command.pk).exists()
         ):
+            wake_relay_on_commit(self._alias, command.destination)
             return None
         try:
             return CommandRelay(self._client(), using=self._alias, destination=command.destination).deliver(command)

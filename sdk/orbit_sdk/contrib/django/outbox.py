@@ -20,6 +20,7 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.encoding.references import reference_of as reference_of
 from orbit_sdk.encoding.typed_json import Misfit, read
@@ -82,9 +83,12 @@ def get_or_add(
     entry = new_entry(key, encode_request(task), sending_priority(task), destination_of(backend), timezone.now())
     if is_new:
         entry.save(using=alias, force_insert=True)
-        return entry, True
-    stored = get_or_insert(entry, alias)
-    require_same(stored, entry)
+        stored = entry
+    else:
+        stored = get_or_insert(entry, alias)
+        require_same(stored, entry)
+    if stored is entry:
+        wake_relay_on_commit(alias, entry.destination)
     return stored, stored is entry
 
 

@@ -11,6 +11,7 @@ from django.utils import timezone
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, encode_text
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.limits import KIB, PAYLOAD_BYTES_MAX
@@ -81,6 +82,8 @@ def add_many(
             if holder is not None:
                 _require_same_call(holder, _model(entry, destination, now), index, other_forms)
             earlier.append(holder)
+    if missing:
+        wake_relay_on_commit(alias, destination)
     return Written(now, earlier)
 
 

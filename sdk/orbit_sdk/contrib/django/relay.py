@@ -2,7 +2,7 @@
 
 An entry stays PENDING until its outcome is known. After a lost response, an unknown commit or a crash, it is sent again
 with the same key and content, and Orbit returns the original receipt. For the same reason, several relays can send
-one entry without creating duplicates. No transaction is open during a request.
+one entry without creating duplicates. No transaction is open during a request, and one statement records its outcomes.
 
 Entries are sent by priority. Every fourth batch takes those that have been due longest, so that none starves.
 Each round also delivers the stored cancels and signals (see `command_relay`).
@@ -13,14 +13,13 @@ import itertools
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
 
 from django.db import Error as DatabaseError
-from django.db import close_old_connections, connections
-from django.db.models import QuerySet
+from django.db import close_old_connections
 from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
@@ -29,13 +28,16 @@ from orbit_sdk.contrib.django.command_relay import FIRST_DELAY_SECONDS, LONGEST_
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import database, decode_request, retry_all
+from orbit_sdk.contrib.django.outbox_table import Changes, DueEntry, OutboxTable
 from orbit_sdk.contrib.django.submissions import find_same_call
+from orbit_sdk.contrib.django.wakeups import WakeUps
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
-from orbit_sdk.models.batches import BatchItem
+from orbit_sdk.models.batches import BatchItem, BatchItemResult
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
+GATHER_SECONDS = 0.02  # the least time between rounds without a backlog, so that a stream of entries forms batches
 FAILURE_SECONDS = 2.0  # the pause after a database error, or after Orbit rejected the relay's credential
 PRUNE_SECONDS = 60.0
 PRUNE_ENTRIES = 500
@@ -44,6 +46,7 @@ BY_AGE = ("next_attempt_at", "id")
 ORDERS = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches
 KEPT = timedelta(days=30)  # how long results stay readable; the same as Orbit's default retention
 _ENTRY_BYTES = 512  # the overhead of one entry in a batch: its key, member names and queue id
+_SENT, _REFUSED = OutboxState.SENT.value, OutboxState.REFUSED.value
 # Errors that a retry would not fix. An item that is UNKNOWN or NOT_ATTEMPTED never has one of these codes.
 _FINAL_CODES = {
     "INVALID_ARGUMENT",
@@ -76,8 +79,10 @@ class Relay:
             raise InvalidRequest("batch", f"must be 1 to {BATCH_ITEMS_MAX}")
         self._client = client
         self._entries = OutboxEntry.objects.using(using or database())
-        self._own_entries = self._entries.filter(destination=destination_of(backend))
-        self._commands = CommandRelay(client, using=self._entries.db, destination=destination_of(backend))
+        self._destination = destination_of(backend)
+        self._own_entries = self._entries.filter(destination=self._destination)
+        self._table = OutboxTable(self._entries.db, self._destination)
+        self._commands = CommandRelay(client, using=self._entries.db, destination=self._destination)
         self._batch = batch
         self._orders = itertools.cycle(ORDERS)
         self._prune_at = 0.0
@@ -92,22 +97,31 @@ class Relay:
     ) -> None:
         """Send what is due until `stopping` is set, and delete sent entries that are older than `kept`.
 
+        An empty outbox is polled every `interval` seconds, and when a process on this machine commits an entry.
         Errors are logged, and the batch is retried. `report` receives each result, or Orbit's refusal of the relay.
         """
-        pause = 0.0
-        while not stopping.wait(pause):
-            try:
-                done = self.run_once()
-                report(done)
-                has_more_to_prune = self._prune_if_due(kept)
-                pause = 0.0 if has_more_to_prune or done.seen > done.later else interval
-            except (OrbitError, DatabaseError) as error:
-                # The entries stay PENDING, and are sent once that is fixed.
-                _log.error("the outbox cannot be sent: %s", error)
-                if isinstance(error, OrbitError):
-                    report(error)
-                close_old_connections()
-                pause = FAILURE_SECONDS
+        with closing(WakeUps(self._entries.db, self._destination)) as wake_ups:
+            while not stopping.is_set():
+                began = time.monotonic()
+                wake_ups.clear()
+                try:
+                    done = self.run_once()
+                    report(done)
+                    has_more_to_prune = self._prune_if_due(kept)
+                except (OrbitError, DatabaseError) as error:
+                    # The entries stay PENDING, and are sent once that is fixed.
+                    _log.error("the outbox cannot be sent: %s", error)
+                    if isinstance(error, OrbitError):
+                        report(error)
+                    close_old_connections()
+                    stopping.wait(FAILURE_SECONDS)
+                    continue
+                made_progress = done.seen > done.later
+                if has_more_to_prune or (made_progress and done.seen >= self._batch):
+                    continue
+                if not made_progress:
+                    wake_ups.wait(interval, stopping)
+                stopping.wait(began + min(GATHER_SECONDS, interval) - time.monotonic())
 
     def _prune_if_due(self, kept: timedelta) -> bool:
         """Delete one batch of expired entries, and return whether there may be more."""
@@ -124,12 +138,12 @@ class Relay:
 
     def run_once(self) -> RoundResult:
         """Send one batch of what is due. Raises OrbitError only if Orbit rejects the credential (401, 403)."""
-        has_entries, has_commands = _have_rows(self._entries.db, self._all_due(), self._commands.due())
-        entries = self._due() if has_entries else []
+        work = self._table.find_work()
+        entries = self._due() if work.has_entries else []
         done = RoundResult(seen=len(entries))
         if entries:
             self._send(entries, done)
-        if has_commands or done.sent:  # Commands may have been waiting for these entries.
+        if work.can_deliver or (work.has_commands and done.sent):  # Commands may have been waiting for these entries.
             outcomes = self._commands.deliver_due()
             done.seen += outcomes.total()
             done.sent += outcomes[OutboxState.SENT]
@@ -137,13 +151,10 @@ class Relay:
             done.later += outcomes[OutboxState.PENDING]
         return done
 
-    def _all_due(self) -> QuerySet[OutboxEntry]:
-        return self._own_entries.filter(state=OutboxState.PENDING, next_attempt_at__lte=timezone.now())
-
-    def _due(self) -> list[OutboxEntry]:
-        chosen: list[OutboxEntry] = []
+    def _due(self) -> list[DueEntry]:
+        chosen: list[DueEntry] = []
         room = BATCH_BODY_BYTES_MAX - _ENTRY_BYTES
-        for entry in self._all_due().order_by(*next(self._orders))[: self._batch]:
+        for entry in self._table.due_entries(next(self._orders), self._batch):
             size = len(entry.request.encode()) + _ENTRY_BYTES
             if chosen and size > room:
                 break
@@ -151,66 +162,67 @@ class Relay:
             chosen.append(entry)
         return chosen
 
-    def _send(self, entries: Sequence[OutboxEntry], done: RoundResult) -> None:
+    def _send(self, entries: Sequence[DueEntry], done: RoundResult) -> None:
+        """Submit the entries, and record every outcome that is known, even if Orbit then rejects the credential."""
+        changes: dict[int, Changes] = {}
+        try:
+            for entry, change in self._submit(entries):
+                changes[entry.id] = change
+        finally:
+            updated_at = self._table.moment(timezone.now())
+            self._table.update_pending(
+                {entry_id: {**new, "updated_at": updated_at} for entry_id, new in changes.items()}
+            )
+        states = [change.get("state") for change in changes.values()]
+        done.sent += states.count(_SENT)
+        done.refused += states.count(_REFUSED)
+        done.later += states.count(None)
+
+    def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
+        """Yield each entry with the changes that record its outcome."""
         try:
             items = [BatchItem(entry.key, decode_request(entry.request)) for entry in entries]
             result = self._client.submit_tasks(items)
         except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
             if len(entries) == 1:
-                self._refuse(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), str(error), done)
+                yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), str(error))
             else:
                 # One malformed entry fails the whole batch: find it, and let the others through.
                 for entry in entries:
-                    self._send([entry], done)
+                    yield from self._submit([entry])
         except OrbitError as error:
             for entry in entries:
-                self._postpone(entry, error, done)
+                yield entry, self._postponed(entry, error)
             if isinstance(error, ApiError) and not error.outcome_unknown and error.retry_after_ms is None:
                 raise
         else:
             for entry, item in zip(entries, result.items, strict=True):
-                if item.receipt is not None:
-                    self._mark_sent(entry, item.receipt.task_id, done)
-                elif item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
-                    self._resolve_conflict(entry, item.error, done)
-                elif item.error is not None and item.error.code in _FINAL_CODES:
-                    self._refuse(entry, item.error.code, item.error.message, done)
-                else:
-                    self._postpone(entry, item.error, done)
+                yield entry, self._outcome(entry, item)
 
-    def _resolve_conflict(self, entry: OutboxEntry, conflict: BatchItemError, done: RoundResult) -> None:
+    def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
+        if item.receipt is not None:
+            return _sent(item.receipt.task_id)
+        if item.error is not None and item.error.code == "IDEMPOTENCY_CONFLICT":
+            return self._resolve_conflict(entry, item.error)
+        if item.error is not None and item.error.code in _FINAL_CODES:
+            return _refused(entry, item.error.code, item.error.message)
+        return self._postponed(entry, item.error)
+
+    def _resolve_conflict(self, entry: DueEntry, conflict: BatchItemError) -> Changes:
         """Refuse the entry, unless the task that holds its key is the same call in another form."""
         try:
             holder = find_same_call(self._client, entry.key, decode_request(entry.request))
         except OrbitError as error:
-            self._postpone(entry, error, done)
-            return
-        if holder is None:
-            self._refuse(entry, conflict.code, conflict.message, done)
-        else:
-            self._mark_sent(entry, holder.task_id, done)
+            return self._postponed(entry, error)
+        return _refused(entry, conflict.code, conflict.message) if holder is None else _sent(holder.task_id)
 
-    def _mark_sent(self, entry: OutboxEntry, task_id: str, done: RoundResult) -> None:
-        self._update(entry, state=OutboxState.SENT, task_id=task_id, error_code="", error_message="")
-        done.sent += 1
-
-    def _refuse(self, entry: OutboxEntry, code: str, message: str, done: RoundResult) -> None:
-        _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.pk, entry.key, code, message)
-        self._update(entry, state=OutboxState.REFUSED, error_code=code[:64], error_message=message)
-        done.refused += 1
-
-    def _postpone(self, entry: OutboxEntry, error: OrbitError | None, done: RoundResult) -> None:
+    def _postponed(self, entry: DueEntry, error: OrbitError | None) -> Changes:
         attempts, code = entry.attempts + 1, type(error).__name__
         delay = jittered(attempts, first=FIRST_DELAY_SECONDS, longest=LONGEST_DELAY_SECONDS)
         if isinstance(error, ApiError | BatchItemError):
             code, delay = error.code, max(delay, error.retry_after or 0.0)
-        due_at = timezone.now() + timedelta(seconds=delay)
-        self._update(entry, attempts=attempts, next_attempt_at=due_at, error_code=code[:64], error_message=str(error))
-        done.later += 1
-
-    def _update(self, entry: OutboxEntry, **changes: object) -> None:
-        """Update the entry, unless another relay has already marked it SENT or REFUSED."""
-        self._entries.filter(pk=entry.pk, state=OutboxState.PENDING).update(**changes, updated_at=timezone.now())
+        due_at = self._table.moment(timezone.now() + timedelta(seconds=delay))
+        return {"attempts": attempts, "next_attempt_at": due_at, "error_code": code[:64], "error_message": str(error)}
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent before a moment, and return how many."""
@@ -222,10 +234,10 @@ class Relay:
         return self._entries.filter(id__in=ids).delete()[0]
 
 
-def _have_rows(alias: str, *queries: QuerySet[Any]) -> list[bool]:
-    """Whether each query has a row. It takes one statement, which is all that polling an idle outbox costs."""
-    compiled = [query.values("id").query.get_compiler(alias).as_sql() for query in queries]
-    tests = ", ".join(f"EXISTS({statement})" for statement, _ in compiled)
-    with connections[alias].cursor() as cursor:
-        cursor.execute(f"SELECT {tests}", [value for _, values in compiled for value in values])
-        return [bool(found) for found in cursor.fetchone()]
+def _sent(task_id: str) -> Changes:
+    return {"state": _SENT, "task_id": task_id, "error_code": "", "error_message": ""}
+
+
+def _refused(entry: DueEntry, code: str, message: str) -> Changes:
+    _log.error("Orbit refused the outbox entry %s (%s): %s: %s", entry.id, entry.key, code, message)
+    return {"state": _REFUSED, "error_code": code[:64], "error_message": message}

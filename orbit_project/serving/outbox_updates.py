@@ -1,0 +1,57 @@
+"""Records the outcomes of a batch of outbox entries, as `orbit_sdk.contrib.django.outbox_table` does."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+ENTRY_TABLE: Final = "orbit_outbox_outboxentry"
+
+Changes = dict[str, Any]  # the new values of one entry, by column
+
+
+def update_pending(database: BaseDatabaseWrapper, changes: Mapping[int, Changes]) -> None:
+    """Apply the changes, by entry ID, in one statement. An entry that is no longer PENDING stays as it is.
+
+    The statement skips locked entries: waiting for one while it holds the others could deadlock with a transaction of
+    the project that cancels several tasks. Those entries are then updated one by one.
+    """
+    if not changes or _update(database, changes) == len(changes) or len(changes) == 1:
+        return
+    with database.cursor() as cursor:
+        cursor.execute(f"SELECT id, state FROM {ENTRY_TABLE} WHERE id IN ({_id_list(changes)})")
+        states = cursor.fetchall()
+    for entry_id, state in states:
+        if state == "PENDING":
+            _update(database, {entry_id: changes[entry_id]})
+
+
+def _update(database: BaseDatabaseWrapper, changes: Mapping[int, Changes]) -> int:
+    assignments, values = _assignments(changes)
+    # With the index on `state`, MySQL would also wait for entries that the project has not committed yet.
+    table = f"{ENTRY_TABLE} FORCE INDEX (PRIMARY)" if database.vendor == "mysql" else ENTRY_TABLE
+    pending = f"id IN ({_id_list(changes)}) AND state = 'PENDING'"
+    if len(changes) == 1 or not database.features.has_select_for_update_skip_locked:
+        statement = f"UPDATE {table} SET {assignments} WHERE {pending}"
+    else:
+        unlocked = f"SELECT id AS unlocked_id FROM {table} WHERE {pending} LIMIT {len(changes)} FOR UPDATE SKIP LOCKED"
+        statement = f"UPDATE ({unlocked}) unlocked STRAIGHT_JOIN {table} ON id = unlocked_id SET {assignments}"
+    with database.cursor() as cursor:
+        cursor.execute(statement, values)
+        return int(cursor.rowcount)
+
+
+def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
+    """Return the SET clause and its parameters. Each column gets a CASE over the entries that change it."""
+    clauses: list[str] = []
+    parameters: list[Any] = []
+    for column in dict.fromkeys(column for change in changes.values() for column in change):
+        values = {entry_id: change[column] for entry_id, change in changes.items() if column in change}
+        cases = " ".join(f"WHEN {entry_id:d} THEN %s" for entry_id in values)
+        clauses.append(f"{column} = CASE id {cases} ELSE {column} END")
+        parameters += values.values()
+    return ", ".join(clauses), parameters
+
+
+def _id_list(changes: Mapping[int, Changes]) -> str:
+    return ", ".join(f"{entry_id:d}" for entry_id in changes)

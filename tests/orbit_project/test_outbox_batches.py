@@ -1,0 +1,135 @@
+"""Both outbox relays record the outcomes of a batch with one statement."""
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.db import connection, connections, transaction
+from django.db.backends.utils import CursorWrapper
+
+from orbit_sdk import SubmitTask
+from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.models import OutboxEntry
+from tests.orbit_project.test_outbox_relays_agree import QUEUE_LIMIT, SendBatch, outcomes
+from tests.orbit_project.test_outbox_relays_agree import send as send
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.database
+WAIT_SECONDS = 30
+
+
+class Crash(BaseException):
+    """Ends a relay without running any of its error handling."""
+
+
+def write(*keys: str, queue: str = "work", priority: int | None = None) -> None:
+    for key in keys:
+        outbox.add(key, SubmitTask(queue, "h", None, priority=priority))
+
+
+@contextmanager
+def outbox_statements(before_update: Callable[[], object] = lambda: None) -> Iterator[list[str]]:
+    """Collect the first word of each statement on the outbox's tables, on any connection."""
+    verbs: list[str] = []
+    execute = CursorWrapper._execute
+
+    def observe(cursor: CursorWrapper, statement: str, *arguments: Any) -> Any:
+        if "orbit_outbox_" in statement:
+            verbs.append(statement.split()[0])
+            if verbs[-1] == "UPDATE" and verbs.count("UPDATE") == 1:
+                before_update()
+        return execute(cursor, statement, *arguments)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CursorWrapper, "_execute", observe)
+        yield verbs
+
+
+def test_a_full_batch_takes_three_statements_of_which_one_writes(send: SendBatch) -> None:
+    send()
+    write(*(f"k{number}" for number in range(32)))
+
+    with outbox_statements() as verbs:
+        send()
+
+    assert len(verbs) <= 3
+    assert [verb for verb in verbs if verb != "SELECT"] == ["UPDATE"]
+    assert len(set(OutboxEntry.objects.filter(state="SENT").values_list("task_id"))) == 32
+
+
+def test_sent_refused_and_postponed_entries_share_the_statement(send: SendBatch) -> None:
+    write(*(f"fits{number}" for number in range(QUEUE_LIMIT)), queue="main")
+    send()
+    OutboxEntry.objects.all().delete()
+    write("sent")
+    write("refused", priority=99)
+    write("later", queue="main")
+    due_before = dict(OutboxEntry.objects.values_list("key", "next_attempt_at"))
+
+    with outbox_statements() as verbs:
+        send()
+
+    assert verbs.count("UPDATE") == 1
+    assert outcomes() == {
+        "sent": ("SENT", ""),
+        "refused": ("REFUSED", "INVALID_ARGUMENT"),
+        "later": ("PENDING", "QUEUE_FULL"),
+    }
+    entries = OutboxEntry.objects.all()
+    assert {entry.key: entry.attempts for entry in entries} == {"sent": 0, "refused": 0, "later": 1}
+    assert [entry.key for entry in entries if entry.next_attempt_at != due_before[entry.key]] == ["later"]
+    assert all(entry.updated_at > entry.created_at for entry in entries)
+
+
+def test_an_entry_that_was_canceled_during_the_request_stays_canceled(send: SendBatch) -> None:
+    write("a", "canceled", "b")
+    canceled = OutboxEntry.objects.filter(key="canceled")
+
+    with outbox_statements(before_update=lambda: canceled.update(state="REFUSED", error_code="CANCELING")):
+        send()
+
+    assert outcomes() == {"a": ("SENT", ""), "canceled": ("REFUSED", "CANCELING"), "b": ("SENT", "")}
+
+
+def test_a_crash_before_the_update_creates_no_second_task(send: SendBatch) -> None:
+    def crash() -> None:
+        raise Crash
+
+    keys = [f"k{number}" for number in range(QUEUE_LIMIT)]
+    write(*keys, queue="main")
+    with outbox_statements(before_update=crash), pytest.raises(Crash):
+        send()
+    assert outcomes() == dict.fromkeys(keys, ("PENDING", ""))
+
+    send()
+
+    assert outcomes() == dict.fromkeys(keys, ("SENT", "")), "a second task would not have fitted into the queue"
+
+
+@pytest.mark.mariadb_only("SQLite has one writer at a time")
+def test_a_transaction_of_the_project_delays_only_the_entries_that_it_has_locked(send: SendBatch) -> None:
+    write("first", "locked", "last")
+    ids = dict(OutboxEntry.objects.values_list("key", "id"))
+
+    def send_and_close() -> None:
+        try:
+            send()
+        finally:
+            connections.close_all()
+
+    def notice_that_first_is_sent() -> None:
+        eventually(lambda: outcomes()["first"] == ("SENT", ""))
+        connection.close()
+
+    with ThreadPoolExecutor(2) as pool:
+        with transaction.atomic():
+            write("uncommitted")
+            OutboxEntry.objects.filter(pk=ids["locked"]).update(attempts=0)
+            sending = pool.submit(send_and_close)
+            pool.submit(notice_that_first_is_sent).result(WAIT_SECONDS)
+            OutboxEntry.objects.filter(pk=ids["first"]).update(attempts=0)  # would deadlock if the relay held it
+        sending.result(WAIT_SECONDS)
+
+    assert outcomes() == {**dict.fromkeys(ids, ("SENT", "")), "uncommitted": ("PENDING", "")}

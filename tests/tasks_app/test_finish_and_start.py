@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from django.conf import settings
 
 from tasks_app.databases import crash_points
 from tasks_app.domain.tasks import attempts
@@ -156,12 +157,11 @@ def test_a_lost_reply_to_commit_starts_the_next_task_once(
     [
         ({}, {}, TaskState.RUNNING),
         ({"retry": RetryPolicy.safe(max_attempts=1)}, {}, TaskState.RESERVED),
-        ({"retry": f.SAFE_AT_ONCE}, {"attempts": 2, "losses": 2, "fencing_token": 2}, TaskState.RESERVED),
         ({"attempt_timeout_ms": 60_000}, {}, TaskState.RESERVED),
         ({}, {"deadline_at": 2**52}, TaskState.RESERVED),
         ({"resource_key": "k"}, {}, TaskState.RESERVED),
     ],
-    ids=["harmless", "last attempt", "last loss", "attempt timeout", "deadline", "resource key"],
+    ids=["harmless", "last attempt", "attempt timeout", "deadline", "resource key"],
 )
 def test_a_task_starts_ahead_of_its_slot_only_if_waiting_cannot_harm_it(
     tenant: Tenant, fields: dict[str, Any], columns: dict[str, Any], expected: TaskState
@@ -170,6 +170,13 @@ def test_a_task_starts_ahead_of_its_slot_only_if_waiting_cannot_harm_it(
     if columns:
         f.set_columns(task_id, **columns)
     assert f.claim_one(tenant, starter=f.starter(tenant), starts_ahead=True).task.state is expected
+
+
+def test_a_task_that_would_fail_with_one_more_lost_worker_does_not_start_ahead(tenant: Tenant):
+    f.submit(tenant, retry=f.SAFE_AT_ONCE)
+    for _ in range(settings.ORBIT.max_losses - 1):
+        f.lose(f.run_one(tenant))
+    assert f.claim_one(tenant, starter=f.starter(tenant), starts_ahead=True).task.state is TaskState.RESERVED
 
 
 @pytest.mark.parametrize("is_safe", [False, True], ids=["not safe to repeat", "with an open step"])

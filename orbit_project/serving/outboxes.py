@@ -24,6 +24,7 @@ from orbit_project.serving.outbox_commands import COMMAND_TABLE, LONGEST_DELAY_S
 from orbit_project.serving.outbox_forms import equivalent_forms
 from orbit_project.serving.outbox_updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outbox_updates import Changes, update_pending
+from orbit_project.serving.outbox_wakeups import WakeUp, address_of
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks.submission import Outcome, Submission, accept_some
 from tasks_app.domain.tenants import queues
@@ -77,8 +78,12 @@ class Schema(enum.IntEnum):
 
 def loops(load: Load = UNLOADED) -> list[Loop]:
     """Return one loop per outbox, so that a project whose database is down does not delay the others."""
-    places = settings.ORBIT.outboxes
-    return [Loop(f"outbox {place.namespace}", POLL_SECONDS, Outbox(place).send, load=load) for place in places]
+    return [loop_for(place, load) for place in settings.ORBIT.outboxes]
+
+
+def loop_for(place: OutboxPlace, load: Load = UNLOADED) -> Loop:
+    wake = WakeUp(address_of(place.database, base=settings.BASE_DIR))
+    return Loop(f"outbox {place.namespace}", POLL_SECONDS, Outbox(place).send, wake=wake, load=load)
 
 
 class Outbox:

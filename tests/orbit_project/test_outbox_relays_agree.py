@@ -1,20 +1,25 @@
 """The SDK's outbox relay and the node's follow the same rules (docs/internals/decisions/two-relays.md)."""
 
+import itertools
+import threading
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from django.conf import settings
 from django.utils import timezone
 
+from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxPlace
-from orbit_project.serving import outbox_forms, outboxes
+from orbit_project.serving import outbox_forms, outbox_wakeups, outboxes
 from orbit_sdk import SubmitTask
-from orbit_sdk.contrib.django import outbox, priorities, relay
+from orbit_sdk.contrib.django import outbox, priorities, relay, wakeups
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.limits import BATCH_ITEMS_MAX
 from orbit_sdk.testing import InMemoryOrbit
 from tasks_app.models import Namespace
+from tests.support.waiting import eventually
 from tests.tasks_app.factories import make_tenant
 
 pytestmark = pytest.mark.database
@@ -106,3 +111,33 @@ def test_both_have_the_same_batch_size_order_and_periods() -> None:
     assert [order == outboxes.BY_AGE for order in outboxes.ORDERS] == [order == relay.BY_AGE for order in relay.ORDERS]
     for name in ("POLL_SECONDS", "LONGEST_DELAY_SECONDS", "KEPT", "PRUNE_SECONDS", "PRUNE_ENTRIES"):
         assert getattr(outboxes, name) == getattr(relay, name), name
+
+
+@pytest.mark.parametrize(
+    ("url", "database"),
+    [
+        ("mysql://u@127.0.0.1:3306/shop", {"ENGINE": "mysql", "NAME": "shop"}),
+        ("mysql://u@db:3307/shop", {"ENGINE": "mysql", "NAME": "shop", "HOST": "db", "PORT": 3307}),
+        ("sqlite:///shop.sqlite3", {"ENGINE": "sqlite3", "NAME": Path("/srv/shop.sqlite3")}),
+    ],
+)
+def test_both_listen_for_wake_ups_at_the_same_address(url: str, database: dict[str, object]) -> None:
+    assert outbox_wakeups.address_of(parse_database_url(url), base=Path("/srv")) == wakeups.address_of(database, "")
+
+
+@pytest.mark.skipif(not wakeups.IS_SUPPORTED, reason="needs Linux")
+def test_a_commit_wakes_the_node(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outboxes, "POLL_SECONDS", 3600.0)
+    sent = threading.Event()
+    monkeypatch.setattr(outboxes.Outbox, "send", lambda self: sent.set())
+    keys = map(str, itertools.count())
+    loop = outboxes.loop_for(OutboxPlace("shop/live", settings.ORBIT.database_url))
+
+    loop.start()
+    try:
+        # The first entries may be committed before the loop listens.
+        eventually(lambda: outbox.add(next(keys), SubmitTask("work", "h", None)) and sent.is_set())
+    finally:
+        loop.stop(wait_seconds=30)
+
+    assert not loop.is_running

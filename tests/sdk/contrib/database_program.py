@@ -165,6 +165,27 @@ class OutboxChecks(unittest.TestCase):
             call_command("orbit_outbox_relay", "--once", stdout=StringIO())
         self.assertEqual(self.entries.get().state, "SENT")
 
+    def test_the_relay_records_a_batch_with_one_statement_and_polls_with_one(self) -> None:
+        from orbit_sdk.contrib.django.relay import Relay
+
+        self.outbox.add("sent", task())
+        self.outbox.add("refused", SubmitTask("work", "h", None, priority=99))
+        for number in range(3):
+            self.outbox.add(f"small{number}", SubmitTask("small", "h", None))
+        with orbit_in_memory() as orbit:
+            orbit.create_queue("small", max_unfinished=1)
+            with CaptureQueriesContext(connections[ALIAS]) as batch:
+                Relay(orbit).run_once()
+            states = list(self.entries.order_by("id").values_list("state", "attempts"))
+            self.entries.filter(state="PENDING").delete()
+            with CaptureQueriesContext(connections[ALIAS]) as idle:
+                Relay(orbit).run_once()
+
+        self.assertEqual(states, [("SENT", 0), ("REFUSED", 0), ("SENT", 0), ("PENDING", 1), ("PENDING", 1)])
+        self.assertEqual([query["sql"].split()[0] for query in batch].count("UPDATE"), 1)
+        self.assertLessEqual(len(batch), 3)
+        self.assertEqual(len(idle), 1)
+
     def test_results_are_found_in_any_collation_and_reads_use_indexes(self) -> None:
         from orbit_sdk.contrib.django.relay import BY_AGE, BY_PRIORITY
 

@@ -34,8 +34,9 @@ COMMAND_TABLE: Final = "orbit_outbox_outboxcommand"
 COMMANDS_PER_ROUND: Final = 32
 LONGEST_DELAY_SECONDS: Final = 60
 PLACEHOLDER_DELAY_MS: Final = 86_400_000
-_INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound)
-_PERMANENT: Final = (*_INVALID, PermissionDenied, AlreadyExists, FailedPrecondition)
+# The key is free after these errors, and Orbit would refuse the original entry too.
+_INVALID: Final = (InvalidArgument, PayloadTooLarge, NotFound, AlreadyExists, FailedPrecondition)
+_PERMANENT: Final = (*_INVALID, PermissionDenied)
 
 
 class Project(Protocol):
@@ -69,7 +70,8 @@ class Commands:
 
     def deliver_due(self) -> bool:
         """Deliver some of what is due, and return whether there was anything."""
-        is_unsent = "e.state <> 'SENT' AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED'))"
+        canceled = "'CANCELING', 'CANCELED', 'CANCEL_REFUSED'"
+        is_unsent = f"e.state <> 'SENT' AND (e.state = 'PENDING' OR e.error_code NOT IN ({canceled}))"
         due = self._project.execute(
             f"SELECT c.reference FROM {COMMAND_TABLE} c"
             " WHERE c.state = 'PENDING' AND c.destination = '' AND c.next_attempt_at <= %s"
@@ -119,15 +121,22 @@ class Commands:
 
     def _task_id(self, principal: Principal, command: Command) -> str | None:
         """The ID of the command's task, or None if the task was canceled and Orbit does not have it."""
-        columns = f"{self._project.quoted('key')}, request, task_id, error_code"
+        columns = f"{self._project.quoted('key')}, request, task_id, error_code, error_message"
         entries = self._project.execute(f"SELECT {columns} FROM {ENTRY_TABLE} WHERE id = %s", command.entry_id)
         if not entries:
             return _find_task(principal, command.reference)
-        ((key, request, sent_as, error_code),) = entries
+        ((key, request, sent_as, error_code, error_message),) = entries
+        if error_code == "CANCEL_REFUSED":
+            raise PermissionDenied(error_message)
         if error_code != "CANCELING":
             return sent_as or None
-        task_id = self._take_key(principal, key, request)
         update = f"UPDATE {ENTRY_TABLE} SET {{}}, updated_at = %s WHERE id = %s AND error_code = 'CANCELING'"
+        try:
+            task_id = self._take_key(principal, key, request)
+        except PermissionDenied as error:  # Another relay, with more permissions, may have sent the entry.
+            refused = "error_code = 'CANCEL_REFUSED', error_message = %s"
+            self._project.execute(update.format(refused), error.message, self._project.moment(), command.entry_id)
+            raise
         if task_id is None:
             self._project.execute(update.format("error_code = 'CANCELED'"), self._project.moment(), command.entry_id)
         else:

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from asgiref.sync import async_to_sync
@@ -14,11 +15,14 @@ from django.utils import timezone
 
 from orbit_project.config.setting_values import OutboxPlace
 from orbit_project.serving import outboxes
-from orbit_sdk import AlreadyExists, FailedPrecondition, InvalidRequest
+from orbit_sdk import AlreadyExists, ApiError, FailedPrecondition, InvalidRequest, PermissionDenied, SubmitTask
 from orbit_sdk.contrib.django import outbox, relay
+from orbit_sdk.contrib.django.controls import OutboxControl
 from orbit_sdk.contrib.django.models import OutboxCommand, OutboxEntry
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
+from tasks_app import errors
+from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Event, Namespace, Task
 from tests.sdk.contrib.test_backend import fresh_tasks, settings_of
 from tests.tasks_app.factories import make_tenant
@@ -238,3 +242,42 @@ def test_an_app_handle_reads_with_the_credentials_in_tasks(tasks: Any) -> None:
         OutboxEntry.objects.all().delete()
 
         assert handle.get(0) == "hello ada"
+
+
+def test_a_cancel_ends_a_task_that_orbit_would_refuse_with_a_conflict(world: World) -> None:
+    orphan = SubmitTask("default", "h", None, parent_task_id="0" * 32, parent_fencing_token="1")
+    outbox.add("orphan", orphan)
+    control = OutboxControl(outbox.reference_of("orphan"), InMemoryOrbit)
+    control.cancel(None)
+
+    world.send()
+
+    with pytest.raises(ApiError) as ended:
+        outbox.wait_until_sent(outbox.reference_of("orphan"), timeout=0)
+    assert (ended.value.code, control.refusals(), world.states()) == ("CANCELED", [], [])
+
+
+def test_a_cancel_that_the_relay_may_not_deliver_fails_the_result_and_can_be_repeated(tasks: Any, world: World) -> None:
+    result = tasks.add.enqueue(1)
+    result.signal("approved")
+    result.cancel()
+    with pytest.MonkeyPatch.context() as patch:
+        denied = PermissionDenied(code="PERMISSION_DENIED", status=403, message="out of scope")
+        patch.setattr(InMemoryOrbit, "submit_task", Mock(side_effect=denied))
+        patch.setattr(Principal, "require_queue", Mock(side_effect=errors.PermissionDenied("out of scope")))
+        world.send()
+
+    result.refresh()
+    assert (result.status, result.metadata["refusal"]) == ("FAILED", "CANCEL_REFUSED: out of scope")
+    assert [(refusal[0], refusal[2]) for refusal in result.refusals] == [
+        ("SIGNAL", "PERMISSION_DENIED"),
+        ("CANCEL", "PERMISSION_DENIED"),
+    ]
+    with pytest.raises(ApiError, match="out of scope"):
+        result.wait(0)
+    assert not outbox.retry(OutboxEntry.objects.get())
+
+    result.cancel()
+    world.send()
+
+    assert world.states() == ["CANCELED"]

@@ -19,7 +19,7 @@ from django.utils import timezone
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.client.repeating import jittered
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxCommand, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import decode_request
 from orbit_sdk.contrib.django.outbox_table import OutboxTable
 from orbit_sdk.contrib.django.submissions import find_same_call
@@ -96,10 +96,16 @@ class CommandRelay:
         entry = self._entries.filter(pk=command.entry_id).first() if command.entry_id else None
         if entry is None:  # Orbit also finds a task by its reference.
             return self._client.get_task(command.reference).task_id
+        if entry.error_code == CANCEL_REFUSED:
+            raise PermissionDenied(code="PERMISSION_DENIED", status=403, message=entry.error_message)
         if entry.error_code != CANCELING:
             return entry.task_id or None
-        task_id = self._take_key(entry)
         canceling = self._entries.filter(pk=entry.pk, state=OutboxState.REFUSED, error_code=CANCELING)
+        try:
+            task_id = self._take_key(entry)
+        except PermissionDenied as error:  # Another relay, with more permissions, may have sent the entry.
+            canceling.update(error_code=CANCEL_REFUSED, error_message=error.message, updated_at=timezone.now())
+            raise
         if task_id is None:
             canceling.update(error_code=CANCELED, updated_at=timezone.now())
         else:
@@ -119,6 +125,8 @@ class CommandRelay:
             return None
         except IdempotencyConflict:
             return self._holder(entry)
+        except Conflict:  # Orbit checks the key first, so it is free, and the original would be refused too.
+            return None
 
     def _holder(self, entry: OutboxEntry) -> str | None:
         """The task that holds the entry's key, unless it is another call. The key is taken, so nothing is created."""

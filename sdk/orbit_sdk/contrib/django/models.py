@@ -14,6 +14,7 @@ Moment: TypeAlias = "models.Field[datetime, datetime]"
 # Error codes of a REFUSED entry that was canceled before it was sent. Relays of every release skip REFUSED entries.
 CANCELING = "CANCELING"  # a relay may have sent it already; the cancel command finds out
 CANCELED = "CANCELED"  # Orbit does not have the task
+CANCEL_REFUSED = "CANCEL_REFUSED"  # the relay was not permitted to find out
 
 
 class OutboxState(models.TextChoices):

@@ -19,7 +19,7 @@ from django.db.models import QuerySet
 from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
-from orbit_sdk.contrib.django.models import CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.encoding.references import reference_of as reference_of
@@ -212,7 +212,7 @@ def retry(entry: OutboxEntry) -> bool:
 def retry_all(entries: QuerySet[OutboxEntry]) -> int:
     """Requeue those of `entries` that Orbit refused, and return how many. Canceled entries stay as they are."""
     now = timezone.now()
-    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED))
+    refused = entries.filter(state=OutboxState.REFUSED).exclude(error_code__in=(CANCELING, CANCELED, CANCEL_REFUSED))
     return refused.update(state=OutboxState.PENDING, attempts=0, next_attempt_at=now, updated_at=now)
 
 

@@ -15,7 +15,7 @@ _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
 # Signals for an entry that Orbit refused wait until it is sent again.
 _ENTRY_IS_DECIDED = (
     f"NOT EXISTS (SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
-    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED')))"
+    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED')))"
 )
 
 Changes = dict[str, Any]  # the new values of one entry, by column

@@ -84,6 +84,25 @@ def test_a_reserve_is_refilled_when_half_of_it_is_used(node: Node) -> None:
     assert len(worker.offers(2)) == 2
 
 
+def test_a_free_slot_is_served_before_a_reserve(node: Node) -> None:
+    busy = node.worker(capacity=1)
+    busy.run()
+    busy.request("resize", capacity=5, reserve=4)
+    idle = node.worker(capacity=1)
+    idle.request("heartbeat")
+    submitted = node.submit()
+    assert task_id(idle.expect("offer")) == submitted
+
+
+def test_without_a_backlog_a_reserve_leaves_tasks_for_free_slots(node: Node) -> None:
+    first = node.worker(capacity=1)
+    first.request("resize", capacity=5, reserve=4)
+    second = node.worker(capacity=1)
+    second.request("heartbeat")
+    submitted = node.submit_many(2)
+    assert {task_id(worker.expect("offer")) for worker in (first, second)} == set(submitted)
+
+
 def test_a_reserve_cannot_exceed_the_capacity(worker: Worker) -> None:
     worker.send("resize", seq=1, capacity=2, reserve=3)
     assert "reserve" in worker.assert_closed(4400, "INVALID_ARGUMENT")["message"]

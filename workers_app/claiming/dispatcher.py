@@ -93,6 +93,8 @@ class Dispatcher:
     def want(self, connection_id: str, capacity: int, *, urgent_capacity: int | None = None) -> None:
         """Records that the connection can take `capacity` more tasks. Call it whenever that number changes."""
         if connection_id in self._connections:
+            connection, _ = self._connections[connection_id]
+            self._scheduler.set_reserve(connection_id, connection.reserve)
             self._scheduler.request(connection_id, capacity, time.monotonic(), urgent_capacity=urgent_capacity)
             self._dispatch_soon()
 

@@ -4,6 +4,8 @@
       queue       round robin within its application; in a STRICT namespace, the queue set of a session
         waitlist  connections for which a claim would return the same tasks, in order of request
 
+A connection that would only refill its reserve is served after those that have a free slot.
+
 Within a round, the application with fewer running attempts goes first, then the least recently served. An application
 that could not be served for a while joins the current round, and a new one joins the next. Turns therefore cannot be
 saved up, or gained by reconnecting. While two applications are both waiting, neither gets more than two turns between
@@ -63,6 +65,7 @@ class Connection:
     waitlists: tuple[Waitlist, ...] = ()  # the waitlists that it is on now
     state: RequestState = RequestState.IDLE
     capacity: int = 0
+    reserve: int = 0  # this much of `capacity` would wait for a slot
     urgent_capacity: int | None = None
     claims: int = 0  # counted claims in the cycle `claims_cycle`
     claims_cycle: int = -1
@@ -74,9 +77,29 @@ class Connection:
         return self.waitlist_sets[-1 if self.urgent_capacity == 0 else 0]
 
     @property
+    def free_slots(self) -> int:
+        return max(0, self.capacity - self.reserve)
+
+    @property
     def has_work(self) -> bool:
         """Whether its last claim was full and it has freed capacity since."""
         return self.last_full and self.freed
+
+
+Request = tuple[Connection, int]  # a waiting connection and its ticket
+
+
+def _rank(request: Request) -> tuple[bool, int]:
+    connection, ticket = request
+    return not connection.free_slots, ticket
+
+
+def _first_of(tickets: dict[Connection, int]) -> Request | None:
+    """The oldest request with a free slot, or otherwise the oldest."""
+    for request in tickets.items():
+        if request[0].free_slots:
+            return request
+    return next(iter(tickets.items()), None)
 
 
 @dataclass(eq=False, slots=True)
@@ -98,13 +121,16 @@ class Waitlist:
         """Whether a claim may run here. `paced`: the connection has no claims left in this cycle."""
         return not self.empty and (not paced or (self.expects_work and self.pacing is Pacing.WORK))
 
-    def first(self) -> tuple[Connection, int] | None:
-        """The oldest request that a claim for this waitlist may serve now, with its ticket."""
+    def first(self) -> Request | None:
+        """The first request that a claim for this waitlist may serve now."""
         if self.empty or not (self.waiting or self.paced):
             return None
-        oldest = next(iter(self.waiting.items()), None)
-        paced = next(iter(self.paced.items()), None) if self.serves(paced=True) else None
-        return paced if oldest is None or (paced is not None and paced[1] < oldest[1]) else oldest
+        waiting = _first_of(self.waiting)
+        paced = _first_of(self.paced) if self.serves(paced=True) else None
+        return paced if waiting is None or (paced is not None and _rank(paced) < _rank(waiting)) else waiting
+
+    def has_free_slot_besides(self, connection: Connection) -> bool:
+        return any(other.free_slots and other is not connection for other in (*self.waiting, *self.paced))
 
 
 @dataclass(eq=False, slots=True)
@@ -186,7 +212,7 @@ class Turns:
         requests = (
             (request, waitlist) for waitlist in application.next_queue().open_waitlists if (request := waitlist.first())
         )
-        (connection, _), waitlist = min(requests, key=lambda pair: pair[0][1])
+        (connection, _), waitlist = min(requests, key=lambda pair: _rank(pair[0]))
         return waitlist, connection
 
     def take(self, waitlist: Waitlist) -> None:

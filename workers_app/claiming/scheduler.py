@@ -121,6 +121,10 @@ class ClaimScheduler:
         self._turns.drop_if_unused(connection.application)
         self._queue_unqueued()
 
+    def set_reserve(self, connection_id: Hashable, reserve: int) -> None:
+        """Records how much of the capacity that the connection requests is beyond its worker's slots."""
+        self._connections[connection_id].reserve = reserve
+
     def request(
         self, connection_id: Hashable, capacity: int, now: float, *, urgent_capacity: int | None = None
     ) -> None:
@@ -327,6 +331,9 @@ class ClaimScheduler:
                 connection.claims, connection.claims_cycle = 0, self._cycle
             connection.claims += 1
         limit = min(connection.capacity, self.limits.tasks_per_claim_max)
+        if connection.reserve and not connection.last_full and waitlist.has_free_slot_besides(connection):
+            # There is no backlog, so a task in this reserve would be missing from the other connection's free slot.
+            limit = min(limit, connection.free_slots or limit)
         urgent = connection.urgent_capacity
         turn = ClaimTurn(
             number=next(self._tickets),

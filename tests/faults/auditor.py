@@ -10,7 +10,7 @@ import os
 import sqlite3
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Self
 from urllib.parse import urlsplit
@@ -494,3 +494,29 @@ def leases_were_kept(database: Database, *, lease_ms: int) -> list[str]:
             f" AND t.attempt_timeout_ms IS NULL AND a.finished_at < a.started_at + {lease_ms * 1000}"
         )
     ]
+
+
+def slots_were_free(database: Database, slots: Mapping[str, int]) -> list[str]:
+    """No worker had more tasks running that are not safe to repeat than it has `slots`, so a kill at any moment would
+    have left no more than that many UNKNOWN. Lost attempts are left out: a sweep ends them long after their worker."""
+    moments: dict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
+    for name, session_id, started_at, finished_at in database.rows(
+        "SELECT a.worker_name, a.session_id, a.started_at, a.finished_at FROM orbit_attempt a JOIN orbit_task t"
+        " ON t.task_id = a.task_id WHERE t.retry_mode <> 'SAFE' AND a.state NOT IN ('LOST', 'RUNNING')"
+    ):
+        moments[name, session_id] += [(started_at, 1), (finished_at, -1)]
+    return [
+        f"worker {name} had {most} tasks running that are not safe to repeat, with {slots[name]} slots"
+        for (name, _), changes in moments.items()
+        if (most := max(itertools.accumulate(change for _, change in sorted(changes)))) > slots[name]
+    ]
+
+
+def starts_with_a_finish(database: Database) -> int:
+    """Counts the tasks that are not safe to repeat and were started by the transaction of a finish."""
+    finishes = set(database.rows("SELECT session_id, finished_at FROM orbit_attempt"))
+    starts = database.rows(
+        "SELECT a.session_id, a.started_at FROM orbit_attempt a JOIN orbit_task t ON t.task_id = a.task_id"
+        " WHERE t.retry_mode <> 'SAFE'"
+    )
+    return sum(start in finishes for start in starts)

@@ -1,5 +1,6 @@
 """A client and a worker that survive the death of their node, and write down what they were told."""
 
+import itertools
 import json
 import os
 import time
@@ -91,6 +92,7 @@ class StubbornWorker:
     """Takes offers, starts, writes down, finishes; comes back with its session after every loss of connection.
 
     `at_once`: it lets claims start what they bring. `in_step`: what is offered together is started together.
+    `hands_over`: it has one slot, and each finish starts the next of the tasks that were offered together.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class StubbornWorker:
         patience_seconds: float = PATIENCE_SECONDS,
         at_once: bool = False,
         in_step: bool = False,
+        hands_over: bool = False,
         capacity: int = 4,
     ) -> None:
         self.url = websocket_url  # `revive` may name another node
@@ -111,6 +114,8 @@ class StubbornWorker:
         self._history, self._revive = history, revive
         self._patience_seconds = patience_seconds
         self._in_step = in_step
+        self._hands_over = hands_over
+        self._next: dict[str, dict[str, Any]] = {}  # by attempt: the offer that its finish starts
         self._said = {"capacity": capacity, **({"start_on_offer": True} if at_once else {})}
         self._session_id: str | None = None
         self._asked: dict[str, dict[str, Any]] = {}  # to be started, no answer yet
@@ -142,6 +147,9 @@ class StubbornWorker:
         beat_at = time.monotonic()
         while not done() and time.monotonic() < deadline:
             offers = [message for message in socket.receive_for(0.1) if message["type"] == "offer"]
+            if self._hands_over:
+                self._next = {ended["attempt_id"]: following for ended, following in itertools.pairwise(offers)}
+                offers = offers[:1]
             for some in [offers] if self._in_step else [[one] for one in offers]:
                 self._run(socket, some)
             if time.monotonic() >= beat_at:  # a node that is frozen closes nothing
@@ -156,17 +164,28 @@ class StubbornWorker:
         refused = {answer["attempt_id"] for answer in answers if answer["status"] != "STARTED"}
         running = [offer for offer in offers if offer["attempt_id"] not in refused]
         for offer in running:
-            self._history.write("started", attempt_id=offer["attempt_id"], task_id=offer["task"]["task_id"])
-            self._unreported[offer["attempt_id"]] = offer
+            self._begin(offer)
         for offer in to_start:
             del self._asked[offer["attempt_id"]]
         self._report(socket, running)
+
+    def _begin(self, offer: dict[str, Any]) -> None:
+        self._history.write("started", attempt_id=offer["attempt_id"], task_id=offer["task"]["task_id"])
+        self._unreported[offer["attempt_id"]] = offer
 
     def _report(self, socket: WorkerSocket, offers: list[dict[str, Any]]) -> None:
         if not offers:
             return
         items = [{**held(one), "outcome": "SUCCEEDED", "result": one["task"]["payload"]} for one in offers]
+        for item in items:
+            if item["attempt_id"] in self._next:
+                item["next"] = held(self._next[item["attempt_id"]])
+        started = []
         for answer in socket.request("finish", items=items)["items"]:
+            if answer.get("next", {}).get("status") == "STARTED":
+                started.append(self._next[answer["attempt_id"]])
+                self._begin(started[-1])
             if answer["status"] in ("COMMITTED", "ALREADY"):
                 self._history.write("committed", attempt_id=answer["attempt_id"])
             self._unreported.pop(answer["attempt_id"], None)
+        self._report(socket, started)

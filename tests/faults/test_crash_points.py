@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.auditor import Database, History, audit
+from tests.faults.auditor import Database, History, audit, slots_were_free, starts_with_a_finish
 from tests.faults.parties import StubbornWorker, submit_batch_until_known, submit_until_known, task
 from tests.support.api import Api
 from tests.support.fixtures import Site
@@ -30,8 +30,9 @@ def around_the_commits_of(*verbs: str) -> list[str]:
 class Mortal:
     """A node that dies at the next of its crash points whenever it lives. `name:kill:2` is the second time there."""
 
-    def __init__(self, site: Site, points: list[str]) -> None:
+    def __init__(self, site: Site, points: list[str], **settings: str) -> None:
         self._site = site
+        self._settings = SETTINGS | settings
         self._points: Iterator[str] = iter(points)
         self.armed: str | None = None
         self.server = ServerProcess(site.database_url)
@@ -41,7 +42,7 @@ class Mortal:
         self.armed = next(self._points, None)
         when = "" if ":" in (self.armed or "") else ":kill:1"
         fault = {} if self.armed is None else {"ORBIT_TEST_FAULT_POINT": f"{self.armed}{when}"}
-        self.server = ServerProcess(self._site.database_url, port=self.server.port, **SETTINGS, **fault)
+        self.server = ServerProcess(self._site.database_url, port=self.server.port, **self._settings, **fault)
         self.server.start()
 
     def revive(self) -> None:
@@ -90,3 +91,25 @@ def test_a_kill_at_a_commit_boundary_loses_nothing_and_doubles_nothing(
     assert node.server.stop() == 0
     assert audit(database, History.read(paths)) == []
     assert database.rows("SELECT state, error_code FROM orbit_task") == [("SUCCEEDED", None)] * 7
+
+
+@pytest.mark.parametrize("point", around_the_commits_of("finish"))
+def test_a_kill_around_a_finish_that_starts_the_next_task_runs_each_task_once(
+    fresh_site: Site, tmp_path: Path, point: str
+) -> None:
+    node = Mortal(fresh_site, [point], ORBIT_LEASE_MS="60000")  # These tasks must not lose a lease to the restart.
+    path, token = tmp_path / "history", fresh_site.aged.token
+    history = History(path)
+    with Api(node.server.url, token) as api, Database(fresh_site.database_url) as database:
+        queue_id = str(api.make_queue()["queue_id"])
+        submit_batch_until_known(
+            api, [(f"k{number}", task(queue_id, number)) for number in range(4)], history, node.revive
+        )
+        worker = StubbornWorker(node.server.websocket_url, token, queue_id, history, node.revive, hands_over=True)
+        worker.work_until(lambda: not database.value("SELECT SUM(unfinished) FROM orbit_queue"))
+        assert node.armed is None, f"{node.armed} was not passed"
+        assert node.server.stop() == 0
+        assert audit(database, History.read([path])) == []
+        assert slots_were_free(database, {"stubborn": 1}) == []
+        assert starts_with_a_finish(database) > 0
+        assert database.rows("SELECT state, attempts FROM orbit_task") == [("SUCCEEDED", 1)] * 4

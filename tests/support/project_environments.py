@@ -40,7 +40,7 @@ def django_versions() -> list[str]:
 
 def python_of(name: str) -> Path:
     """Return the environment's Python, after building it if its pins have changed. Raises EnvironmentUnavailable."""
-    return _environment(name, [REQUIREMENTS / f"{name}.txt"])
+    return environment(FOLDER / name, [REQUIREMENTS / f"{name}.txt"])
 
 
 def server_python(django_version: str) -> Path:
@@ -48,7 +48,8 @@ def server_python(django_version: str) -> Path:
 
     Its environment holds only the packages that differ, and finds the others in one that all versions share.
     """
-    shared = _environment("server", [ROOT / "requirements" / f"{group}.txt" for group in (*TEST_GROUPS, BROWSER_GROUP)])
+    groups = [ROOT / "requirements" / f"{group}.txt" for group in (*TEST_GROUPS, BROWSER_GROUP)]
+    shared = environment(FOLDER / "server", groups)
     folder, replacements = FOLDER / f"server-{django_version}", SERVER_REQUIREMENTS / f"{django_version}.txt"
     python = folder / "bin" / "python"
     sources = [_pins(replacements), (SDK / "pyproject.toml").read_text(), str(_site_packages(shared))]
@@ -61,13 +62,16 @@ def server_python(django_version: str) -> Path:
     return python
 
 
-def _environment(name: str, requirements: list[Path]) -> Path:
-    folder = FOLDER / name
+def environment(folder: Path, requirements: list[Path], base: Path | None = None) -> Path:
+    """Return the Python of the environment in `folder`, after building it if its pins have changed.
+
+    `base` is the Python to build it from, by default one that can run Django 6. Raises EnvironmentUnavailable.
+    """
     python = folder / "bin" / "python"
     with _rebuilding(folder, [_pins(file) for file in requirements]) as is_outdated:
         if is_outdated:
             with _locked(_CONDA_PYTHON):
-                base = _base_python()
+                base = base or _base_python()
             _run(base, "-m", "venv", folder)
             _run(python, *_INSTALL, *(f"--requirement={file}" for file in requirements))
     return python

@@ -1,0 +1,93 @@
+"""Starts, watches and stops the processes of a comparison."""
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from bench.compare.records import MeasurementFailed
+from tools.steps import ROOT
+
+POLL_SECONDS = 0.02
+
+
+@dataclass(frozen=True)
+class Program:
+    process: subprocess.Popen[str]
+    log: Path
+
+    def wait_until(self, condition: Callable[[], bool], what: str, seconds: float = 60) -> None:
+        """Raise MeasurementFailed if the program exits or the time runs out before the condition holds."""
+        deadline = time.monotonic() + seconds
+        while not condition():
+            if self.process.poll() is not None:
+                raise MeasurementFailed(f"exit status {self.process.returncode} while waiting for {what}: {self.log}")
+            if time.monotonic() > deadline:
+                raise MeasurementFailed(f"waited {seconds:.0f} s for {what}: {self.log}")
+            time.sleep(POLL_SECONDS)
+
+    def call(self, action: str, *arguments: Any) -> tuple[float, float]:
+        """Send a request to programs/client.py, and return when its work began and ended."""
+        assert self.process.stdin is not None and self.process.stdout is not None
+        with contextlib.suppress(BrokenPipeError):  # The missing reply is reported below.
+            os.write(self.process.stdin.fileno(), json.dumps([action, *arguments]).encode() + b"\n")
+        reply = self.process.stdout.readline()
+        if not reply:
+            raise MeasurementFailed(f"the client exited during `{action}`: {self.log}")
+        began, ended = json.loads(reply)
+        return began, ended
+
+
+@contextlib.contextmanager
+def running(
+    command: Sequence[str | Path],
+    log: Path,
+    environ: Mapping[str, str] | None = None,
+    *,
+    piped: bool = False,
+    stop_signal: signal.Signals = signal.SIGTERM,
+    stop_seconds: float = 10,
+) -> Iterator[Program]:
+    """Run a program in a process group of its own, and end the whole group with the block."""
+    with log.open("a") as output:
+        process = subprocess.Popen(
+            command,
+            cwd=ROOT,
+            env=environ,
+            stdin=subprocess.PIPE if piped else subprocess.DEVNULL,
+            stdout=subprocess.PIPE if piped else output,
+            stderr=output,
+            text=True,
+            start_new_session=True,
+        )
+    with process:
+        try:
+            yield Program(process, log)
+        finally:
+            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                os.killpg(process.pid, stop_signal)
+                process.wait(stop_seconds)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def cpu_seconds(pid: int) -> float:
+    """Return the user and system time of a process and its living descendants."""
+    try:
+        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+    own = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    return own + sum(cpu_seconds(child) for child in _children(pid))
+
+
+def _children(pid: int) -> list[int]:
+    """Return the children of the process's main thread, which is where the compared systems fork."""
+    listing = Path(f"/proc/{pid}/task/{pid}/children")
+    return [int(child) for child in listing.read_text().split()] if listing.exists() else []

@@ -1,0 +1,28 @@
+"""The task that every system runs: it appends a record to a file, and then sleeps if the workload says so."""
+
+import functools
+import os
+import struct
+import time
+
+RECORD = struct.Struct("<qdd")  # the task's number, its start on the monotonic clock, and the seconds that it sleeps
+MEAN_SECONDS = float(os.environ.get("COMPARE_TASK_MS", "0")) / 1000
+GOLDEN_RATIO = (5**0.5 - 1) / 2
+
+
+def perform(number: int) -> None:
+    seconds = MEAN_SECONDS * relative_length(number)
+    started = time.monotonic()
+    os.write(_records(), RECORD.pack(number, started, seconds))
+    if seconds:
+        time.sleep(seconds)
+
+
+def relative_length(number: int) -> float:
+    """Return a factor from 0.2 to 1.8. Consecutive tasks cover that range evenly, and every system gets the same."""
+    return 0.2 + 1.6 * (number * GOLDEN_RATIO % 1)
+
+
+@functools.cache
+def _records() -> int:
+    return os.open(os.environ["COMPARE_RECORDS"], os.O_WRONLY | os.O_APPEND)

@@ -1,0 +1,47 @@
+"""Reads what the tasks recorded, checks it and turns it into a rate."""
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from bench.compare.programs.work import RECORD
+
+
+class MeasurementFailed(Exception):
+    """A system did not do what was asked, so the measurement has no result."""
+
+
+class Start(NamedTuple):
+    number: int
+    at: float
+    seconds: float
+
+
+def count_starts(path: Path) -> int:
+    return path.stat().st_size // RECORD.size
+
+
+def read_starts(path: Path) -> list[Start]:
+    return [Start(*fields) for fields in RECORD.iter_unpack(path.read_bytes())]
+
+
+def verify(starts: Sequence[Start], tasks: int) -> None:
+    """Raise MeasurementFailed unless the tasks from 0 to `tasks` - 1 each ran once, and no other task ran."""
+    ran, expected = Counter(start.number for start in starts), Counter(range(tasks))
+    if ran != expected:
+        missing, surplus = (expected - ran).total(), (ran - expected).total()
+        raise MeasurementFailed(f"of {tasks} tasks, {missing} did not run, and there were {surplus} extra runs")
+
+
+def tasks_per_second(starts: Sequence[Start], mean_seconds: float) -> float:
+    """Return the rate between the first start and the last.
+
+    A task that sleeps counts by the time that it has slept when the last task starts. Counting starts instead would
+    include the tasks that are still running, and would put a short measurement above what the slots can do.
+    """
+    first, last = min(start.at for start in starts), max(start.at for start in starts)
+    if mean_seconds == 0:
+        return (len(starts) - 1) / (last - first)
+    slept = sum(min(start.seconds, last - start.at) for start in starts)
+    return slept / mean_seconds / (last - first)

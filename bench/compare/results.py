@@ -1,0 +1,44 @@
+"""The results of a comparison, as they are stored in results.json."""
+
+import json
+import statistics
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Self
+
+
+@dataclass(frozen=True)
+class Result:
+    round: int
+    system: str
+    workload: str
+    figures: dict[str, list[float]]
+
+
+@dataclass
+class Results:
+    commit: str
+    machine: str
+    rounds: int
+    versions: dict[str, str] = field(default_factory=dict)
+    delay_ms: float | None = None  # what the proxy was measured to add to a round trip
+    seconds: float = 0
+    measured: list[Result] = field(default_factory=list)
+    skipped: dict[str, str] = field(default_factory=dict)  # the reason, by system
+    failures: list[str] = field(default_factory=list)
+
+    def samples(self, system: str, workload: str, figure: str) -> list[float]:
+        matching = (result for result in self.measured if (result.system, result.workload) == (system, workload))
+        return [sample for result in matching for sample in result.figures.get(figure, [])]
+
+    def median(self, system: str, workload: str, figure: str) -> float | None:
+        samples = self.samples(system, workload, figure)
+        return statistics.median(samples) if samples else None
+
+    def save(self, path: Path) -> None:
+        path.write_text(json.dumps(asdict(self), indent=1) + "\n")
+
+    @classmethod
+    def load(cls, path: Path) -> Self:
+        stored = json.loads(path.read_text())
+        return cls(**{**stored, "measured": [Result(**result) for result in stored["measured"]]})

@@ -1,0 +1,126 @@
+"""Private MariaDB, Redis and PostgreSQL servers on the loopback interface, with their data on disk."""
+
+import os
+import pwd
+import socket
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import MySQLdb
+
+from bench.compare.processes import running
+from tests.support import postgres as postgres_support
+from tests.support.mariadb import find_program, free_port, start_private_mariadb
+
+DELAY_MS = 1.0
+
+
+class ServerUnavailable(Exception):
+    """The server is not installed."""
+
+
+@dataclass(frozen=True)
+class Server:
+    port: int
+    pid: int
+    version: str
+
+
+@contextmanager
+def mariadb(data: Path) -> Iterator[Server]:
+    """The data is kept, so that the next run does not have to migrate again."""
+    with start_private_mariadb(data, "1G", options=("--innodb-log-file-size=1G",)) as server:
+        yield Server(server.port, server.process.pid, server.version)
+
+
+@contextmanager
+def redis(parent: Path, log: Path) -> Iterator[Server]:
+    program = find_program("redis-server")
+    if program is None:
+        raise ServerUnavailable("Redis is not installed (Debian: apt-get install redis-server)")
+    version = _output(program, "--version").partition("v=")[2].split()[0]
+    port = free_port()
+    durability = ("--appendonly", "yes", "--appendfsync", "everysec", "--save", "")
+    with (
+        tempfile.TemporaryDirectory(prefix="redis-", dir=parent) as data,
+        running([program, "--bind", "127.0.0.1", "--port", str(port), "--dir", data, *durability], log) as server,
+    ):
+        server.wait_until(lambda: _is_listening(port), "Redis to start")
+        yield Server(port, server.process.pid, version)
+
+
+@contextmanager
+def postgres() -> Iterator[Server]:
+    """The data is in /var/tmp, which is on disk and which the user `nobody` can reach."""
+    programs = postgres_support.find_programs()
+    if programs is None:
+        raise ServerUnavailable("PostgreSQL is not installed (Debian: apt-get install postgresql)")
+    version = _output(programs / "postgres", "--version").split()[2]
+    with tempfile.TemporaryDirectory(prefix="orbit-compare-", dir="/var/tmp") as home:
+        if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
+            nobody = pwd.getpwnam("nobody")
+            os.chown(home, nobody.pw_uid, nobody.pw_gid)
+        server, data = postgres_support.PrivatePostgres(programs, Path(home), free_port()), Path(home, "data")
+        account = (f"--username={postgres_support.USER}", "--auth=trust")
+        server.run("initdb", f"--pgdata={data}", *account, "--encoding=UTF8", "--locale=C")
+        with (data / "postgresql.conf").open("a") as configuration:
+            configuration.write(
+                f"listen_addresses = '127.0.0.1'\nport = {server.port}\nunix_socket_directories = ''\n"
+                "fsync = on\nsynchronous_commit = on\nshared_buffers = 512MB\n"
+            )
+        server.run("pg_ctl", "start", f"--pgdata={data}", "--wait")
+        try:
+            yield Server(server.port, int((data / "postmaster.pid").read_text().split()[0]), version)
+        finally:
+            server.run("pg_ctl", "stop", f"--pgdata={data}", "--wait", "--mode=immediate")
+
+
+@contextmanager
+def delay_proxy(target_port: int, log: Path) -> Iterator[int]:
+    """Yield the port of a proxy that adds DELAY_MS to each round trip."""
+    port = free_port()
+    command = [sys.executable, "-m", "bench.compare.delay_proxy", str(port), str(target_port), str(DELAY_MS)]
+    with running(command, log) as proxy:
+        proxy.wait_until(lambda: _is_listening(port), "the proxy to start")
+        yield port
+
+
+def query(port: int, *statements: str) -> list[Any]:
+    """Run statements on the private MariaDB, and return the rows of the last one."""
+    with closing(_connect(port)) as connection:
+        cursor = connection.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return list(cursor.fetchall())
+
+
+def round_trip_ms(port: int) -> float:
+    """Return the median time of a ping to MariaDB."""
+    samples = []
+    with closing(_connect(port)) as connection:
+        for _ in range(200):
+            began = time.perf_counter()
+            connection.ping()
+            samples.append(time.perf_counter() - began)
+    return statistics.median(samples) * 1000
+
+
+def _connect(port: int) -> Any:
+    return MySQLdb.connect(host="127.0.0.1", port=port, user="orbit", autocommit=True)
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+def _output(*command: str | Path) -> str:
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout

@@ -32,6 +32,7 @@ _NOT_WHITE_SPACE = re.compile(r"[^ \t\n\r]")
 _SURROGATE_PAIR = re.compile(r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}")
 _SURROGATE = re.compile(r"\\u[dD][89a-fA-F]")
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_]{1,64}", re.ASCII)
+_PLAIN_KEY_AND_COLON = re.compile(rf'"({_PLAIN_KEY.pattern})"[ \t\n\r]*:[ \t\n\r]*', re.ASCII)
 _KEY_SHOWN_MAX = 64
 _ROOT_MEMBERS_OPENED_MAX = 64
 _PATH_LEVELS_MAX = 6  # how deep the place of a fault is looked for; deeper, its nearest ancestor is named
@@ -257,24 +258,34 @@ def _members(text: str, start: int, path: str, values: dict[str, Any] | None) ->
     if text[at : at + 1] == "}":
         return
     while True:
-        if text[at : at + 1] != '"':
-            raise json.JSONDecodeError("Expecting property name enclosed in double quotes", text, at)
-        key, at = _scan_string(text, at + 1, True)
-        at = _after_white_space(text, at)
-        if text[at : at + 1] != ":":
-            raise json.JSONDecodeError("Expecting ':' delimiter", text, at)
-        at = _after_white_space(text, at + 1)
+        if plain := _PLAIN_KEY_AND_COLON.match(text, at):  # nearly every key, in one step
+            key, at = plain[1], plain.end()
+            member_path = f"{path}.{key}" if path else key
+        else:
+            key, at = _key_and_colon(text, at)
+            member_path = child_path(path, key)
         if values is None:
             value, end = _value_at(text, at)
         else:
             value, end = values[key], _skip(text, at)[1]
-        yield key, Node(text, at, end, value, child_path(path, key))
+        yield key, Node(text, at, end, value, member_path)
         at = _after_white_space(text, end)
         if text[at : at + 1] == "}":
             return
         if text[at : at + 1] != ",":
             raise json.JSONDecodeError("Expecting ',' delimiter", text, at)
         at = _after_white_space(text, at + 1)
+
+
+def _key_and_colon(text: str, at: int) -> tuple[str, int]:
+    """The key of the member that begins at `at`, and where its value begins."""
+    if text[at : at + 1] != '"':
+        raise json.JSONDecodeError("Expecting property name enclosed in double quotes", text, at)
+    key, at = _scan_string(text, at + 1, True)
+    at = _after_white_space(text, at)
+    if text[at : at + 1] != ":":
+        raise json.JSONDecodeError("Expecting ':' delimiter", text, at)
+    return key, _after_white_space(text, at + 1)
 
 
 def _elements(text: str, start: int, path: str, values: list[Any]) -> list[Node]:
@@ -290,6 +301,8 @@ def _elements(text: str, start: int, path: str, values: list[Any]) -> list[Node]
 
 def _after_white_space(text: str, at: int) -> int:
     """Where the next character is that is not white space; `len(text)` at the end."""
+    if text[at : at + 1] > " ":  # compact documents need no search
+        return at
     found = _NOT_WHITE_SPACE.search(text, at)
     return len(text) if found is None else found.start()
 

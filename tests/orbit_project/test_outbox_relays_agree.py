@@ -51,6 +51,8 @@ def outcomes() -> dict[str, tuple[str, str]]:
         '{"queue":"work","handler":"h","payload":null,"unknown":1}',
         '{"handler":"h","payload":null}',
         '{"queue":[],"handler":"h","payload":null}',
+        '{"queue":"work","handler":"h","payload":[1,}',
+        '{"queue":"work","handler":"h","payload":NaN}',
         '{"queue":',
         "[]",
     ],

@@ -76,6 +76,7 @@ def test_every_way_to_write_wakes_after_the_commit_only(alias: str, listener: so
     control = OutboxControl(outbox.reference_of("one"), InMemoryOrbit)
     for write in (
         lambda: outbox.add("one", a_task(), backend=alias),
+        lambda: outbox_batches.add_new("new", a_task(), backend=alias),
         lambda: outbox_batches.add_many([entry], lambda index: [], backend=alias),
         lambda: control.signal("approved", None),
         lambda: control.cancel(None),

@@ -219,14 +219,18 @@ class OrbitBackend(SendsToOrbit, compat.BaseTaskBackend):
         return await sync_to_async(self.enqueue_many)(task, calls)
 
     def _write_to_outbox(self, result: Any, given_key: str | None, options: TaskOptions) -> None:
-        from orbit_sdk.contrib.django import outbox
+        from orbit_sdk.contrib.django import outbox, outbox_batches
 
         key = given_key or outbox.new_key()
         reference = outbox.reference_of(key)
         call = Call(result.args, result.kwargs, result.task.priority, reference)
         request = self._submission(result.task, call, options)
+        if given_key is None:
+            enqueued_at = outbox_batches.add_new(key, request, backend=self.alias)
+            result._set(id=reference, enqueued_at=enqueued_at, metadata={"orbit_state": "PENDING"})
+            return
         try:
-            entry = outbox.add(key, request, is_new=given_key is None, backend=self.alias)
+            entry = outbox.add(key, request, backend=self.alias)
         except outbox.OutboxConflict as conflict:
             same_call = {outbox.encode_request(form) for form in submissions.other_forms(key, request)}
             holder = conflict.entry

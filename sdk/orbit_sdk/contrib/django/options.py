@@ -64,6 +64,8 @@ def unused_patterns(settings: Mapping[str, Any], paths: Iterable[str]) -> list[s
 
 def _with_defaults(options: TaskOptions, defaults: TaskOptions, task: Any) -> TaskOptions:
     """A default is left out for a task that cannot use it, so that it is not an error for that task."""
+    if not defaults.given():
+        return options
     merged = options.over(defaults)
     if options.process:
         merged = replace(merged, steps=options.steps)

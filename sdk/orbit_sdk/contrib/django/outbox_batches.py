@@ -87,6 +87,16 @@ def add_many(
     return Written(now, earlier)
 
 
+def add_new(key: str, task: SubmitTask, *, backend: str | None = None) -> datetime:
+    """A faster `outbox.add` for a generated key. It returns only the time of the entry. Raises InvalidRequest."""
+    alias, destination, now = outbox.database(), destination_of(backend), timezone.now()
+    entry = NewEntry(key, True, outbox.encode_request(task), outbox.sending_priority(task))
+    with transaction.mark_for_rollback_on_error(alias):  # as `Model.save()` does
+        _insert([entry], alias, destination, now)
+    wake_relay_on_commit(alias, destination)
+    return now
+
+
 def _require_same_call(
     holder: OutboxEntry, entry: OutboxEntry, index: int, other_forms: Callable[[int], Sequence[SubmitTask]]
 ) -> None:
@@ -145,7 +155,7 @@ def _insert(entries: Sequence[NewEntry], alias: str, destination: str, now: date
                 )
                 for entry in part
             ]
-            if connection.vendor in ("mysql", "postgresql"):
+            if connection.vendor in ("mysql", "postgresql") or len(rows) == 1:
                 cursor.execute(statement + ", ".join([_ROW] * len(rows)), [value for row in rows for value in row])
             else:  # SQLite limits the parameters of a statement, and repeats a prepared one quickly.
                 cursor.executemany(statement + _ROW, rows)

@@ -186,6 +186,36 @@ class OutboxChecks(unittest.TestCase):
         self.assertLessEqual(len(batch), 3)
         self.assertEqual(len(idle), 1)
 
+    def test_a_locked_entry_does_not_keep_its_batch_locked(self) -> None:
+        from orbit_sdk.contrib.django.outbox_table import OutboxTable
+
+        if not connections[ALIAS].features.has_select_for_update_skip_locked:
+            self.skipTest("the database has no row locks to skip")
+        first, locked, last = (self.outbox.add(key, task()).pk for key in "abc")
+        waiting = threading.Event()
+
+        def announce(execute: Any, sql: str, *arguments: Any) -> Any:
+            if sql.startswith("UPDATE") and f"IN ({locked})" in sql:
+                waiting.set()
+            return execute(sql, *arguments)
+
+        def record() -> None:
+            try:
+                with connections[ALIAS].execute_wrapper(announce):
+                    OutboxTable(ALIAS, "").update_pending({pk: {"attempts": 7} for pk in (first, locked, last)})
+            finally:
+                connections[ALIAS].close()
+
+        with ThreadPoolExecutor(1) as pool:
+            with transaction.atomic(using=ALIAS):
+                self.outbox.add("uncommitted", task(), is_new=True)
+                self.entries.filter(pk=locked).update(priority=1)
+                future = pool.submit(record)
+                self.assertTrue(waiting.wait(WAIT_SECONDS))
+                self.entries.filter(pk=first).update(priority=1)
+            future.result(WAIT_SECONDS)
+        self.assertEqual(self.entries.filter(attempts=7).count(), 3)
+
     def test_results_are_found_in_any_collation_and_reads_use_indexes(self) -> None:
         from orbit_sdk.contrib.django.relay import BY_AGE, BY_PRIORITY
 

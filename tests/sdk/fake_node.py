@@ -120,8 +120,14 @@ class FakeNode:
         return [message for message in self.received if isinstance(message, kind)]
 
     def attempts_in(self, kind: type) -> list[str]:
-        """The attempt ids of all items of the messages of one kind, in order."""
-        return [item.attempt_id for message in self.of_kind(kind) for item in message.items]
+        """The attempt ids of all items of the messages of one kind, in order. A `next` counts as a start."""
+        attempt_ids = []
+        for message in self.received:
+            if isinstance(message, kind):
+                attempt_ids += [item.attempt_id for item in message.items]
+            elif kind is wire.Start and isinstance(message, wire.Finish):
+                attempt_ids += [item.next.attempt_id for item in message.items if item.next is not None]
+        return attempt_ids
 
     def progress(self) -> list[tuple[int, str | None]]:
         items = [item for message in self.of_kind(wire.Renew) for item in message.items]
@@ -274,7 +280,8 @@ class FakeNode:
         answer = Answer.COMMITTED if held.report is None else Answer.ALREADY
         held.report, held.state = item, TaskState.SUCCEEDED
         self.held.pop(item.attempt_id, None)
-        return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3)
+        started = None if item.next is None else self._start(wire.Item(item.next))
+        return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3, next=started)
 
     def _release(self, item: wire.Item) -> Result:
         return Result(item.attempt_id, Answer.RELEASED if self.held.pop(item.attempt_id, None) else Answer.LOST)

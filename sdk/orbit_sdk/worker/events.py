@@ -62,6 +62,14 @@ EVENTS = _PRINTED | {
     "error": (WARNING, "the node returned error {code}: {message}"),
     "unknown_message": (DEBUG, "ignored a message of unknown type: {kind}"),
 }
+_TIMED_OUT = "attempt {attempt_id} of task {task_id} exceeded its timeout of {timeout} s"
+# An event that has the given field is described by this text instead.
+_VARIANTS = {
+    "task_ended": ("waits_for", "{handler} {task_id} ran for {seconds} s and waits for {waits_for}"),
+    "lease_lost": ("timeout", _TIMED_OUT + " and did not stop"),
+    "result_discarded": ("timeout", _TIMED_OUT + ": its result was discarded"),
+    "left_to_its_lease": ("timeout", _TIMED_OUT + " and was abandoned"),
+}
 
 
 @dataclass(frozen=True)
@@ -77,6 +85,8 @@ class EventLog:
 
     def _emit(self, event: str, fields: dict[str, Any]) -> None:
         level, template = EVENTS[event]
+        if event in _VARIANTS and _VARIANTS[event][0] in fields:
+            template = _VARIANTS[event][1]
         if event in _PRINTED and not self.quiet and _has_stdout():
             if self.as_json:
                 line = json.dumps({"event": event, **fields}, default=str)

@@ -39,6 +39,7 @@ from orbit_sdk.worker.running.execution import execute, execute_coroutine
 from orbit_sdk.worker.running.executors import CoroutineLoop, ThreadPool
 from orbit_sdk.worker.running.forks import guarded_forks
 from orbit_sdk.worker.running.processes import ProcessHandlers
+from orbit_sdk.worker.session.attempt_events import lost_lease_fields
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
 from orbit_sdk.worker.session.connection import ConnectionState
 from orbit_sdk.worker.session.lease_clock import elapsed
@@ -52,7 +53,6 @@ RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX = 0.1, 10.0
 VIOLATIONS_MAX = 3  # The worker stops reconnecting after this many consecutive protocol errors.
 JOIN_SECONDS = 0.5
 TICK_SECONDS = 0.2
-BATCH_SECONDS = 0.001  # Handlers that end within this time share one message and one commit.
 QUEUED_LOG_LINES_MAX = 100_000  # Bounds memory when handlers log faster than the loop reads.
 DRAINED_SECONDS = 1.0  # How long an idle worker waits for `drained`, which an abandoned lease can delay.
 # HTTP statuses of the handshake, and close codes
@@ -108,6 +108,7 @@ class Runtime:
         self._is_wake_up_pending = False
         self.loop = asyncio.get_running_loop()
         self._frames_due = asyncio.Event()  # Wakes the writer.
+        self._review_timer: asyncio.TimerHandle | None = None  # Wakes it to review the reserve.
         self._exiting = asyncio.Event()
         self._connection: ClientConnection | None = None
         self._sending_since: float | None = None
@@ -329,6 +330,7 @@ class Runtime:
                     self._sending_since = elapsed()
                     await websocket.send(frame)
                 self._sending_since = None
+                self._schedule_review()
                 if self._is_done():
                     await websocket.close()
                     return
@@ -336,6 +338,15 @@ class Runtime:
                 if is_drain_acknowledged and self.protocol.slots.idle and not self._awaits_drained:
                     self._awaits_drained = True
                     self.loop.call_later(DRAINED_SECONDS, self._exit)
+
+    def _schedule_review(self) -> None:
+        review_at = max(self.protocol.offers.review_at, self.protocol.connection.retry_at)
+        if self._review_timer is None and review_at < math.inf:
+            self._review_timer = self.loop.call_later(review_at - elapsed(), self._on_review_due)
+
+    def _on_review_due(self) -> None:
+        self._review_timer = None
+        self._frames_due.set()
 
     async def _tick(self) -> None:
         """Run the timers for renewals, heartbeats, lease expiry and dead connections."""
@@ -411,17 +422,11 @@ class Runtime:
         if not self._is_wake_up_pending:
             self._is_wake_up_pending = True
             try:
-                self.loop.call_soon_threadsafe(self._collect_soon)
+                self.loop.call_soon_threadsafe(self._collect)
             except RuntimeError:
                 # The loop is closed. The worker has already counted this attempt as unfinished.
                 with errors_printed("a log handler"):
                     logger.debug("a handler ended after its worker had stopped")
-
-    def _collect_soon(self) -> None:
-        if self.protocol.slots.running > len(self._ended) > 0:
-            self.loop.call_later(BATCH_SECONDS, self._collect)
-        else:
-            self._collect()
 
     def _collect(self) -> None:
         self._is_wake_up_pending = False  # Reset first, so that an item queued from here on wakes the loop again.
@@ -439,7 +444,7 @@ class Runtime:
             if not self._stuck.ended(attempt):
                 self.protocol.report(attempt, report)
                 continue
-            self.log_event("result_discarded", attempt_id=attempt.attempt_id, **attempt.task_ids)
+            self.log_event("result_discarded", **lost_lease_fields(attempt))
             if run_in is RunIn.THREAD:
                 self._threads.retire_one()
         self._check_limits()  # Before the freed slots are filled.

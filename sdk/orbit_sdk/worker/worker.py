@@ -33,9 +33,9 @@ BACKGROUND_JOIN_SECONDS = 5.0
 class Worker:
     """Runs tasks from one or more queues.
 
-    `concurrency` is the number of handlers that run at once. `prefetch` is the number of attempts held at once
-    (default: `concurrency`). A higher value improves throughput for very short tasks, but reserved tasks wait on this
-    worker. `normal_reserved_slots` (STRICT namespaces) are reserved for tasks with priority 0 or lower.
+    `concurrency` is the number of handlers that run at once. `prefetch` is the number of attempts held at once,
+    running or reserved. By default that is `concurrency`, plus a small reserve while tasks are short (AGED namespaces
+    only). `normal_reserved_slots` (STRICT namespaces) are reserved for tasks with priority 0 or lower.
 
     `drain_timeout` is how many seconds a shutdown waits for running attempts. Orbit handles any that remain when their
     leases expire. `tracebacks` adds a truncated traceback to the details of unexpected errors.
@@ -66,6 +66,7 @@ class Worker:
     ) -> None:
         self.credentials = credentials = credentials or Credentials(url=url, token=token)
         self.concurrency = checked_integer(concurrency, "concurrency", CAPACITY_MIN, CAPACITY_MAX)
+        self._keeps_reserve = prefetch is None
         prefetch = concurrency if prefetch is None else prefetch
         self.prefetch = checked_integer(prefetch, "prefetch", concurrency, CAPACITY_MAX)
         self.normal_reserved_slots = checked_integer(normal_reserved_slots, "normal_reserved_slots", 0, prefetch - 1)
@@ -268,6 +269,7 @@ class Worker:
             normal_reserved_slots=self.normal_reserved_slots,
             steps=any(handler.steps for handler in self.handlers),
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
+            keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,
         )
 
 

@@ -107,8 +107,8 @@ def test_only_what_can_run_at_once_is_started() -> None:
     assert len(running) == 2
     assert talk.say() == []
     talk.core.report(running[0], DONE)
-    finish, start = talk.say()
-    assert (len(finish.items), len(start.items)) == (1, 1)
+    (finish,) = talk.say()
+    assert [item.next.attempt_id for item in finish.items] == [f"{2:032x}"]
 
 
 def test_a_start_that_waits_for_its_answer_occupies_a_slot() -> None:

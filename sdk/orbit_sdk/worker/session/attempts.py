@@ -19,9 +19,15 @@ class Phase(enum.Enum):
     """The phases of an attempt in its worker.
 
     OFFERED ── start sent ► STARTING ── STARTED ► RUNNING ── handler ended ► REPORTING ── committed ► (removed)
+                        STARTED_AHEAD ── slot free ► RUNNING
+                        STARTED_AHEAD ── not needed ► RELEASING ── released ► (removed)
+
+    An attempt is STARTED_AHEAD if the node started it with the offer, and it waits for a slot.
     """
 
     OFFERED = "offered"
+    STARTED_AHEAD = "started_ahead"
+    RELEASING = "releasing"
     STARTING = "starting"
     RUNNING = "running"
     REPORTING = "reporting"
@@ -29,14 +35,15 @@ class Phase(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Attempt:
-    """One attempt, or the reservation of one. Only `WorkerProtocol` and its `Slots` change the phase."""
+    """One attempt, or the reservation of one. Only `WorkerProtocol` and its parts change the phase."""
 
     attempt_id: str
     fencing_token: str
     task: Mapping[str, Any]
     lease_item: str = field(init=False)  # The JSON item that identifies it in `start`, `renew` and `release`.
     phase: Phase = Phase.OFFERED
-    started_at: float = 0.0  # All times are by the worker's clock.
+    offered_at: float = 0.0  # All times are by the worker's clock.
+    started_at: float = 0.0
     renew_at: float = 0.0
     lease_ends_at: float = math.inf
     ends_at_latest: float = math.inf  # No renewal extends the lease beyond this.
@@ -48,7 +55,9 @@ class Attempt:
     log: Unsent | None = None
     report: Report | None = None
     report_rejected: bool = False  # The server has already replied INVALID to a report.
+    successor: Attempt | None = None  # Takes over the slot. Its start is sent with this attempt's `finish`.
     pending_cancel_reason: str | None = None
+    has_timed_out: bool = False  # It ran for longer than its timeout.
     expired: bool = False  # The lease expired by the worker's clock, and the handler was cancelled.
     lost: bool = False  # The lease is lost for certain, so the handler's result is discarded.
 

@@ -26,7 +26,9 @@ class Connection:
     last_received_at: float = 0.0
     next_heartbeat_at: float = 0.0
     announced_capacity: int | None = None  # None after a failed `resize`.
+    announced_reserve: int = 0
     accepts_logs: bool = False
+    starts_next: bool = False  # The node supports `next` in `finish`, `reserve` and the release of started offers.
     consecutive_errors: int = 0
     retry_at: float = 0.0  # Until then, only renewals and heartbeats are sent.
 

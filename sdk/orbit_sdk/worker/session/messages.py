@@ -14,7 +14,7 @@ from orbit_sdk.version import VERSION
 from orbit_sdk.worker.events import logger
 from orbit_sdk.worker.handling.flows import FLOW_HANDLER, FLOW_VERSION
 from orbit_sdk.worker.handling.logs import Unsent
-from orbit_sdk.worker.session.attempts import Attempt, StepReport
+from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 
 # Part of the server's limit on unacknowledged frames is reserved for renewals and heartbeats, which must never wait.
 _IN_FLIGHT_MAX = INBOUND_FRAMES_IN_FLIGHT_MAX - 16
@@ -52,6 +52,7 @@ class Profile:
     normal_reserved_slots: int = 0
     steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
+    keeps_reserve: bool = False  # The worker may hold a few tasks beyond `capacity` while its tasks are short.
 
     def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
         """The first message on a connection."""
@@ -149,8 +150,9 @@ class Requests:
             items.append(item)
         return self.frame(kind, reported, items)
 
-    def resize(self, capacity: int) -> str:
-        return self._register(Request("resize", ()), f',"capacity":{capacity}')
+    def resize(self, capacity: int, reserve: int) -> str:
+        reserve_field = f',"reserve":{reserve}' if reserve else ""
+        return self._register(Request("resize", ()), f',"capacity":{capacity}{reserve_field}')
 
     def _register(self, request: Request, fields: str) -> str:
         self._seq += 1
@@ -161,6 +163,18 @@ class Requests:
 def finish_item(attempt: Attempt) -> str:
     assert attempt.report is not None  # noqa: S101 (set before it is queued)
     return attempt.report.item(attempt.attempt_id, attempt.fencing_token)
+
+
+def finish_and_next_item(attempt: Attempt) -> str:
+    """Return an item of `finish` that also starts the attempt's successor, if it has one."""
+    item = finish_item(attempt)
+    return item if attempt.successor is None else f'{item[:-1]},"next":{attempt.successor.lease_item}}}'
+
+
+def release_item(attempt: Attempt) -> str:
+    if attempt.phase is Phase.RELEASING:
+        return f'{attempt.lease_item[:-1]},"unstarted":true}}'
+    return attempt.lease_item
 
 
 def log_item(attempt: Attempt) -> str:

@@ -5,7 +5,7 @@ from typing import TypeVar
 
 from orbit_sdk.limits import MESSAGE_ITEMS_MAX
 from orbit_sdk.worker.session.attempts import Attempt, StepReport
-from orbit_sdk.worker.session.messages import Requests, finish_item, log_item
+from orbit_sdk.worker.session.messages import Requests, finish_and_next_item, finish_item, log_item, release_item
 
 T = TypeVar("T")
 
@@ -18,7 +18,7 @@ class Outgoing:
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
-        self.start_retries: deque[Attempt] = deque()  # Their `start` failed, or its reply was lost.
+        self.starts: deque[Attempt] = deque()
         self.steps: deque[StepReport] = deque()
         self.finishes: deque[Attempt] = deque()
         self.releases: deque[Attempt] = deque()
@@ -27,23 +27,29 @@ class Outgoing:
         self.is_drain_due = False
         self._next_logs_at = 0.0
 
+    def start_frames(self) -> list[str]:
+        frames = []
+        while self.starts and self._requests.has_room:
+            frames.append(self._requests.batch("start", self.starts, lambda attempt: attempt.lease_item))
+        return frames
+
     def step_frames(self) -> list[str]:
         frames = []
         while self.steps and self._requests.has_room:
             frames.append(self._requests.batch("step", self.steps, lambda report: report.item))
         return frames
 
-    def finish_frames(self) -> list[str]:
+    def finish_frames(self, *, node_starts_next: bool) -> list[str]:
+        item_of = finish_and_next_item if node_starts_next else finish_item
         frames = []
         while self.finishes and self._requests.has_room:
-            frames.append(self._requests.batch("finish", self.finishes, finish_item))
+            frames.append(self._requests.batch("finish", self.finishes, item_of))
         return frames
 
     def release_frames(self) -> list[str]:
         frames = []
         while self.releases and self._requests.has_room:
-            items = [attempt.lease_item for attempt in take_batch(self.releases)]
-            frames.append(self._requests.frame("release", (), items))
+            frames.append(self._requests.batch("release", self.releases, release_item))
         return frames
 
     def drain_frames(self) -> list[str]:

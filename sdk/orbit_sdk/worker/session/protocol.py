@@ -3,8 +3,8 @@
 The runtime passes in connection events (`connected`, `receive`, `disconnected`) and handler events (`report`,
 `progress`, `step`), then calls `frames` to get the messages to send. The protocol calls the runtime through `Host`.
 
-The state has four parts: `Connection` (one connection), `Slots` (the attempts), `Outgoing` (what waits to be sent) and
-`Requests` (what waits for a reply).
+The state has five parts: `Connection` (one connection), `Slots` (the attempts), `Offers` (how offers get slots),
+`Outgoing` (what waits to be sent) and `Requests` (what waits for a reply).
 
 - A handler runs only after the server has started its attempt. `start` and `finish` are idempotent, so both are resent
   after a reconnect. A worker with a slot for every offer lets the server start retryable tasks with the offer.
@@ -20,16 +20,19 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode
-from orbit_sdk.limits import FRAME_BYTES_MAX, MESSAGE_ITEMS_MAX
+from orbit_sdk.limits import FRAME_BYTES_MAX
 from orbit_sdk.states import Policy
 from orbit_sdk.worker.handling.context import Progress
 from orbit_sdk.worker.handling.logs import Unsent
 from orbit_sdk.worker.outcomes import Fail, Report
+from orbit_sdk.worker.session.attempt_events import lost_lease_fields, result_event
 from orbit_sdk.worker.session.attempts import Attempt, Phase, StepReport
 from orbit_sdk.worker.session.connection import HEARTBEAT_SECONDS, Connection, ConnectionState
 from orbit_sdk.worker.session.lease_clock import LeaseClock
 from orbit_sdk.worker.session.messages import Profile, ProtocolViolation, Request, Requests, renewal_item
+from orbit_sdk.worker.session.offers import Offers
 from orbit_sdk.worker.session.outgoing import Outgoing, take_batch
+from orbit_sdk.worker.session.reserve import Reserve
 from orbit_sdk.worker.session.slots import Slots
 
 PROGRESS_SECONDS = 1.0  # How often the new progress of all attempts is sent.
@@ -76,6 +79,7 @@ class WorkerProtocol:
         self.leases = LeaseClock()
         self._requests = Requests()
         self._outgoing = Outgoing(self._requests)
+        self.offers = Offers(self.slots, self._outgoing, self.leases, self._run)
 
     @property
     def draining(self) -> bool:
@@ -101,7 +105,8 @@ class WorkerProtocol:
         """End the connection. Attempts are kept, and reconciled with the server after the next `welcome`."""
         self.connection = Connection()
         self._requests.clear()
-        self._outgoing.releases.clear()
+        self.offers.reserve = None
+        self.offers.release_started()
 
     # -- Sending
 
@@ -114,33 +119,18 @@ class WorkerProtocol:
         frames += self._heartbeat_frames(now)
         if now < connection.retry_at:
             return frames
+        if self._requests.has_room:
+            self.offers.fill_slots(now, node_starts_next=connection.starts_next)
+        self.offers.review_reserve(now)
         frames += self._progress_frames(now)
         frames += outgoing.step_frames()
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
-        frames += outgoing.finish_frames()
+        frames += outgoing.finish_frames(node_starts_next=connection.starts_next)
         frames += outgoing.release_frames()
-        frames += self._start_frames(now)
+        frames += outgoing.start_frames()
         frames += outgoing.drain_frames()
         frames += self._resize_frames()
         return frames
-
-    def _start_frames(self, now: float) -> list[str]:
-        frames = []
-        while self._requests.has_room:
-            attempts = self._next_starts(now)
-            if not attempts:
-                break
-            frames.append(self._requests.frame("start", attempts, [attempt.lease_item for attempt in attempts]))
-        return frames
-
-    def _next_starts(self, now: float) -> list[Attempt]:
-        """Return the attempts for one `start`: first those to retry, then one offer for each free slot."""
-        retries = take_batch(self._outgoing.start_retries)
-        offers = self.slots.start_offers(limit=MESSAGE_ITEMS_MAX - len(retries))
-        for attempt in offers:
-            self.leases.begin(attempt, now)
-            attempt.lease_ends_at = self.leases.end_if_requested_at(attempt, now)
-        return retries + offers
 
     def _renew_frames(self, now: float) -> list[str]:
         if now < self._next_renewal_scan_at:
@@ -179,11 +169,14 @@ class WorkerProtocol:
         return [self._requests.frame("heartbeat", sent_at=now)]
 
     def _resize_frames(self) -> list[str]:
-        capacity = self._capacity()
-        if capacity == self.connection.announced_capacity or not self._requests.has_room:
+        connection = self.connection
+        reserve = 0 if self.paused else self.offers.reserve_size
+        capacity = self._capacity() + reserve
+        is_announced = (capacity, reserve) == (connection.announced_capacity, connection.announced_reserve)
+        if is_announced or not self._requests.has_room:
             return []
-        self.connection.announced_capacity = capacity
-        return [self._requests.resize(capacity)]
+        connection.announced_capacity, connection.announced_reserve = capacity, reserve
+        return [self._requests.resize(capacity, reserve)]
 
     def _capacity(self) -> int:
         """Return the capacity to announce. The server does not count handlers that have lost their lease."""
@@ -209,16 +202,28 @@ class WorkerProtocol:
             raise ProtocolViolation(f"invalid orbit.worker.v1 message: {error!r}") from error
 
     def _on_offer(self, message: Mapping[str, Any], now: float) -> None:
-        attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"])
+        attempt = Attempt(message["attempt_id"], message["fencing_token"], message["task"], offered_at=now)
+        if (reserve := self.offers.reserve) is not None:
+            reserve.task_offered(now, is_limited="resource_key" in attempt.task or message.get("limited", False))
+        is_draining = self.draining or self.connection.state is ConnectionState.NODE_DRAINING
         if "started" in message:
-            # The attempt already has a lease, so it runs even during a drain.
-            self.slots.add(attempt)
             self.leases.begin(attempt, now)
             attempt.lease_ends_at = self.leases.end_if_offered(attempt, message["started"]["lease_until"])
-            self._run(attempt, now)
-        elif not self.draining and self.connection.state is not ConnectionState.NODE_DRAINING:
-            # An offer that arrives during a drain is ignored, and the server releases it.
+            self._on_started_offer(attempt, now, may_wait=not is_draining and not self.paused)
+        elif not is_draining:  # An offer that arrives during a drain is ignored, and the server releases it.
             self.slots.queue_offer(attempt)
+
+    def _on_started_offer(self, attempt: Attempt, now: float, *, may_wait: bool) -> None:
+        """The attempt already has a lease, so it takes a free slot even during a drain."""
+        is_first_in_line = self.slots.free > 0 and self.slots.next_offer() is None
+        if is_first_in_line or self.offers.reserve is None:
+            self.slots.add(attempt)
+            self._run(attempt, now)
+            return
+        attempt.phase = Phase.STARTED_AHEAD
+        self.slots.queue_offer(attempt)
+        if not may_wait:
+            self.offers.release([attempt])
 
     def _on_notification(self, kind: str, message: Mapping[str, Any], now: float) -> None:
         if kind == "cancel":
@@ -240,8 +245,11 @@ class WorkerProtocol:
         attempt = self.slots.get(message["attempt_id"])
         if attempt is None:
             return
+        attempt.has_timed_out |= message["reason"] == "ATTEMPT_TIMEOUT"
         if attempt.phase is Phase.RUNNING:
             self._host.cancel(attempt, str(message["reason"]))
+        elif attempt.phase is Phase.STARTED_AHEAD:
+            self.offers.release([attempt])
         elif attempt.phase is Phase.STARTING:
             attempt.pending_cancel_reason = str(message["reason"])  # It arrived before the reply to `start`.
 
@@ -256,7 +264,7 @@ class WorkerProtocol:
         # A node that starts to drain during the handshake sends `drain` again after `welcome`.
         if self.connection.is_established:
             self.connection.state = ConnectionState.NODE_DRAINING
-        self._outgoing.releases.extend(self.slots.drop_offers())
+        self.offers.release(self.slots.offers())
         self._host.log_event("node_drains", node=self.node_id, running=self.slots.running)
 
     def _on_welcome(self, message: Mapping[str, Any], now: float) -> None:
@@ -267,6 +275,9 @@ class WorkerProtocol:
         self.slots.policy = Policy(message["namespace_policy"])
         self._requests.frame_bytes_max = min(FRAME_BYTES_MAX, int(message["max_message_bytes"]))
         self.connection.accepts_logs = "log_bytes_max" in message
+        self.connection.starts_next = message.get("start_next", False)
+        if self.profile.keeps_reserve and self.connection.starts_next and self.slots.policy is Policy.AGED:
+            self.offers.reserve = Reserve(self.profile.concurrency)
         self.connection.state = ConnectionState.OPEN
         held = {item["attempt_id"]: item for item in message["held"]}
         self._host.log_event(
@@ -279,15 +290,21 @@ class WorkerProtocol:
     def _reconcile(self, held: Mapping[str, Mapping[str, Any]], now: float) -> None:
         """Compare the worker's attempts with the server's list, `held`, and queue what must be resent."""
         outgoing = self._outgoing
-        outgoing.start_retries.clear()
-        outgoing.steps.clear()
-        outgoing.finishes.clear()
+        for queue in (outgoing.starts, outgoing.steps, outgoing.finishes, outgoing.releases):
+            queue.clear()
+        successors = {attempt.successor for attempt in self.slots}  # Their start is resent with a `finish`.
         for attempt in list(self.slots):
             if attempt.phase is Phase.OFFERED:
                 if attempt.attempt_id not in held or self.draining:
                     self.slots.remove(attempt)
             elif attempt.phase is Phase.STARTING:
-                outgoing.start_retries.append(attempt)
+                if attempt not in successors:
+                    outgoing.starts.append(attempt)
+            elif attempt.phase is Phase.RELEASING:
+                if self.connection.starts_next:
+                    outgoing.releases.append(attempt)
+                else:  # The node cannot take it back, and the last node may have done so already.
+                    self.slots.remove(attempt)
             else:
                 attempt.renew_at = now
                 outgoing.steps.extend(attempt.step_reports)
@@ -329,7 +346,9 @@ class WorkerProtocol:
         self._host.log_event("error", code=message["code"], message=message["message"], about=request.kind)
         self.connection.back_off(now)
         if request.kind == "start":
-            self._outgoing.start_retries.extend(request.subjects)
+            self._outgoing.starts.extend(request.subjects)
+        elif request.kind == "release":
+            self._outgoing.releases.extend(request.subjects)
         elif request.kind == "step":
             self._outgoing.steps.extend(report for report in request.subjects if report.is_pending)
         elif request.kind == "finish":
@@ -351,6 +370,10 @@ class WorkerProtocol:
         else:
             self.slots.remove(attempt)
             self._host.log_event("not_started", attempt_id=attempt.attempt_id, code=item["code"])
+
+    def _on_released(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
+        if attempt.phase is Phase.RELEASING:
+            self.slots.remove(attempt)
 
     def _run(self, attempt: Attempt, now: float) -> None:
         if now >= attempt.lease_ends_at:
@@ -397,13 +420,22 @@ class WorkerProtocol:
 
     def _on_finished(self, attempt: Attempt, item: Mapping[str, Any], sent_at: float, now: float) -> None:
         status = item["status"]
+        if attempt.successor is not None and "next" in item:
+            successor, attempt.successor = attempt.successor, None
+            self._on_started(successor, item["next"], sent_at, now)
         if status in ("COMMITTED", "ALREADY"):
             self.slots.remove(attempt)
-            self._log_result(attempt, str(item["state"]), now)
+            event = result_event(attempt, str(item["state"]), now)
+            self._host.log_event(event.name, **event.fields)
+            if self.offers.reserve is not None:
+                self.offers.reserve.task_finished(now)
         elif status == "LOST":
             self._forget(attempt, "result_discarded")
         else:
             self._on_report_rejected(attempt, item)
+        if attempt.successor is not None and attempt.attempt_id not in self.slots:
+            # The report was rejected for good, or it was resent to a node that does not support `next`.
+            self._outgoing.starts.append(attempt.successor)
 
     def _on_report_rejected(self, attempt: Attempt, item: Mapping[str, Any]) -> None:
         """Replace an invalid report with a failure, once."""
@@ -429,6 +461,7 @@ class WorkerProtocol:
         for attempt in self.slots:
             if attempt.phase is Phase.RUNNING and now >= attempt.lease_ends_at and not attempt.expired:
                 attempt.expired = True
+                attempt.has_timed_out |= now >= attempt.ends_at_latest
                 self._cancel_without_lease(attempt)
 
     def _lose_lease(self, attempt: Attempt) -> None:
@@ -451,7 +484,7 @@ class WorkerProtocol:
         elif attempt.lost:
             self._log_attempt("result_discarded", attempt)
         else:
-            attempt.phase = Phase.REPORTING
+            self.slots.result_queued(attempt)
             attempt.report = report
             if attempt.progress is None:
                 self._outgoing.finishes.append(attempt)
@@ -497,13 +530,13 @@ class WorkerProtocol:
         if self.state is State.ACTIVE:
             self.state = State.DRAINING
         self._outgoing.is_drain_due = True
-        self.slots.drop_offers()
+        self.offers.drop_all()
 
     def pause(self, paused: bool) -> None:
         """Pause by announcing a capacity of 0, or resume."""
         self.paused = paused
         if paused:
-            self.slots.drop_offers()
+            self.offers.drop_all()
 
     # -- Logging
 
@@ -512,20 +545,7 @@ class WorkerProtocol:
         self._log_attempt(event, attempt)
 
     def _log_attempt(self, event: str, attempt: Attempt) -> None:
-        self._host.log_event(event, attempt_id=attempt.attempt_id, **attempt.task_ids)
-
-    def _log_result(self, attempt: Attempt, task_state: str, now: float) -> None:
-        """After a failure, a `task_state` of SCHEDULED or READY means that the task is retried."""
-        fields = {
-            "handler": attempt.task["handler"],
-            **attempt.task_ids,
-            "state": task_state,
-            "seconds": f"{now - attempt.started_at:.3f}",
-        }
-        if attempt.report is None or attempt.report.outcome != "FAILED":
-            self._host.log_event("task_ended", **fields)
-        else:
-            self._host.log_event("task_failed", **fields, code=attempt.report.code, message=attempt.report.message)
+        self._host.log_event(event, **lost_lease_fields(attempt))
 
 
 # For each reply that has items, the method that handles one item.
@@ -534,4 +554,5 @@ _ITEM_HANDLERS: dict[str, Callable[[WorkerProtocol, Any, Mapping[str, Any], floa
     "renewed": WorkerProtocol._on_renewed,
     "stepped": WorkerProtocol._on_stepped,
     "finished": WorkerProtocol._on_finished,
+    "released": WorkerProtocol._on_released,
 }

@@ -21,6 +21,9 @@ class Slots:
 
     An attempt occupies a slot from when its `start` is sent until its handler returns. It stays in the table until the
     server acknowledges its result or its lease is lost.
+
+    The node counts an attempt as running until it has committed the `finish`. Until then the slot is free but not
+    *settled*: if another start were committed first, a crash could leave more UNKNOWN tasks than there are slots.
     """
 
     def __init__(self, concurrency: int, max_starts: int | None = None) -> None:
@@ -34,10 +37,15 @@ class Slots:
         self._attempts: dict[str, Attempt] = {}
         self._offers: list[_QueuedOffer] = []
         self._offer_count = 0
+        self._unsettled: set[Attempt] = set()  # Their `finish` is not acknowledged, and they have no successor.
 
     @property
     def free(self) -> int:
         return self.concurrency - self.running - self.starting
+
+    @property
+    def has_settled_slot(self) -> bool:
+        return self.free > len(self._unsettled)
 
     @property
     def idle(self) -> bool:
@@ -66,6 +74,7 @@ class Slots:
     def remove(self, attempt: Attempt) -> None:
         """Remove the attempt if it is in the table. A handler that is still running keeps its slot."""
         self._attempts.pop(attempt.attempt_id, None)
+        self._unsettled.discard(attempt)
 
     # -- Offers
 
@@ -76,33 +85,43 @@ class Slots:
         priority = attempt.task.get("priority", 0) if self.policy is Policy.STRICT else 0
         heapq.heappush(self._offers, _QueuedOffer(-priority, self._offer_count, attempt))
 
-    def start_offers(self, limit: int) -> list[Attempt]:
-        """Assign free slots to at most `limit` offers and return them. The caller must send their `start`."""
-        count = min(limit, self.free)
-        if self.max_starts is not None:
-            count = min(count, self.max_starts - self.started - self.starting)
-        attempts: list[Attempt] = []
-        while self._offers and len(attempts) < count:
-            attempt = heapq.heappop(self._offers).attempt
-            if self._is_current(attempt) and attempt.phase is Phase.OFFERED:
-                attempt.phase = Phase.STARTING
-                attempts.append(attempt)
-        self.starting += len(attempts)
-        return attempts
+    def next_offer(self) -> Attempt | None:
+        """The offer whose turn it is, if a slot is free and `max_starts` allows another start."""
+        while self._offers and not self._is_waiting(self._offers[0].attempt):
+            heapq.heappop(self._offers)
+        may_start = self.max_starts is None or self.started + self.starting < self.max_starts
+        return self._offers[0].attempt if self._offers and self.free > 0 and may_start else None
 
-    def drop_offers(self) -> list[Attempt]:
-        """Remove and return all offers that wait for a slot."""
-        dropped = [offer.attempt for offer in self._offers if self._is_current(offer.attempt)]
-        for attempt in dropped:
-            self.remove(attempt)
-        self._offers.clear()
-        return dropped
+    def take_offer(self) -> Attempt:
+        """Remove the offer that `next_offer` returned from the queue."""
+        return heapq.heappop(self._offers).attempt
 
-    def _is_current(self, attempt: Attempt) -> bool:
-        """A revoked offer is removed from the table, but stays in the heap."""
-        return self._attempts.get(attempt.attempt_id) is attempt
+    def offers(self) -> list[Attempt]:
+        """The offers that wait, in the order in which they get slots."""
+        return [offer.attempt for offer in sorted(self._offers) if self._is_waiting(offer.attempt)]
+
+    def offers_without_slot(self) -> list[Attempt]:
+        """The offers that must wait until a handler ends."""
+        return self.offers()[max(0, self.free) :]
+
+    def _is_waiting(self, attempt: Attempt) -> bool:
+        """An offer that was revoked or released stays in the heap."""
+        is_current = self._attempts.get(attempt.attempt_id) is attempt
+        return is_current and attempt.phase in (Phase.OFFERED, Phase.STARTED_AHEAD)
 
     # -- Occupying and freeing slots
+
+    def start_requested(self, attempt: Attempt) -> None:
+        attempt.phase = Phase.STARTING
+        self.starting += 1
+
+    def can_hand_over(self, finishing: Attempt) -> bool:
+        """Whether the commit of this attempt's `finish` leaves a settled slot for a successor."""
+        return finishing in self._unsettled and self.free >= len(self._unsettled)
+
+    def hand_over(self, finishing: Attempt, successor: Attempt) -> None:
+        finishing.successor = successor
+        self._unsettled.remove(finishing)
 
     def start_acknowledged(self) -> None:
         self.starting -= 1
@@ -111,6 +130,10 @@ class Slots:
         attempt.phase = Phase.RUNNING
         self.running += 1
         self.started += 1
+
+    def result_queued(self, attempt: Attempt) -> None:
+        attempt.phase = Phase.REPORTING
+        self._unsettled.add(attempt)
 
     def lease_lost(self, attempt: Attempt) -> None:
         """Remove the attempt. Its handler occupies a slot until `handler_ended`."""

@@ -1,0 +1,45 @@
+"""Describes the end of an attempt as a log event. `events.py` has the text of each event."""
+
+import json
+from typing import Any, NamedTuple
+
+from orbit_sdk.worker.session.attempts import Attempt
+
+
+class Event(NamedTuple):
+    name: str
+    fields: dict[str, Any]
+
+
+def result_event(attempt: Attempt, task_state: str, now: float) -> Event:
+    """Describe a committed result. After a failure, a `task_state` of SCHEDULED or READY means a retry."""
+    report = attempt.report
+    fields = {
+        "handler": attempt.task["handler"],
+        **attempt.task_ids,
+        "state": task_state,
+        "seconds": f"{now - attempt.started_at:.3f}",
+    }
+    if report is not None and report.outcome == "FAILED":
+        return Event("task_failed", fields | {"code": report.code, "message": report.message})
+    if report is not None and report.wait is not None and task_state in ("SCHEDULED", "READY"):
+        fields["waits_for"] = _awaited(json.loads(report.wait))
+    return Event("task_ended", fields)
+
+
+def _awaited(wait: dict[str, Any]) -> str:
+    """List the conditions of a wait. The first one that is met resumes the task."""
+    conditions = [f"signal {name}" for name in wait.get("signals", ())]
+    if wait.get("children"):
+        conditions.append("its child tasks")
+    if "until" in wait:
+        conditions.append(f"the time {wait['until']}")
+    return " or ".join(conditions)
+
+
+def lost_lease_fields(attempt: Attempt) -> dict[str, Any]:
+    """The fields of an event about a lost lease. They include the attempt's timeout if that ended the lease."""
+    fields = {"attempt_id": attempt.attempt_id, **attempt.task_ids}
+    if attempt.has_timed_out and (timeout_ms := attempt.task.get("attempt_timeout_ms")) is not None:
+        fields["timeout"] = f"{timeout_ms / 1000:g}"
+    return fields

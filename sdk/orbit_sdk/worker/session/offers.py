@@ -1,0 +1,89 @@
+"""Takes each offer to a slot, or back to the node.
+
+An offer gets a slot in one of three ways:
+
+- If the node started it with the offer, it runs as soon as a slot is free.
+- Otherwise its start is sent as `next` in the `finish` that frees the slot, and the node commits both together.
+- If there is no such `finish`, or the node does not support `next`, it is sent in a `start`.
+"""
+
+import math
+from collections.abc import Callable, Iterable
+
+from orbit_sdk.worker.session.attempts import Attempt, Phase
+from orbit_sdk.worker.session.lease_clock import LeaseClock
+from orbit_sdk.worker.session.outgoing import Outgoing
+from orbit_sdk.worker.session.reserve import Reserve
+from orbit_sdk.worker.session.slots import Slots
+
+
+class Offers:
+    """Assigns the offers in `slots` in their order. `run` starts the handler of an attempt that has a lease."""
+
+    def __init__(
+        self, slots: Slots, outgoing: Outgoing, leases: LeaseClock, run: Callable[[Attempt, float], None]
+    ) -> None:
+        self._slots = slots
+        self._outgoing = outgoing
+        self._leases = leases
+        self._run = run
+        self.reserve: Reserve | None = None  # None unless the worker, the node and the namespace all allow one.
+
+    @property
+    def reserve_size(self) -> int:
+        return 0 if self.reserve is None else self.reserve.size
+
+    @property
+    def review_at(self) -> float:
+        """When `review_reserve` has work to do next."""
+        return math.inf if self.reserve is None else self.reserve.review_at
+
+    def fill_slots(self, now: float, *, node_starts_next: bool) -> None:
+        """Give each free slot to an offer, and queue the messages that start them."""
+        slots = self._slots
+        unsent_finishes = self._outgoing.finishes if node_starts_next else ()
+        predecessors = (attempt for attempt in unsent_finishes if slots.can_hand_over(attempt))
+        while (offer := slots.next_offer()) is not None:
+            if offer.phase is Phase.STARTED_AHEAD:
+                slots.take_offer()
+                self._run(offer, now)
+            elif (predecessor := next(predecessors, None)) is not None:
+                slots.hand_over(predecessor, self._begin_start(now))
+            elif slots.has_settled_slot or not node_starts_next:
+                self._outgoing.starts.append(self._begin_start(now))
+            else:
+                return  # The reply to a `finish` will settle a slot.
+
+    def _begin_start(self, now: float) -> Attempt:
+        attempt = self._slots.take_offer()
+        self._slots.start_requested(attempt)
+        self._leases.begin(attempt, now)
+        attempt.lease_ends_at = self._leases.end_if_requested_at(attempt, now)
+        return attempt
+
+    def review_reserve(self, now: float) -> None:
+        """Resize the reserve, and release it if its tasks would be better off with another worker."""
+        if self.reserve is None or now < self.reserve.review_at:
+            return
+        waiting = self._slots.offers_without_slot()
+        if self.reserve.review(now, waiting[0].offered_at if waiting else None):
+            self.release(waiting)
+
+    def release(self, offers: Iterable[Attempt]) -> None:
+        """Return offers to the node. One that was started ahead is kept until the node confirms, as it has a lease."""
+        for attempt in offers:
+            if attempt.phase is Phase.STARTED_AHEAD:
+                attempt.phase = Phase.RELEASING
+            else:
+                self._slots.remove(attempt)
+            self._outgoing.releases.append(attempt)
+
+    def release_started(self) -> None:
+        """Release the offers that were started ahead. The node never revokes those."""
+        self.release([attempt for attempt in self._slots if attempt.phase is Phase.STARTED_AHEAD])
+
+    def drop_all(self) -> None:
+        """Give up all offers, before a message that makes the node release the reservations."""
+        self.release_started()
+        for attempt in self._slots.offers():
+            self._slots.remove(attempt)

@@ -1,0 +1,62 @@
+"""What the worker's log says when an attempt waits, or exceeds its timeout."""
+
+import json
+from typing import Any
+
+import pytest
+
+from orbit_sdk.worker.events import EventLog
+from orbit_sdk.worker.outcomes import Report
+from tests.sdk.worker.test_next_start import Session
+
+
+def logged(session: Session, caplog: pytest.LogCaptureFixture, *events: str) -> list[str]:
+    with caplog.at_level("DEBUG", logger="orbit_sdk.worker"):
+        for event, fields in session.events:
+            if event in events:
+                EventLog().emit(event, **fields)
+    return caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("wait", "text"),
+    [
+        ({"signals": ["approved", "rejected"]}, "signal approved or signal rejected"),
+        ({"children": True, "until": "2030-01-01T00:00:00Z"}, "its child tasks or the time 2030-01-01T00:00:00Z"),
+    ],
+)
+def test_a_suspended_task_logs_what_it_waits_for(
+    wait: dict[str, Any], text: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    session = Session()
+    session.occupy_slot()
+    session.protocol.report(session.executed[0], Report("WAITING", wait=json.dumps(wait)))
+
+    session.answer(session.sent()[0], "COMMITTED", state="SCHEDULED")
+
+    assert logged(session, caplog, "task_ended") == [f"h t ran for 0.000 s and waits for {text}"]
+
+
+def test_an_attempt_that_ignores_its_timeout_logs_the_timeout(caplog: pytest.LogCaptureFixture) -> None:
+    session = Session()
+    session.occupy_slot(attempt_timeout_ms=1500)
+
+    session.protocol.expire(session.now + 7)
+    session.end_handler()
+    session.answer(session.sent()[0], "LOST")
+
+    attempt = f"attempt {session.executed[0].attempt_id} of task t"
+    assert logged(session, caplog, "lease_lost", "result_discarded") == [
+        f"{attempt} exceeded its timeout of 1.5 s and did not stop",
+        f"{attempt} exceeded its timeout of 1.5 s: its result was discarded",
+    ]
+
+
+def test_a_lease_that_expires_before_the_timeout_is_logged_as_lost(caplog: pytest.LogCaptureFixture) -> None:
+    session = Session()
+    session.occupy_slot(attempt_timeout_ms=60_000)
+
+    session.protocol.expire(session.now + 31)
+
+    (line,) = logged(session, caplog, "lease_lost")
+    assert "lost its lease" in line

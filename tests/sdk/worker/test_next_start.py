@@ -1,0 +1,315 @@
+"""How the worker's protocol fills its slots from a reserve. The node's side and the clock are scripted."""
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from orbit_sdk.worker.outcomes import Report
+from orbit_sdk.worker.session.attempts import Attempt
+from orbit_sdk.worker.session.messages import Profile
+from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.session.reserve import REVIEW_SECONDS, WAIT_SECONDS_MAX
+from tasks_app.states import Policy
+from tests.sdk.fake_node import QUEUE, welcome
+from tests.support import wire
+
+Message = dict[str, Any]
+LEASE_UNTIL = "2999-01-01T00:00:00Z"
+TOO_LONG_SECONDS = WAIT_SECONDS_MAX + 2 * REVIEW_SECONDS
+
+
+class Session:
+    """A connected worker with one slot. This class is also the protocol's host."""
+
+    def __init__(self, *, policy: Policy = Policy.AGED, start_next: bool = True, **profile: Any) -> None:
+        defaults = {"concurrency": 1, "capacity": 1, "keeps_reserve": True}
+        self.protocol = WorkerProtocol(Profile("w", queue_ids=[QUEUE], handlers=[], **defaults | profile), self)
+        self.policy = policy
+        self.now = 1000.0
+        self.executed: list[Attempt] = []
+        self.events: list[tuple[str, dict[str, Any]]] = []
+        self.resizes: list[tuple[int, int]] = []
+        self._offers = 0
+        self.connect(start_next=start_next)
+
+    def execute(self, attempt: Attempt) -> None:
+        self.executed.append(attempt)
+
+    def cancel(self, attempt: Attempt, reason: str) -> None:
+        self.events.append(("cancel", {"reason": reason}))
+
+    def log_event(self, event: str, **fields: Any) -> None:
+        self.events.append((event, fields))
+
+    def connect(self, *, start_next: bool = True) -> None:
+        self.protocol.disconnected()
+        self.protocol.connected(self.now)
+        message = json.loads(welcome(namespace_policy=self.policy))
+        if not start_next:
+            del message["start_next"]
+        self.receive(message)
+
+    def receive(self, message: Message) -> None:
+        self.protocol.receive(json.dumps(message), self.now)
+
+    def sent(self) -> list[Message]:
+        """The messages that are due, which the node must be able to parse. `resize` is recorded and answered."""
+        messages = []
+        for frame in self.protocol.frames(self.now):
+            wire.parse_client_message(frame)
+            message = json.loads(frame)
+            if message["type"] == "resize":
+                self.resizes.append((message["capacity"], message.get("reserve", 0)))
+                self.receive({"type": "resized", "re": message["seq"]})
+            else:
+                messages.append(message)
+        return messages
+
+    def offer(self, *, started: bool = False, limited: bool = False, **task: Any) -> dict[str, str]:
+        """Offer a task, and return the item that identifies it."""
+        self._offers += 1
+        item = {"attempt_id": f"{self._offers:032x}", "fencing_token": "1"}
+        message: Message = {"type": "offer", **item, "task": {"task_id": "t", "handler": "h", **task}}
+        if started:
+            message["started"] = {"lease_until": LEASE_UNTIL}
+        if limited:
+            message["limited"] = True
+        self.receive(message)
+        return item
+
+    def answer(self, message: Message, status: str, *, next_status: str = "STARTED", state: str = "SUCCEEDED") -> None:
+        items = []
+        for item in message["items"]:
+            reply = {"attempt_id": item["attempt_id"], "status": status, "state": state, "code": "C", "message": "m"}
+            if "next" in item and status != "INVALID":
+                reply["next"] = {"attempt_id": item["next"]["attempt_id"], "status": next_status, "code": "C"}
+            items.append(reply)
+        kind = {"start": "started", "finish": "finished", "release": "released"}[message["type"]]
+        self.receive({"type": kind, "re": message["seq"], "items": items})
+
+    def occupy_slot(self, **task: Any) -> None:
+        self.offer(**task)
+        (start,) = self.sent()
+        self.answer(start, "STARTED")
+
+    def end_handler(self) -> None:
+        self.protocol.report(self.executed[-1], Report("SUCCEEDED"))
+
+    def run_short_tasks(self) -> None:
+        for _ in range(50):
+            self.occupy_slot()
+            self.now += 0.002
+            self.end_handler()
+            (finish,) = self.sent()
+            self.answer(finish, "COMMITTED")
+
+    def has_run(self, item: dict[str, str]) -> bool:
+        return any(attempt.attempt_id == item["attempt_id"] for attempt in self.executed)
+
+
+@pytest.fixture
+def busy() -> Session:
+    """A worker that has asked for a reserve, and whose slot is occupied."""
+    session = Session()
+    session.run_short_tasks()
+    session.occupy_slot()
+    return session
+
+
+def finish_with_successor(session: Session) -> tuple[Message, dict[str, str]]:
+    reserved = session.offer()
+    session.end_handler()
+    (finish,) = session.sent()
+    return finish, reserved
+
+
+def test_short_tasks_make_the_worker_ask_for_a_reserve(busy: Session) -> None:
+    assert busy.resizes[-1] == (5, 4)
+
+
+@pytest.mark.parametrize("options", [{"policy": Policy.STRICT}, {"start_next": False}, {"keeps_reserve": False}])
+def test_there_is_no_reserve_unless_namespace_node_and_worker_allow_it(options: dict[str, Any]) -> None:
+    session = Session(**options)
+
+    session.run_short_tasks()
+
+    assert session.resizes == []
+
+
+def test_the_next_start_is_sent_with_the_finish_and_runs_after_the_reply(busy: Session) -> None:
+    finish, reserved = finish_with_successor(busy)
+
+    assert finish["items"][0]["next"] == reserved
+    assert busy.sent() == []
+    assert not busy.has_run(reserved)
+    busy.answer(finish, "COMMITTED")
+    assert busy.has_run(reserved)
+
+
+def test_a_slot_is_not_started_again_before_its_finish_is_committed(busy: Session) -> None:
+    busy.end_handler()
+    (finish,) = busy.sent()
+    reserved = busy.offer()
+
+    assert busy.sent() == []
+    busy.answer(finish, "COMMITTED")
+    assert [(message["type"], message["items"]) for message in busy.sent()] == [("start", [reserved])]
+
+
+def test_a_task_that_was_started_ahead_does_not_pass_on_a_slot_whose_finish_is_pending(busy: Session) -> None:
+    busy.offer(started=True)
+    busy.offer()
+    busy.end_handler()
+    busy.sent()
+
+    busy.end_handler()
+
+    (finish,) = busy.sent()
+    assert "next" not in finish["items"][0]
+
+
+def test_a_refused_successor_frees_the_slot(busy: Session) -> None:
+    finish, refused = finish_with_successor(busy)
+    other = busy.offer()
+
+    busy.answer(finish, "COMMITTED", next_status="REFUSED")
+
+    assert not busy.has_run(refused)
+    assert [message["items"] for message in busy.sent()] == [[other]]
+
+
+@pytest.mark.parametrize("failure", ["reconnect", "unavailable", "invalid"])
+def test_the_successor_is_resent_with_the_finish(busy: Session, failure: str) -> None:
+    finish, reserved = finish_with_successor(busy)
+
+    if failure == "reconnect":
+        busy.connect()
+    elif failure == "unavailable":
+        busy.receive({"type": "error", "re": finish["seq"], "code": "UNAVAILABLE", "message": "m"})
+        busy.now += 1
+    else:
+        busy.answer(finish, "INVALID")
+
+    (again,) = (message for message in busy.sent() if message["type"] != "renew")
+    assert again["items"][0]["next"] == reserved
+    busy.answer(again, "ALREADY")
+    assert busy.has_run(reserved)
+
+
+def test_an_older_node_gets_the_successor_in_a_start_after_the_finish(busy: Session) -> None:
+    _, reserved = finish_with_successor(busy)
+
+    busy.connect(start_next=False)
+
+    (finish,) = (message for message in busy.sent() if message["type"] != "renew")
+    assert "next" not in finish["items"][0]
+    busy.answer(finish, "ALREADY")
+    assert [(message["type"], message["items"]) for message in busy.sent()] == [("start", [reserved])]
+
+
+def test_a_task_that_was_started_ahead_runs_as_soon_as_the_handler_ends(busy: Session) -> None:
+    ahead = busy.offer(started=True)
+    assert busy.sent() == []
+    assert not busy.has_run(ahead)
+
+    busy.end_handler()
+
+    assert [message["type"] for message in busy.sent()] == ["finish"]
+    assert busy.has_run(ahead)
+
+
+def test_the_reserve_is_released_behind_a_long_task(busy: Session) -> None:
+    reserved, ahead = busy.offer(), busy.offer(started=True)
+
+    busy.now += TOO_LONG_SECONDS
+
+    (release,) = busy.sent()
+    assert release["items"] == [reserved, ahead | {"unstarted": True}]
+    assert busy.resizes[-1] == (1, 0)
+
+
+@pytest.mark.parametrize("permit", [{"limited": True}, {"resource_key": "account-1"}])
+def test_a_task_that_holds_a_permit_does_not_wait_for_a_slot(busy: Session, permit: dict[str, Any]) -> None:
+    reserved = busy.offer(**permit)
+
+    assert [(message["type"], message["items"]) for message in busy.sent()] == [("release", [reserved])]
+    assert busy.resizes[-1] == (1, 0)
+
+
+def test_a_task_that_holds_a_permit_may_wait_for_the_reply_to_a_finish(busy: Session) -> None:
+    busy.end_handler()
+    busy.sent()
+
+    busy.offer(limited=True)
+
+    assert busy.sent() == []
+
+
+INTERRUPTIONS: dict[str, Callable[[Session, dict[str, str]], None]] = {
+    "drain": lambda session, item: session.protocol.drain(),
+    "pause": lambda session, item: session.protocol.pause(True),
+    "reconnect": lambda session, item: session.connect(),
+    "node drain": lambda session, item: session.receive({"type": "drain"}),
+    "cancel": lambda session, item: session.receive({"type": "cancel", **item, "reason": "REQUESTED"}),
+}
+
+
+@pytest.mark.parametrize("interruption", INTERRUPTIONS)
+def test_a_task_that_was_started_ahead_is_released_unrun(busy: Session, interruption: str) -> None:
+    ahead = busy.offer(started=True)
+
+    INTERRUPTIONS[interruption](busy, ahead)
+    busy.end_handler()
+
+    messages = {message["type"]: message for message in busy.sent()}
+    assert messages["release"]["items"] == [ahead | {"unstarted": True}]
+    assert not busy.has_run(ahead)
+    busy.answer(messages["finish"], "COMMITTED")
+    assert not busy.protocol.slots.idle
+    busy.answer(messages["release"], "RELEASED")
+    assert busy.protocol.slots.idle
+
+
+def test_the_release_of_a_started_task_is_resent_after_a_reconnect(busy: Session) -> None:
+    ahead = busy.offer(started=True)
+    busy.now += TOO_LONG_SECONDS
+    busy.sent()
+
+    busy.connect()
+
+    releases = [message["items"] for message in busy.sent() if message["type"] == "release"]
+    assert releases == [[ahead | {"unstarted": True}]]
+
+
+def test_a_paused_worker_has_no_reserve(busy: Session) -> None:
+    busy.protocol.pause(True)
+
+    busy.sent()
+
+    assert busy.resizes[-1] == (0, 0)
+
+
+def test_the_reserve_does_not_exceed_max_starts() -> None:
+    session = Session(max_starts=51)
+    session.run_short_tasks()
+    session.occupy_slot()
+
+    finish, _ = finish_with_successor(session)
+
+    assert "next" not in finish["items"][0]
+    session.answer(finish, "COMMITTED")
+    assert session.sent() == []
+
+
+def test_an_explicit_prefetch_keeps_its_reservations_and_starts_them_with_a_finish() -> None:
+    session = Session(capacity=2, keeps_reserve=False)
+    session.occupy_slot()
+    reserved = session.offer()
+    session.now += 1
+    assert session.sent() == []
+
+    session.end_handler()
+
+    assert [message["items"][0]["next"] for message in session.sent()] == [reserved]

@@ -1,0 +1,73 @@
+"""The size of a worker's reserve, with a fake clock."""
+
+import math
+
+import pytest
+
+from orbit_sdk.worker.session.reserve import SUSPENSION_SECONDS, WAIT_SECONDS_MAX, WINDOW_SECONDS, Reserve
+
+
+def finish_tasks(reserve: Reserve, *, per_second: int, start: float = 0.0, seconds: float = 1.0) -> list[int]:
+    """Finish tasks at a steady rate, and return the size after each review."""
+    sizes = []
+    for number in range(1, round(per_second * seconds) + 1):
+        now = start + number / per_second
+        reserve.task_finished(now)
+        if now >= reserve.review_at:
+            assert not reserve.review(now, waiting_since=None)
+            sizes.append(reserve.size)
+    return sizes
+
+
+@pytest.mark.parametrize(("per_second", "smallest", "largest"), [(10, 0, 0), (30, 0, 1), (100, 2, 3), (500, 12, 15)])
+def test_the_size_follows_the_finish_rate(per_second: int, smallest: int, largest: int) -> None:
+    assert smallest <= finish_tasks(Reserve(10), per_second=per_second)[-1] <= largest
+
+
+@pytest.mark.parametrize(("concurrency", "size"), [(1, 4), (10, 40), (990, 10), (1000, 0)])
+def test_the_size_is_limited_by_the_concurrency_and_the_protocol(concurrency: int, size: int) -> None:
+    assert max(finish_tasks(Reserve(concurrency), per_second=5000)) == size
+
+
+def test_a_rate_that_varies_a_little_does_not_change_the_size() -> None:
+    reserve = Reserve(10)
+    size = finish_tasks(reserve, per_second=500)[-1]
+
+    slower = finish_tasks(reserve, per_second=400, start=1.0)
+    faster = finish_tasks(reserve, per_second=500, start=2.0)
+
+    assert set(slower + faster) == {size}
+
+
+def test_an_idle_worker_has_no_reserve_and_no_timer() -> None:
+    reserve = Reserve(10)
+    finish_tasks(reserve, per_second=500)
+
+    reserve.review(1.01 + WINDOW_SECONDS, waiting_since=None)
+
+    assert (reserve.size, reserve.review_at) == (0, math.inf)
+
+
+def test_a_task_that_waits_too_long_empties_the_reserve_until_tasks_finish_again() -> None:
+    reserve = Reserve(10)
+    finish_tasks(reserve, per_second=500)
+
+    assert not reserve.review(1.0 + WAIT_SECONDS_MAX / 2, waiting_since=1.0)
+    assert reserve.size > 0
+    assert reserve.review(1.01 + WAIT_SECONDS_MAX, waiting_since=1.0)
+    assert reserve.size == 0
+    reserve.review(1.02 + WAIT_SECONDS_MAX, waiting_since=None)
+    assert reserve.size == 0
+    assert finish_tasks(reserve, per_second=500, start=1.1)[-1] >= 12
+
+
+def test_a_limited_task_suspends_the_reserve_at_once() -> None:
+    reserve = Reserve(10)
+    finish_tasks(reserve, per_second=500)
+
+    reserve.task_offered(1.0, is_limited=True)
+
+    assert reserve.review_at <= 1.0
+    assert reserve.review(1.0, waiting_since=1.0)
+    assert set(finish_tasks(reserve, per_second=500, start=1.0, seconds=SUSPENSION_SECONDS * 0.9)) == {0}
+    assert finish_tasks(reserve, per_second=500, start=1.0 + SUSPENSION_SECONDS)[-1] >= 12

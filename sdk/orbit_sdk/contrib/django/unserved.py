@@ -5,6 +5,7 @@ only when such a task exists.
 """
 
 import logging
+import shlex
 import threading
 from collections.abc import Iterator
 from itertools import islice
@@ -34,6 +35,10 @@ SAMPLES_PER_KIND = 3  # A task of another client must not hide one of the projec
 _ADVICE = (
     "If it is a task of this project, import its module in the `tasks` module of an installed app, list its queue in "
     "QUEUES of TASKS (for an App, in Config.queues), and restart the worker. Otherwise, start a worker for it."
+)
+_REMOVAL = (
+    "If the task was deleted from the code, list its remaining runs with `orbit task list --state ready --handler "
+    "{handler}`, and cancel each with `orbit task cancel ID` or in Orbit's admin site."
 )
 
 _Kind = tuple[str, str, str]  # handler, version, queue id
@@ -103,8 +108,9 @@ class UnservedTasks:
             self._reported.add(row.task_id)
             if kind not in self._reported_kinds:
                 self._reported_kinds.add(kind)
-                message = "No worker runs %s in queue %s, so task %s stays READY. %s"
-                _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice)
+                message = "No worker runs %s in queue %s, so task %s stays READY. %s %s"
+                removal = _REMOVAL.format(handler=shlex.quote(row.handler))
+                _log.warning(message, row.handler, self._queue_name(row), row.task_id, advice, removal)
 
     def _is_own_child(self, row: Task) -> bool:
         """Whether `row` is a Django task of the project whose parent this worker runs. It has no outbox entry."""

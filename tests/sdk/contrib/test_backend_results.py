@@ -15,6 +15,7 @@ from orbit_sdk.contrib.django.compat import task_backends
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.tasks import OrbitTask, OrbitTaskCanceled, OrbitTaskFailed
 from orbit_sdk.errors import api_error
+from orbit_sdk.states import EventType, TaskState
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.contrib.test_backend import fresh_tasks, sent, settings_of
 
@@ -82,6 +83,29 @@ def test_a_lost_worker_counts_as_a_failed_attempt(orbit: InMemoryOrbit, task: An
     run_attempts(orbit, result, 1)
 
     assert (result.status, [error.exception_class for error in result.errors]) == ("SUCCESSFUL", [OrbitTaskFailed])
+
+
+@pytest.mark.parametrize(
+    ("state", "seconds", "text"),
+    [
+        ("LOST", 1, "Attempt 1 was lost: "),
+        ("LOST", 35, "Attempt 1 exceeded its timeout of 30 s, and the worker "),
+        ("CANCELED", 31, "Attempt 1 exceeded its timeout of 30 s and was stopped."),
+    ],
+)
+def test_an_error_says_whether_its_attempt_timed_out(
+    orbit: InMemoryOrbit, task: Any, state: str, seconds: int, text: str
+) -> None:
+    result = task.using(timeout=30).enqueue(0)
+    row = orbit.store.task(sent(orbit, result))
+    orbit.store.start(row)
+    orbit.advance(seconds)
+    orbit.store.end_attempt(row, state)
+    orbit.store.move(row, TaskState.SCHEDULED, EventType.RETRY_SCHEDULED)
+    run_attempts(orbit, result, 1)
+
+    for errors in (result.errors, seen[0][1]):
+        assert [message[: len(text)] for message in messages(errors)] == [text]
 
 
 def test_a_cancel_before_a_retry_keeps_the_error_of_the_attempt(orbit: InMemoryOrbit, task: Any) -> None:

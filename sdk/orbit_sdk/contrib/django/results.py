@@ -3,7 +3,7 @@
 import copy
 import logging
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -123,7 +123,8 @@ def _read_earlier_attempts(result: Any, backend: "OrbitBackend", offered: "Offer
         _log.warning(_INCOMPLETE, result.id, error)
         return
     if earlier:
-        result._set(errors=_errors_of(earlier), started_at=project_time(earlier[0].started_at))
+        result._set(started_at=project_time(earlier[0].started_at))
+        result._set(errors=_errors_of(earlier, offered.attempt_timeout_ms))
 
 
 # -- Stored results
@@ -263,7 +264,7 @@ def _read_outcome(result: Any, client: OrbitClient, row: Task) -> None:
         attempts = attempts[:-1]
     elif result.status == TaskResultStatus.FAILED and attempts and _ended_the_task(attempts[-1], row):
         attempts = attempts[:-1]  # its error is the task's own, which the result has already
-    result._set(errors=[*_errors_of(attempts), *result.errors])
+    result._set(errors=[*_errors_of(attempts, row.attempt_timeout_ms), *result.errors])
 
 
 def _attempts(client: OrbitClient, task_id: str) -> list[Attempt]:
@@ -310,16 +311,29 @@ def class_path(kind: type[BaseException]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
-def _errors_of(attempts: Sequence[Attempt]) -> list[Any]:
-    """One error for each attempt that failed or whose worker was lost."""
+def _errors_of(attempts: Sequence[Attempt], timeout_ms: int | None) -> list[Any]:
+    """One error for each attempt that failed, timed out or lost its worker."""
     errors = []
     for attempt in attempts:
-        if attempt.state == "LOST" and attempt.error is None:
-            text = f"Attempt {attempt.attempt} was lost: the worker {attempt.worker_name} did not report an outcome."
-            errors.append(_error(tasks.OrbitTaskFailed, text))
-        elif attempt.error is not None:
+        if attempt.error is not None:
             errors.append(_reported_error(attempt.error))
+        elif (text := _unreported_failure(attempt, timeout_ms)) is not None:
+            errors.append(_error(tasks.OrbitTaskFailed, text))
     return errors
+
+
+def _unreported_failure(attempt: Attempt, timeout_ms: int | None) -> str | None:
+    """Why an attempt without an error failed, or None if it did not."""
+    is_lost = attempt.state == "LOST"
+    silence = f"the worker {attempt.worker_name} did not report an outcome"
+    duration = (attempt.finished_at or attempt.started_at) - attempt.started_at
+    if timeout_ms is not None and duration >= timedelta(milliseconds=timeout_ms):
+        exceeded = f"Attempt {attempt.attempt} exceeded its timeout of {timeout_ms / 1000:g} s"
+        if is_lost:
+            return f"{exceeded}, and {silence}."
+        if attempt.state == "CANCELED":
+            return f"{exceeded} and was stopped."
+    return f"Attempt {attempt.attempt} was lost: {silence}." if is_lost else None
 
 
 def _ended_the_task(last: Attempt, row: Task) -> bool:

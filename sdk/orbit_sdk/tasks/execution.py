@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from orbit_sdk.errors import ConfigError
+from orbit_sdk.tasks.hangs import reporting_a_hang
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -43,7 +44,8 @@ def attempt(
                 manager = factory(task_context or ctx) if _takes_context(factory) else factory()
                 entered.enter_context(_Unsuppressed(manager))
             try:
-                yield
+                with reporting_a_hang(ctx):
+                    yield
             except BaseException as error:
                 raised = error
                 if not is_suspension(error):

@@ -27,6 +27,7 @@ from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, 
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
 from orbit_sdk.tasks.execution import attempt, is_suspension, is_unknown, load_middleware, register
+from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
 from orbit_sdk.worker.handling.handlers import Handlers
@@ -127,6 +128,7 @@ def _call(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Conte
 
 async def _until_timeout(call: Awaitable[Any], ctx: Context) -> Any:
     """Cancel an async task when its attempt times out. No other request to stop interrupts a Django task."""
+    follow_coroutine(ctx)
     scope = asyncio.timeout(None)
 
     async def watch() -> None:

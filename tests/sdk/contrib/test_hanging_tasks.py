@@ -1,0 +1,133 @@
+"""What Sentry and `result.errors` say about attempts that exceed their timeout, with a real node and worker."""
+
+import json
+import re
+
+import pytest
+
+from orbit_sdk import SubmitTask
+from tests.sdk.contrib.test_discovery import Project
+from tests.sdk.contrib.test_task_context_processes import GUIDE, RECIPES, SETTINGS, settled
+from tests.sdk.shell import Shell
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+DSN = "http://key@sentry.invalid/1"
+(INIT,) = re.findall(r"```python\n(import logging\n.*?)```", GUIDE, re.DOTALL)
+TASKS = """
+import asyncio, os, time
+from contextlib import suppress
+from orbit_sdk import App, Config
+from orbit_sdk.contrib.django import task
+
+app = App(Config(middleware=["shop.reporting.report_to_sentry"]))
+
+def call_provider():
+    while not os.path.exists("release"):
+        time.sleep(0.1)
+
+async def await_provider():
+    while not os.path.exists("release"):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(0.1)
+
+@task(timeout=0.1)
+def in_thread():
+    call_provider()
+
+@task(process=True)
+def start_a_process():
+    pass
+
+@task(timeout=1, process=True)
+def in_process():
+    call_provider()
+
+@task(timeout=0.1)
+async def blocks_its_loop():
+    call_provider()
+
+@task(timeout=0.1)
+async def ignores_cancellation():
+    await await_provider()
+
+@app.task(timeout=0.1)
+async def of_app():
+    await await_provider()
+
+@app.task(timeout=0.1)
+async def of_app_stops():
+    await asyncio.sleep(600)
+
+@task(timeout=0.1, takes_context=True)
+def stops(context):
+    context.wait_cancelled(600)
+    context.raise_if_cancelled()
+
+@task(timeout=600)
+def in_time():
+    pass
+"""
+ENQUEUE = """
+from shop import tasks
+open("result", "w").write(tasks.in_thread.enqueue().id)
+for name in ("start_a_process", "blocks_its_loop", "ignores_cancellation", "stops", "in_time"):
+    getattr(tasks, name).enqueue()
+tasks.of_app.delay()
+tasks.of_app_stops.delay()
+"""
+READ_ERRORS = """
+from shop import tasks
+(error,) = tasks.in_thread.get_result(open("result").read()).wait(60).errors
+assert error.traceback.startswith("Attempt 1 exceeded its timeout of 0.1 s, and the worker "), error
+"""
+EXPECTED = [  # the task, the exception, and a function in its stack
+    ("blocks_its_loop", "TimeoutError", "call_provider"),
+    ("ignores_cancellation", "TimeoutError", "await_provider"),
+    ("in_process", "TimeoutError", "call_provider"),
+    ("in_thread", "TimeoutError", "call_provider"),
+    ("of_app", "TimeoutError", "await_provider"),
+    ("of_app_stops", "CancelledError", "of_app_stops"),
+    ("stops", "Cancelled", "stops"),
+]
+
+
+@pytest.fixture
+def project(orbit_server, tmp_path):
+    Shell.in_new_namespace(tmp_path, orbit_server, "default")
+    project = Project(tmp_path, orbit_server.url)
+    for name, text in {**RECIPES, "shop/tasks.py": TASKS}.items():
+        (tmp_path / name).write_text(text)
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(SETTINGS + f"SENTRY_DSN = {DSN!r}\n" + INIT.replace("init(", "init(transport=ToFile, "))
+    project.manage("migrate", "--verbosity", "0")
+    with project.client:
+        yield project
+
+
+def reported(project):
+    """The task, the exception and the innermost function of the project, for each event that has an exception."""
+    path = project.folder / "sentry"
+    complete_lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    found = []
+    for event in map(json.loads, complete_lines):
+        if "exception" in event:
+            error = event["exception"]["values"][-1]
+            functions = [one["function"] for one in error["stacktrace"]["frames"] if one["module"] == "shop.tasks"]
+            found.append((event["tags"]["task"].removeprefix("shop.tasks."), error["type"], functions[-1]))
+    return sorted(found)
+
+
+def test_each_attempt_that_exceeds_its_timeout_is_one_event_with_its_stack(project):
+    project.manage("shell", "-c", ENQUEUE)
+
+    with project.worker("--concurrency", "10"):
+        settled(project, "start_a_process")  # An attempt that times out while its process starts does not run.
+        call = {"args": [], "kwargs": {}, "priority": 0}
+        project.client.submit_task("k", SubmitTask("default", "shop.tasks.in_process", call, attempt_timeout_ms=1000))
+        try:
+            project.wait(lambda: len(reported(project)) >= len(EXPECTED))
+            project.manage("shell", "-c", READ_ERRORS)
+        finally:
+            (project.folder / "release").touch()
+
+    assert reported(project) == EXPECTED

@@ -107,7 +107,8 @@ class OutboxTable:
 
 def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
     """The SET clause and its parameters. A column whose value differs between the entries gets a CASE."""
-    clauses, parameters = [], []
+    clauses: list[str] = []
+    parameters: list[Any] = []
     for column in dict.fromkeys(column for change in changes.values() for column in change):
         values = {entry_id: change[column] for entry_id, change in changes.items() if column in change}
         distinct = set(values.values())

@@ -2,27 +2,42 @@
 
 import argparse
 import fcntl
+import json
 import os
 import platform
+import shutil
 import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-from bench.compare import rounds
+from bench.compare import report, rounds
 from bench.compare.measurement import Measurement
 from bench.compare.results import Results
-from bench.compare.systems import SYSTEMS
+from bench.compare.systems import PROGRAMS, SYSTEMS
 from bench.compare.testbed import Testbed, python_of
 from bench.compare.workloads import WORKLOADS
+from tests.support.project_environments import EnvironmentUnavailable
 from tools.steps import ROOT
+
+PAGE = ROOT / "docs" / "performance.md"
+CHART = ROOT / "docs" / "pictures" / "comparison.svg"
 
 
 def main() -> int:
     options = parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the servers are stopped
-    results = measure(options)
+    options.output.mkdir(parents=True, exist_ok=True)
+    results = Results.load(options.results) if options.results else measure(options)
+    tables = report.markdown(results)
+    (options.output / "results.md").write_text(tables)
+    print(f"\n{tables}\nThe results and logs are in {options.output}. The run took {results.seconds:.0f} s.")
+    # A chart of Orbit alone compares nothing, and is not worth installing the plotting library.
+    has_peers = any(not SYSTEMS[result.system].is_orbit for result in results.measured)
+    chart = draw_chart(results, options) if has_peers else None
+    if options.publish:
+        publish(results, chart)
     return 1 if results.failures or not results.measured else 0
 
 
@@ -39,7 +54,14 @@ def parse_options() -> argparse.Namespace:
     add("--profile", choices=("gil", "wall"), help="record stacks with py-spy: of the thread with the GIL, or of all")
     add("--output", type=_absolute, default=ROOT / "var/compare/results", help="default: var/compare/results")
     add("--directory", type=_absolute, default=ROOT / "var/compare", help="keeps environments and data between runs")
+    add("--results", type=_absolute, metavar="FILE", help="report on this results.json instead of measuring")
+    add("--publish", action="store_true", help="write the tables and the chart into docs/")
     options = parser.parse_args()
+    if options.results and not options.results.is_file():
+        parser.error(f"--results must be a file, but {options.results} is not")
+    is_complete = set(options.systems) == set(SYSTEMS) and set(options.workloads) == set(WORKLOADS)
+    if options.publish and (options.profile or not is_complete):
+        parser.error("--publish needs all systems and workloads, and no --profile")
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")
     if not 0.2 <= options.scale <= 100:
@@ -55,8 +77,7 @@ def measure(options: argparse.Namespace) -> Results:
     results = Results(_commit(options.checkout), machine, options.rounds)
     systems = [system for system in SYSTEMS.values() if system.name in options.systems]
     workloads = [workload for workload in WORKLOADS.values() if workload.name in options.workloads]
-    for folder in (options.directory, options.output):
-        folder.mkdir(parents=True, exist_ok=True)
+    options.directory.mkdir(parents=True, exist_ok=True)
     for log in options.output.glob("*.log"):
         log.unlink()
     print(f"Preparing. The first run installs packages into {options.directory}.", flush=True)
@@ -72,6 +93,31 @@ def measure(options: argparse.Namespace) -> Results:
                     results.seconds = time.monotonic() - began
                     results.save(options.output / "results.json")
     return results
+
+
+def draw_chart(results: Results, options: argparse.Namespace) -> Path | None:
+    chart, panels = options.output / "comparison.svg", report.chart_panels(results)
+    if not panels:
+        return None
+    try:
+        python = python_of("chart", options.directory)
+    except EnvironmentUnavailable as reason:
+        print(f"Skipping the chart: {reason}")
+        return None
+    command = [str(python), "-m", f"{PROGRAMS}.chart", str(chart)]
+    subprocess.run(command, input=json.dumps(panels), text=True, cwd=ROOT, check=True)
+    return chart
+
+
+def publish(results: Results, chart: Path | None) -> None:
+    if chart is None:
+        sys.exit("Nothing was published: there is no chart.")
+    try:
+        PAGE.write_text(report.published(PAGE.read_text(), results))
+    except ValueError as reason:
+        sys.exit(f"Nothing was published: {reason}.")
+    shutil.copyfile(chart, CHART)
+    print(f"Updated {PAGE} and {CHART}.")
 
 
 def _absolute(path: str) -> Path:

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 
 from bench.compare import servers
-from bench.compare.processes import Program, cpu_seconds, running
+from bench.compare.processes import Program, cpu_seconds, memory_mib, running
 from bench.compare.records import count_starts, read_starts, tasks_per_second, verify
 from bench.compare.systems import System
 from bench.compare.testbed import Testbed, python_of
@@ -32,7 +32,7 @@ class Measurement:
     def take(self) -> Figures:
         """Raises MeasurementFailed."""
         client = self.testbed.reset(self.system, self.workload)
-        measure = {"backlog": self._backlog, "latency": self._latency, "bulk": self._bulk}[self.workload.kind]
+        measure = {"backlog": self._backlog, "latency": self._latency}.get(self.workload.kind, self._enqueue)
         return measure(client, self.workload.tasks_for(self.system, self.scale))
 
     def _backlog(self, client: Program, tasks: int) -> Figures:
@@ -44,6 +44,7 @@ class Measurement:
             with self._watching(figures, tasks, worker=worker):
                 self._await_starts(worker, tasks)
             self._await_results(worker, tasks)
+            figures["worker_memory_mib"] = [memory_mib(worker.process.pid)]
         starts = read_starts(self.testbed.records)
         verify(starts, tasks)
         return {"rate": [tasks_per_second(starts, self.workload.task_ms / 1000)], **figures}
@@ -64,12 +65,13 @@ class Measurement:
         verify(starts, len(enqueued_at))
         return {"latency_ms": [(start.at - enqueued_at[start.number]) * 1000 for start in starts if start.number]}
 
-    def _bulk(self, client: Program, tasks: int) -> Figures:
+    def _enqueue(self, client: Program, tasks: int) -> Figures:
         """Enqueue without a worker. A first call, which is not timed, opens the connection."""
         figures: Figures = {}
-        client.call("fill", 1, self.system.bulk_size)
+        bulk_size = self.system.bulk_size if self.workload.kind == "bulk" else None
+        client.call("fill", 1, bulk_size)
         with self._counting(figures, tasks), self._watching(figures, tasks, client=client):
-            began, ended = client.call("fill", tasks, self.system.bulk_size)
+            began, ended = client.call("fill", tasks, bulk_size)
         return {"rate": [tasks / (ended - began)], **figures}
 
     def _await_starts(self, worker: Program, tasks: int) -> None:
@@ -115,7 +117,7 @@ class Measurement:
                 stacks = self.testbed.output / f"{self.system.name}-{self.workload.name}-{role}.stacks"
                 options = ["--format=raw", "--nonblocking", "--subprocesses", "--threads", "--rate=200"]
                 selection = "--gil" if self.profile == "gil" else "--idle"
-                command = [py_spy, "record", f"--pid={pid}", f"--output={stacks}", *options, selection]
+                command = [str(py_spy), "record", f"--pid={pid}", f"--output={stacks}", *options, selection]
                 profilers.enter_context(running(command, stacks.with_name("py-spy.log"), stop_signal=signal.SIGINT))
             yield
 

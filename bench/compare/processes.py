@@ -87,6 +87,16 @@ def cpu_seconds(pid: int) -> float:
     return own + sum(cpu_seconds(child) for child in _children(pid))
 
 
+def memory_mib(pid: int) -> float:
+    """Return the proportional set size of a process and its descendants, which counts shared pages once."""
+    try:
+        totals = Path(f"/proc/{pid}/smaps_rollup").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return 0.0
+    own_kib = int(totals.partition("\nPss:")[2].split()[0])
+    return own_kib / 1024 + sum(memory_mib(child) for child in _children(pid))
+
+
 def _children(pid: int) -> list[int]:
     """Return the children of the process's main thread, which is where the compared systems fork."""
     listing = Path(f"/proc/{pid}/task/{pid}/children")

@@ -10,7 +10,7 @@ PROGRAMS = "bench.compare.programs"
 class System:
     name: str
     title: str
-    environment: Literal["general", "django6"]  # a file in requirements/compare
+    environment: Literal["django5", "django6"]  # a file in requirements/compare
     server: Literal["mariadb", "redis", "postgres"]
     module: str  # in PROGRAMS
     worker: str  # the arguments of `python`
@@ -27,7 +27,7 @@ class System:
 
 
 _WORKER = System(
-    "orbit-worker", "Orbit Worker", "general", "mariadb", "with_orbit", f"-m {PROGRAMS}.with_orbit", bulk_size=32
+    "orbit-worker", "Orbit Worker", "django5", "mariadb", "with_orbit", f"-m {PROGRAMS}.with_orbit", bulk_size=32
 )
 _DJANGO = System(
     "orbit-django",
@@ -71,7 +71,7 @@ _ALL = (
     System(
         "django-q2",
         "django-q2",
-        "general",
+        "django5",
         "mariadb",
         "with_django",
         "-m django qcluster",
@@ -81,7 +81,7 @@ _ALL = (
     System(
         "celery",
         "Celery",
-        "general",
+        "django5",
         "redis",
         "with_celery",
         f"-m celery --app {PROGRAMS}.with_celery worker --concurrency {{slots}} --loglevel WARNING",
@@ -89,7 +89,7 @@ _ALL = (
     System(
         "procrastinate",
         "procrastinate",
-        "general",
+        "django5",
         "postgres",
         "with_procrastinate",
         f"-m procrastinate --app {PROGRAMS}.with_procrastinate.app worker --concurrency {{slots}}",

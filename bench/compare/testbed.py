@@ -24,7 +24,7 @@ TASK_TABLES = ("orbit_task", "orbit_event", "orbit_attempt", "orbit_idempotency_
 
 def python_of(name: str, directory: Path) -> Path:
     """Return the Python of an environment in requirements/compare. Raises EnvironmentUnavailable."""
-    base = Path(sys.executable) if name == "general" else None
+    base = Path(sys.executable) if name == "django5" else None
     return environment(directory / "environments" / f"compare-{name}", [REQUIREMENTS / f"{name}.txt"], base)
 
 
@@ -52,7 +52,7 @@ class Testbed(ExitStack):
             self.servers[system.server] = self.enter_context(self._server(system.server))
         if system.is_orbit:
             self._create_once(self._orbit_database, self._migrate_orbit)
-        command = [python, "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.{system.module}"]
+        command = [str(python), "-m", f"{PROGRAMS}.client", f"{PROGRAMS}.{system.module}"]
         environ = self._environ(system, self.servers[system.server].port)
         client = self.enter_context(running(command, self.output / f"{system.name}.log", environ, piped=True))
         self._clients[system.name] = client
@@ -79,7 +79,7 @@ class Testbed(ExitStack):
     def worker(self, system: System, workload: Workload) -> AbstractContextManager[Program]:
         """Run a worker. Those of other systems are killed: some take seconds to stop, and their tables are emptied."""
         python = python_of(system.environment, self.directory)
-        command = [python, *system.worker.format(slots=workload.slots).split()]
+        command = [str(python), *system.worker.format(slots=workload.slots).split()]
         environ = self._environ(system, self._port(system, workload), workload.slots, workload.task_ms)
         stop_signal = signal.SIGTERM if system.is_orbit else signal.SIGKILL
         return running(command, self.output / f"{system.name}.log", environ, stop_signal=stop_signal)

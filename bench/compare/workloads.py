@@ -1,4 +1,4 @@
-"""The workloads. Each is sized to take two or three seconds on two cores."""
+"""The workloads. Each is sized to take at most about three seconds on two cores."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -9,7 +9,7 @@ from bench.compare.systems import System
 @dataclass(frozen=True)
 class Workload:
     name: str
-    kind: Literal["backlog", "latency", "bulk"]
+    kind: Literal["backlog", "latency", "bulk", "single"]
     tasks: int  # for "latency", the smallest number of samples
     task_ms: int = 0
     slots: int = 10
@@ -33,6 +33,7 @@ _ALL = (
     Workload("noop", "backlog", 2000),
     Workload("latency", "latency", 5),
     Workload("bulk", "bulk", 3200),
+    Workload("single", "single", 400),
     Workload("100slots", "backlog", 1500, task_ms=100, slots=100, peers=("dj_queue",)),
     Workload("delay", "backlog", 700, task_ms=20, delayed=True, peers=("dj_queue",)),
 )

@@ -1,30 +1,32 @@
 """The systems that keep their tasks in a Django project's database: Orbit, dj_queue, django-ox and django-q2."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import django
-from django.conf import settings
 from django.core.management import call_command
 from django.db import connection
 
+from bench.compare.programs.project.settings import QUEUE_APP
+
 django.setup()
 
-if settings.QUEUE_APP == "django_q":
+if QUEUE_APP == "django_q":
     from django_q.tasks import async_task
 else:
     from bench.compare.programs.project.tasks import work
 
 
 def enqueue(number: int) -> None:
-    if settings.QUEUE_APP == "django_q":
+    if QUEUE_APP == "django_q":
         async_task("bench.compare.programs.work.perform", number)
     else:
         work.enqueue(number)
 
 
 def enqueue_many(numbers: Sequence[int]) -> None:
-    backend = work.get_backend()
-    if settings.QUEUE_APP == "dj_queue":
+    backend: Any = work.get_backend()
+    if QUEUE_APP == "dj_queue":
         backend.enqueue_all([(work, [number], {}) for number in numbers])
     else:
         backend.enqueue_many(work, [((number,), {}) for number in numbers])
@@ -39,5 +41,5 @@ def clear() -> None:
     tables = connection.introspection.table_names()
     with connection.constraint_checks_disabled(), connection.cursor() as cursor:
         for table in tables:
-            if table.startswith(settings.QUEUE_APP) or "outbox" in table and "position" not in table:
+            if table.startswith(QUEUE_APP) or ("outbox" in table and "position" not in table):
                 cursor.execute(f"TRUNCATE `{table}`")

@@ -17,7 +17,9 @@ def enqueue(number: int) -> None:
 
 
 def enqueue_many(numbers: Sequence[int]) -> None:
-    _client().submit_tasks([BatchItem(_key(number), _task(number)) for number in numbers])
+    result = _client().submit_tasks([BatchItem(_key(number), _task(number)) for number in numbers])
+    if not result.all_accepted:
+        raise RuntimeError(f"Orbit did not accept the whole batch: {result}")
 
 
 def _key(number: int) -> str:

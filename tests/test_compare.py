@@ -44,7 +44,7 @@ def complete_results() -> Results:
 
 @pytest.mark.parametrize(("gap_seconds", "rate"), [(0, 100), (0.004, 96.15), (0.025, 80)])
 def test_a_short_measurement_gives_the_rate_that_the_slots_sustain(gap_seconds, rate):
-    starts = simulated_starts(300, 0.1, gap_seconds)
+    starts = simulated_starts(250, 0.1, gap_seconds)
 
     assert tasks_per_second(starts, 0.1) == pytest.approx(rate, rel=0.005)
 

@@ -132,4 +132,7 @@ def _commit(checkout: Path) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    try:
+        sys.exit(main())
+    except KeyboardInterrupt:
+        sys.exit("Interrupted. The finished measurements are in results.json.")

@@ -66,7 +66,7 @@ _ALL = (
         django_app="django_ox",
         bulk_size=100,
         pause_seconds=(0.1, 1.3),
-        backlog_max=400,
+        backlog_max=250,
     ),
     System(
         "django-q2",
@@ -94,7 +94,7 @@ _ALL = (
         "with_procrastinate",
         f"-m procrastinate --app {PROGRAMS}.with_procrastinate.app worker --concurrency {{slots}}",
         bulk_size=100,
-        backlog_max=1000,
+        backlog_max=800,
     ),
 )
 SYSTEMS = {system.name: system for system in _ALL}

@@ -17,6 +17,8 @@ class Workload:
     peers: tuple[str, ...] | None = None  # None means all.
 
     def applies_to(self, system: System) -> bool:
+        if system.retry and self.kind != "backlog":
+            return False  # The retry policy matters when slots are busy. Leaving these out shortens the run.
         if self.kind == "bulk":
             return system.bulk_size is not None
         return system.is_orbit or self.peers is None or system.name in self.peers
@@ -29,12 +31,12 @@ class Workload:
 
 _ALL = (
     Workload("20ms", "backlog", 1000, task_ms=20),
-    Workload("100ms", "backlog", 300, task_ms=100),
+    Workload("100ms", "backlog", 250, task_ms=100),
     Workload("noop", "backlog", 2000),
     Workload("latency", "latency", 5),
     Workload("bulk", "bulk", 3200),
-    Workload("single", "single", 400),
-    Workload("100slots", "backlog", 1500, task_ms=100, slots=100, peers=("dj_queue",)),
-    Workload("delay", "backlog", 700, task_ms=20, delayed=True, peers=("dj_queue",)),
+    Workload("single", "single", 300),
+    Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
+    Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),
 )
 WORKLOADS = {workload.name: workload for workload in _ALL}

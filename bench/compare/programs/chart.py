@@ -28,7 +28,7 @@ def draw(panels: list[dict[str, Any]], path: str) -> None:
 def draw_panel(axes: Axes, panel: dict[str, Any], *, with_names: bool) -> None:
     names, values, is_orbit = zip(*panel["bars"], strict=True)
     lengths = [value or 0 for value in values]
-    labels = ["n/a" if value is None else f"{value:,.{panel['decimals']}f}" for value in values]
+    labels = ["–" if value is None else f"{value:,.{panel['decimals']}f}" for value in values]
     bars = axes.barh(names, lengths, height=0.7, color=[ORBIT if own else OTHERS for own in is_orbit])
     axes.bar_label(bars, labels, padding=4)
     axes.set_title(panel["title"], loc="left", fontsize=11, fontweight="bold")

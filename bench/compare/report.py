@@ -43,11 +43,11 @@ CHARTED = (*EXECUTION[:4], *ENQUEUEING[:2])
 
 
 def markdown(results: Results) -> str:
-    software = ", ".join(SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items()))
+    software = [SOFTWARE.get(name, "{}").format(version) for name, version in sorted(results.versions.items())]
     summary = f"Commit {results.commit}, medians of {results.rounds} round{'s' * (results.rounds > 1)}."
     if any(result.system == BASELINE for result in results.measured):
         summary += f" The ratio to {BASELINE} is in parentheses."
-    parts = [f"{summary}\nMachine: {results.machine}. {software}."]
+    parts = [f"{summary}\nMachine: {', '.join([results.machine, *software])}."]
     parts += [table(results, columns) for columns in (EXECUTION, ENQUEUEING, SCENARIOS)]
     if results.delay_ms is not None:
         parts.append(f"Each round trip to the distant database took {results.delay_ms:.2f} ms longer.")

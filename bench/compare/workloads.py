@@ -34,7 +34,7 @@ _ALL = (
     Workload("100ms", "backlog", 250, task_ms=100),
     Workload("noop", "backlog", 2000),
     Workload("latency", "latency", 5),
-    Workload("bulk", "bulk", 3200),
+    Workload("bulk", "bulk", 4800),
     Workload("single", "single", 300),
     Workload("100slots", "backlog", 1200, task_ms=100, slots=100, peers=("dj_queue",)),
     Workload("delay", "backlog", 500, task_ms=20, delayed=True, peers=("dj_queue",)),

@@ -5,7 +5,7 @@ from typing import Any
 
 import django
 from django.core.management import call_command
-from django.db import connection
+from django.db import connection, transaction
 
 from bench.compare.programs.project.settings import QUEUE_APP
 
@@ -28,8 +28,12 @@ def enqueue_many(numbers: Sequence[int]) -> None:
     backend: Any = work.get_backend()
     if QUEUE_APP == "dj_queue":
         backend.enqueue_all([(work, [number], {}) for number in numbers])
-    else:
+    elif hasattr(backend, "enqueue_many"):
         backend.enqueue_many(work, [((number,), {}) for number in numbers])
+    else:  # With `--checkout`, Orbit may be a release without a bulk call.
+        with transaction.atomic():
+            for number in numbers:
+                work.enqueue(number)
 
 
 def migrate() -> None:

@@ -18,7 +18,7 @@ from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.outcomes import Fail, HandlerExit, Suspended, Unknown
 
 HandlerFunction = Callable[[Context, Any], Any]
-Middleware = Callable[..., Any]  # returns a context manager
+Middleware = Callable[[Any], Any]  # takes the task's context, and returns a context manager
 
 
 @contextmanager
@@ -41,8 +41,7 @@ def attempt(
     try:
         with ExitStack() as entered:
             for factory in middleware:
-                manager = factory(task_context or ctx) if _takes_context(factory) else factory()
-                entered.enter_context(_Unsuppressed(manager))
+                entered.enter_context(_Unsuppressed(factory(task_context or ctx)))
             try:
                 with reporting_a_hang(ctx):
                     yield
@@ -106,12 +105,13 @@ def load_middleware(given: object, setting: str) -> list[Middleware]:
 
 def _load(item: object, setting: str) -> Middleware:
     try:
-        factory: Middleware = resolve_name(item) if isinstance(item, str) else item  # type: ignore[assignment]
+        factory: Any = resolve_name(item) if isinstance(item, str) else item
     except (ImportError, AttributeError, ValueError) as error:
         raise ConfigError(f"{setting}: {item!r} cannot be imported: {error}") from error
     if (fault := _fault_of(factory)) is not None:
         raise ConfigError(f"{setting}: {item!r} {fault}")
-    return factory
+    middleware: Middleware = factory if _takes_context(factory) else lambda context: factory()
+    return middleware
 
 
 def _fault_of(factory: Any) -> str | None:
@@ -132,7 +132,7 @@ def _fault_of(factory: Any) -> str | None:
     return None
 
 
-def _takes_context(factory: Middleware) -> bool:
+def _takes_context(factory: Any) -> bool:
     """Optional parameters are left alone, so that a library's context manager can be listed as it is."""
     first = next(iter(inspect.signature(factory).parameters.values()), None)
     return first is not None and first.kind <= first.VAR_POSITIONAL and first.default is first.empty

@@ -6,7 +6,6 @@ attempt follows a failed one. It is not sent for an attempt that ends because th
 """
 
 import asyncio
-import copy
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
@@ -26,7 +25,7 @@ from orbit_sdk.contrib.django.return_values import storable
 from orbit_sdk.contrib.django.tasks import OrbitTaskCanceled, OrbitTaskExpired, OrbitTaskFailed
 from orbit_sdk.errors import ConfigError, OrbitError
 from orbit_sdk.states import RetryMode, TaskState
-from orbit_sdk.tasks.execution import attempt, is_suspension, is_unknown, load_middleware, register
+from orbit_sdk.tasks.execution import Middleware, attempt, is_suspension, is_unknown, load_middleware, register
 from orbit_sdk.tasks.hangs import follow_coroutine
 from orbit_sdk.tasks.options import TaskOptions
 from orbit_sdk.worker.handling.context import Context
@@ -51,7 +50,7 @@ def register_task(handlers: Handlers, task: Any, alias: str) -> None:
 def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str]:
     """The errors in a backend's MIDDLEWARE and in the aliases of its `tasks`, which are given by module path."""
     try:
-        load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
+        _middleware_of(backend)
     except ConfigError as error:
         yield str(error)
     owners = {path: path for path in tasks}
@@ -66,6 +65,10 @@ def configuration_errors(backend: Any, tasks: Mapping[str, Any]) -> Iterator[str
             owners.setdefault(name, path)
 
 
+def _middleware_of(backend: Any) -> list[Middleware]:
+    return load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
+
+
 def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
     autodiscover_modules("tasks")
     task = known_task(path)
@@ -75,26 +78,31 @@ def _load_handler(path: str, alias: str) -> Callable[[Context, Any], Any]:
 
 
 def handler_for(task: Any, alias: str) -> Callable[[Context, Any], Any]:
-    """Return a worker handler that runs `task` for the backend `alias`."""
-    options = options_of(task, task_backends[alias])
+    """Return a worker handler that runs `task` for the backend `alias`. Raises ConfigError."""
+    backend = task_backends[alias]  # Django would create another one in the context of each attempt.
+    options, middleware = options_of(task, backend), _middleware_of(backend)
 
     def run(ctx: Context, payload: Any) -> Any:
         call = read_payload(payload)
         if call is None:
             raise Fail("INVALID_PAYLOAD", EXPECTED)
-        backend = task_backends[alias]
-        return run_attempt(task, options, backend, running_result(backend, task, ctx, call), ctx)
+        return run_attempt(task, options, backend, running_result(alias, task, ctx, call), ctx, middleware)
 
     return run
 
 
-def run_attempt(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context) -> Any:
-    """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports."""
+def run_attempt(
+    task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context, middleware: list[Middleware] | None = None
+) -> Any:
+    """Call the task, record the outcome in the RUNNING `result`, and return or raise what the worker reports.
+
+    `middleware` is that of the backend, if the caller has loaded it already.
+    """
     # Receivers share `result`, so the function's arguments and return value are separate copies.
-    ctx.args, ctx.kwargs = copy.deepcopy((result.args, result.kwargs))
+    ctx.args, ctx.kwargs = _copy_json(result.args), _copy_json(result.kwargs)
     _notify("task_started", backend, result)
     try:
-        value = _call(task, options, backend, result, ctx)
+        value = _call(task, options, _middleware_of(backend) if middleware is None else middleware, result, ctx)
     except BaseException as error:
         if is_suspension(error):
             raise
@@ -109,11 +117,17 @@ def run_attempt(task: Any, options: TaskOptions, backend: Any, result: Any, ctx:
     return value
 
 
-def _call(task: Any, options: TaskOptions, backend: Any, result: Any, ctx: Context) -> Any:
+def _copy_json(value: Any) -> Any:
+    """A deep copy of JSON data, several times faster than `copy.deepcopy`."""
+    if isinstance(value, dict):
+        return {key: _copy_json(item) for key, item in value.items()}
+    return [_copy_json(item) for item in value] if isinstance(value, list) else value
+
+
+def _call(task: Any, options: TaskOptions, middleware: list[Middleware], result: Any, ctx: Context) -> Any:
     context = OrbitTaskContext(task_result=result, _context=ctx)
     if not options.steps:
         ctx._steps = None  # The in-memory Orbit offers steps to every handler, which would hide a missing option.
-    middleware = load_middleware(backend.options.get("MIDDLEWARE", ()), "MIDDLEWARE")
     with attempt(ctx, ctx.args, ctx.kwargs, options=options, middleware=middleware, task_context=context):
         args = [context, *ctx.args] if task.takes_context else ctx.args
         if iscoroutinefunction(task.func) and (ctx._steps is not None or options.timeout is not None):
@@ -172,7 +186,7 @@ def _record_success(result: Any, ctx: Context, value: Any) -> None:
     if ctx.cancel_reason == _LEASE_LOST:
         return  # Orbit will refuse this attempt's report.
     result.metadata.update(orbit_state=str(TaskState.SUCCEEDED))
-    result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=copy.deepcopy(value))
+    result._set(status=TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=_copy_json(value))
 
 
 def _record_exception(result: Any, ctx: Context, error: BaseException, ending: BaseException) -> None:

@@ -69,7 +69,7 @@ def new_result(task: Any, result_id: str, *, args: Sequence[Any], kwargs: Any, a
 # -- In a worker
 
 
-def running_result(backend: "OrbitBackend", task: Any, ctx: "Context", call: Call) -> tasks.OrbitTaskResult:
+def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> tasks.OrbitTaskResult:
     """The RUNNING result of the attempt `ctx`, with the errors of earlier attempts.
 
     The time and the options of the enqueue are not in the offer. They are read from the project's database or from
@@ -77,17 +77,15 @@ def running_result(backend: "OrbitBackend", task: Any, ctx: "Context", call: Cal
     offer and the task's definition say.
     """
     offered = ctx.task
-    known = {"priority": call.priority, "backend": backend.alias, "resource_key": offered.resource_key}
+    known = {"priority": call.priority, "backend": alias, "resource_key": offered.resource_key}
     result_id = call.reference or offered.task_id
-    result = new_result(
-        _with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=backend.alias
-    )
+    result = new_result(_with_options(task, **known), result_id, args=call.args, kwargs=call.kwargs, alias=alias)
     now = timezone.now()
     result.metadata.update(orbit_state=str(TaskState.RUNNING), priority=ctx.priority, task_id=offered.task_id)
     result._set(
         status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids(ctx.attempt)
     )
-    read = partial(_read_enqueue, backend, task, offered, call.reference, now)
+    read = partial(_read_enqueue, alias, task, offered, call.reference, now)
     # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
     if isinstance(task, tasks.OrbitTask) and in_memory.orbit is None:
         load = DeferredRead(read)
@@ -96,12 +94,12 @@ def running_result(backend: "OrbitBackend", task: Any, ctx: "Context", call: Cal
     else:
         _apply_enqueue(result, read())
     if ctx.attempt > 1:
-        _read_earlier_attempts(result, backend, offered)
+        _read_earlier_attempts(result, alias, offered)
     return result
 
 
 def _read_enqueue(
-    backend: "OrbitBackend", task: Any, offered: "OfferedTask", reference: str | None, started_at: datetime
+    alias: str, task: Any, offered: "OfferedTask", reference: str | None, started_at: datetime
 ) -> dict[str, Any]:
     """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
     values = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
@@ -110,15 +108,17 @@ def _read_enqueue(
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
             return values | _enqueue_of_entry(entry)
-        return values | _enqueue_of_submission(task, backend.client, backend.client.get_task(offered.task_id))
+        client = compat.task_backends[alias].client
+        return values | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
     except (OrbitError, DatabaseError) as error:
         _log.warning(_INCOMPLETE, reference or offered.task_id, error)
         return values
 
 
-def _read_earlier_attempts(result: Any, backend: "OrbitBackend", offered: "OfferedTask") -> None:
+def _read_earlier_attempts(result: Any, alias: str, offered: "OfferedTask") -> None:
     try:
-        earlier = [item for item in _attempts(backend.client, offered.task_id) if item.attempt < offered.attempt]
+        attempts = _attempts(compat.task_backends[alias].client, offered.task_id)
+        earlier = [item for item in attempts if item.attempt < offered.attempt]
     except OrbitError as error:
         _log.warning(_INCOMPLETE, result.id, error)
         return

@@ -22,9 +22,10 @@ def send(name: str, sender: type, task_result: Any) -> None:
 
 def _send_robust(signal: Any, sender: type, task_result: Any) -> None:
     """A receiver's failed query would make the caller's transaction roll back silently, so it gets a savepoint."""
-    only_logs = len(signal.receivers) <= 1  # Django's own receiver makes no query.
-    opened = [] if only_logs else connections.all(initialized_only=True)
-    aliases = [connection.alias for connection in opened if connection.in_atomic_block]
+    if len(signal.receivers) <= 1:  # Django's own receiver makes no query.
+        signal.send_robust(sender, task_result=task_result)
+        return
+    aliases = [connection.alias for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
     with ExitStack() as savepoints:
         for alias in aliases:
             savepoints.enter_context(transaction.atomic(using=alias))

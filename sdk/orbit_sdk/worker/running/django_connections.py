@@ -10,6 +10,8 @@ import weakref
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import cache
+from types import ModuleType
 from typing import Any
 
 from orbit_sdk.worker.events import logger
@@ -89,11 +91,16 @@ def _remember(connection: Any, **signal_arguments: Any) -> None:
     _known.add(connection)
 
 
+@cache
+def _remember_new_connections(signals: ModuleType) -> None:
+    signals.connection_created.connect(_remember, dispatch_uid=__name__)
+
+
 def _reset_connections() -> None:
     if (connections := _connections()) is None:
         return
-    if not _known and (signals := sys.modules.get("django.db.backends.signals")) is not None:
-        signals.connection_created.connect(_remember, dispatch_uid=__name__)
+    if (signals := sys.modules.get("django.db.backends.signals")) is not None:
+        _remember_new_connections(signals)
     for connection in connections.all(initialized_only=True):
         _remember(connection)
         is_reusable = False

@@ -20,7 +20,7 @@ from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import SubmitTask, Task
 from orbit_sdk.tasks.controls import DirectControl
-from orbit_sdk.tasks.settled import follower_key, follower_kwargs, settled_task
+from orbit_sdk.tasks.settled import follower_key, follower_kwargs, pause_after, settled_task
 
 if TYPE_CHECKING:
     from orbit_sdk.app.app import App
@@ -54,8 +54,7 @@ class SettledAppTasks:
         pause, last_failure = 0.0, None
         while self._followers and not stopping.wait(pause):
             try:
-                self.run_once(self._app.client, wait_ms=WAIT_MS)
-                pause, last_failure = 0.0, None
+                pause, last_failure = pause_after(self.run_once(self._app.client, wait_ms=WAIT_MS)), None
             except OrbitError as error:
                 if last_failure is not type(error):
                     _log.error("This worker cannot submit on_settled tasks: %s. It will retry.", error)

@@ -6,9 +6,20 @@ from typing import Any
 
 from orbit_sdk.client.blocking import OrbitClient
 from orbit_sdk.errors import NotFound
+from orbit_sdk.limits import PAGE_LIMIT_MAX
 from orbit_sdk.models.events import Event
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.states import ENDS, EventType
+
+CAUGHT_UP_SECONDS = 0.5
+
+
+def pause_after(events: int) -> float:
+    """The seconds to wait after a page of the feed with this many events.
+
+    A busy namespace always has new events. Without a pause, a worker would make a request for every few of them.
+    """
+    return CAUGHT_UP_SECONDS if 0 < events < PAGE_LIMIT_MAX else 0.0
 
 
 def settled_task(client: OrbitClient, event: Event) -> Task | None:

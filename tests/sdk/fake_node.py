@@ -68,12 +68,14 @@ class FakeNode:
         self.recorded: list[wire.StepItem] = []
         self.close_at_hello: deque[int] = deque()  # the next hellos are answered with these close codes
         self.resume = True
+        self.requeues_released = False  # A released task is offered again, under the same attempt id.
         self.log_bytes_max: int | None = 64 * 1024
         self.logs: dict[str, str] = {}
         self.capacity = 0
         self.draining = False
         self.cancel_in_renewal: set[str] = set()
         self.lost: set[str] = set()  # attempts that are LOST in every answer
+        self._offered: dict[str, dict[str, Any]] = {}
         self._numbers = itertools.count(1)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
@@ -199,6 +201,7 @@ class FakeNode:
         while self.backlog and len(self.held) < self.capacity:
             task = self.backlog.popleft()
             self.all[task["attempt_id"]] = self.held[task["attempt_id"]] = Held(task["attempt_id"], 1, task["task_id"])
+            self._offered[task["attempt_id"]] = task
             await self.connection.send(wire.offer_of(**task))
 
     async def _serve_message(self, websocket: ServerConnection, message: wire.SequencedMessage) -> None:
@@ -284,7 +287,11 @@ class FakeNode:
         return Result(item.attempt_id, answer, state=TaskState(item.outcome), revision=3, next=started)
 
     def _release(self, item: wire.Item) -> Result:
-        return Result(item.attempt_id, Answer.RELEASED if self.held.pop(item.attempt_id, None) else Answer.LOST)
+        if self.held.pop(item.attempt_id, None) is None:
+            return Result(item.attempt_id, Answer.LOST)
+        if self.requeues_released:
+            self.backlog.appendleft(self._offered[item.attempt_id])
+        return Result(item.attempt_id, Answer.RELEASED)
 
 
 def welcome(**changes: Any) -> str:

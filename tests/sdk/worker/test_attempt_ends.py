@@ -120,6 +120,7 @@ def release(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> Iterator[threadi
 
 
 def lose_when_running(node: FakeNode, handler: str) -> None:
+    node.requeues_released = True  # The worker releases the offer while an earlier handler still has the slot.
     attempt = node.submit(handler)
     node.wait(lambda: attempt in node.attempts_in(wire.Renew))
     node.lose(attempt)

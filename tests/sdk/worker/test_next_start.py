@@ -126,7 +126,7 @@ def finish_with_successor(session: Session) -> tuple[Message, dict[str, str]]:
 
 
 def test_short_tasks_make_the_worker_ask_for_a_reserve(busy: Session) -> None:
-    assert busy.resizes[-1] == (5, 4)
+    assert busy.resizes[-1] == (7, 6)
 
 
 @pytest.mark.parametrize("options", [{"policy": Policy.STRICT}, {"start_next": False}, {"keeps_reserve": False}])

@@ -4,29 +4,47 @@ import math
 
 import pytest
 
-from orbit_sdk.worker.session.reserve import SUSPENSION_SECONDS, WAIT_SECONDS_MAX, WINDOW_SECONDS, Reserve
+from orbit_sdk.worker.session.reserve import (
+    COVERED_SECONDS,
+    REFILL_SECONDS_MAX,
+    SUSPENSION_SECONDS,
+    WAIT_SECONDS_MAX,
+    WINDOW_SECONDS,
+    Reserve,
+)
 
 
-def finish_tasks(reserve: Reserve, *, per_second: int, start: float = 0.0, seconds: float = 1.0) -> list[int]:
+def finish_tasks(
+    reserve: Reserve, *, per_second: int, start: float = 0.0, seconds: float = 1.0, reply_seconds: float = 0.0
+) -> list[int]:
     """Finish tasks at a steady rate, and return the size after each review."""
     sizes = []
     for number in range(1, round(per_second * seconds) + 1):
         now = start + number / per_second
-        reserve.task_finished(now)
+        reserve.task_finished(now, reply_seconds)
         if now >= reserve.review_at:
             assert not reserve.review(now, waiting_since=None)
             sizes.append(reserve.size)
     return sizes
 
 
-@pytest.mark.parametrize(("per_second", "smallest", "largest"), [(10, 0, 0), (30, 0, 1), (100, 2, 3), (500, 12, 15)])
+@pytest.mark.parametrize(("per_second", "smallest", "largest"), [(10, 0, 0), (30, 1, 1), (100, 3, 4), (500, 18, 23)])
 def test_the_size_follows_the_finish_rate(per_second: int, smallest: int, largest: int) -> None:
     assert smallest <= finish_tasks(Reserve(10), per_second=per_second)[-1] <= largest
 
 
-@pytest.mark.parametrize(("concurrency", "size"), [(1, 4), (10, 40), (990, 10), (1000, 0)])
+@pytest.mark.parametrize(("concurrency", "size"), [(1, 6), (10, 60), (990, 10), (1000, 0)])
 def test_the_size_is_limited_by_the_concurrency_and_the_protocol(concurrency: int, size: int) -> None:
     assert max(finish_tasks(Reserve(concurrency), per_second=5000)) == size
+
+
+def test_slow_replies_make_the_reserve_larger_up_to_a_limit() -> None:
+    fast, slow, very_slow = (
+        finish_tasks(Reserve(10), per_second=500, reply_seconds=seconds)[-1] for seconds in (0.001, 0.015, 5.0)
+    )
+
+    assert fast < slow
+    assert very_slow <= 500 * (COVERED_SECONDS + REFILL_SECONDS_MAX) + 1
 
 
 def test_a_rate_that_varies_a_little_does_not_change_the_size() -> None:
@@ -34,7 +52,7 @@ def test_a_rate_that_varies_a_little_does_not_change_the_size() -> None:
     size = finish_tasks(reserve, per_second=500)[-1]
 
     slower = finish_tasks(reserve, per_second=400, start=1.0)
-    faster = finish_tasks(reserve, per_second=500, start=2.0)
+    faster = finish_tasks(reserve, per_second=450, start=2.0)
 
     assert set(slower + faster) == {size}
 

@@ -135,7 +135,9 @@ class Requests:
         fields = "" if items is None else f',"items":[{",".join(items)}]'
         return self._register(Request(kind, subjects, sent_at), fields)
 
-    def batch(self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str]) -> str:
+    def batch(
+        self, kind: str, queue: deque[_Reported], item_of: Callable[[_Reported], str], *, sent_at: float = 0.0
+    ) -> str:
         """Remove as many reports from `queue` as fit into one frame, and return that frame."""
         reported: list[_Reported] = []
         items: list[str] = []
@@ -148,7 +150,7 @@ class Requests:
             bytes_left -= size
             reported.append(queue.popleft())
             items.append(item)
-        return self.frame(kind, reported, items)
+        return self.frame(kind, reported, items, sent_at=sent_at)
 
     def resize(self, capacity: int, reserve: int) -> str:
         reserve_field = f',"reserve":{reserve}' if reserve else ""

@@ -39,11 +39,11 @@ class Outgoing:
             frames.append(self._requests.batch("step", self.steps, lambda report: report.item))
         return frames
 
-    def finish_frames(self, *, node_starts_next: bool) -> list[str]:
+    def finish_frames(self, now: float, *, node_starts_next: bool) -> list[str]:
         item_of = finish_and_next_item if node_starts_next else finish_item
         frames = []
         while self.finishes and self._requests.has_room:
-            frames.append(self._requests.batch("finish", self.finishes, item_of))
+            frames.append(self._requests.batch("finish", self.finishes, item_of, sent_at=now))
         return frames
 
     def release_frames(self) -> list[str]:

@@ -125,7 +125,7 @@ class WorkerProtocol:
         frames += self._progress_frames(now)
         frames += outgoing.step_frames()
         frames += outgoing.log_frames(now, server_accepts_logs=connection.accepts_logs)
-        frames += outgoing.finish_frames(node_starts_next=connection.starts_next)
+        frames += outgoing.finish_frames(now, node_starts_next=connection.starts_next)
         frames += outgoing.release_frames()
         frames += outgoing.start_frames()
         frames += outgoing.drain_frames()
@@ -428,7 +428,7 @@ class WorkerProtocol:
             event = result_event(attempt, str(item["state"]), now)
             self._host.log_event(event.name, **event.fields)
             if self.offers.reserve is not None:
-                self.offers.reserve.task_finished(now)
+                self.offers.reserve.task_finished(now, reply_seconds=now - sent_at)
         elif status == "LOST":
             self._forget(attempt, "result_discarded")
         else:

@@ -142,6 +142,11 @@ class Runtime:
             raise stuck.WorkerStuck(f"the worker needs a restart: {self._restart_reason}")
         return len(unfinished)
 
+    @property
+    def has_stuck_handlers(self) -> bool:
+        """Whether a handler was cancelled and has not stopped."""
+        return self._stuck.watching
+
     def stop(self) -> None:
         """Drain and exit. A second call exits immediately. Like `pause` and `announce`, not thread-safe."""
         if self._is_stopping:

@@ -85,6 +85,7 @@ class Worker:
         self._thread: threading.Thread | None = None
         self._failure: BaseException | None = None
         self._unfinished = 0
+        self._left_stuck_handlers = False
 
     @classmethod
     def from_credentials(cls, credentials: Credentials, *, queues: Sequence[str], **options: Any) -> Self:
@@ -166,6 +167,7 @@ class Worker:
             with stop_signals(self.stop) if signals else nullcontext():
                 return await self._runtime.run()
         finally:
+            self._left_stuck_handlers = self._runtime.has_stuck_handlers
             self._runtime = None
             if self.background:
                 await asyncio.to_thread(jobs.close)

@@ -4,11 +4,13 @@ import asyncio
 import multiprocessing
 import os
 import subprocess
+import sys
 import time
 from typing import Any
 
 from orbit_sdk import Context, Worker
 from orbit_sdk.worker import stuck
+from orbit_sdk.worker.supervision.process import run_unsupervised
 
 stuck.GRACE_SECONDS = stuck.EXIT_SECONDS = 0.2
 worker = Worker.from_env(queues=["reports"], concurrency=1, name="program", drain_timeout=5)
@@ -46,4 +48,7 @@ async def hang(ctx: Context, payload: Any) -> None:
             ctx.log.info("ignored")
 
 
-worker.run()
+if "as-command" in sys.argv:
+    run_unsupervised(worker, json=False)
+else:
+    worker.run()

@@ -167,3 +167,14 @@ def test_a_program_with_stuck_coroutines_exits_with_an_error(node: FakeNode, tmp
         _, errors = process.communicate(timeout=30)
 
     assert process.returncode == 1 and "WorkerStuck" in errors
+
+
+def test_a_command_exits_after_a_drain_although_a_handler_hangs(node: FakeNode, tmp_path: Path) -> None:
+    node.lease_ms = 1500
+    with program(node, tmp_path, "as-command", path=WITH_POOLS) as process:
+        lose_when_running(node, "hang")
+        node.wait(lambda: node.of_kind(wire.Resize))
+        process.terminate()
+        process.communicate(timeout=30)
+
+    assert process.returncode == 0

@@ -92,11 +92,15 @@ def run_unsupervised(worker: Worker, *, json: bool) -> int:
     """Like `worker.run`, but raises WorkerStuck only if no signal has asked the process to stop."""
     with stop_signals(worker.stop) as signals:
         try:
-            return worker.run(json=json, signals=False)
+            unfinished = worker.run(json=json, signals=False)
         except WorkerStuck as error:
             if signals:
                 raise OrbitError(str(error)) from None
             raise
+    if unfinished or worker._left_stuck_handlers:
+        # Python would wait forever for an executor's thread that such a handler uses.
+        limit_exit_time(status=0 if unfinished == 0 else 1)
+    return unfinished
 
 
 @contextmanager

@@ -185,9 +185,9 @@ class App:
     ) -> Worker:
         """Return a worker for the app's tasks. It consumes all of the app's queues unless you name some.
 
-        `prefetch` is the number of attempts the worker holds at once (default: `concurrency`). Of these,
-        `normal_reserved_slots` (default: from the configuration) are reserved for tasks with priority 0 or lower.
-        Raises ConfigError.
+        `prefetch` is the number of attempts the worker holds at once (default: `concurrency`, plus a small reserve
+        while tasks are short). Of these, `normal_reserved_slots` (default: from the configuration) are reserved for
+        tasks with priority 0 or lower. Raises ConfigError.
         """
         if not self.tasks:
             raise ConfigError("this app has no tasks: use @app.task(…)")

@@ -50,7 +50,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--max-memory", type=int, metavar="MIB", help="replace a process that uses this much memory"
         )
-        parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: concurrency)")
+        parser.add_argument("--prefetch", type=int, help="attempts to hold at once (default: automatic)")
         parser.add_argument("--drain-timeout", type=float, default=DEFAULT_DRAIN_SECONDS, metavar="SECONDS")
         parser.add_argument("--json", action="store_true", help="print each line as JSON")
         parser.add_argument(

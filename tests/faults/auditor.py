@@ -471,16 +471,20 @@ def _once_is_once(database: Database, books: Books) -> list[str]:
     no handler got an error that it had not earned."""
     done = books.count()
     faults = [f"task {task_id}: its work was done {count} times" for task_id, count in done.items() if count > 1]
-    for task_id, handler, state, code in database.rows(
-        "SELECT t.task_id, h.handler, t.state, t.error_code FROM orbit_task t JOIN orbit_handler h"
+    for task_id, handler, state, code, attempts, canceled_at in database.rows(
+        "SELECT t.task_id, h.handler, t.state, t.error_code, t.attempts, t.cancel_requested_at"
+        " FROM orbit_task t JOIN orbit_handler h"
         " ON h.handler_ref = t.handler_ref WHERE t.state = 'FAILED' OR h.handler IN ('once', 'order')"
     ):
         if state == "SUCCEEDED" and not done[task_id]:
             faults.append(f"task {task_id} succeeded without its work")
+        # An order may find no node for its children. That is retried, unless a cancellation was requested.
+        is_excused = (handler, code) == ("order", "ConnectionLost") and canceled_at is not None
         if state == "FAILED" and handler == "once":
             faults.append(f"task {task_id} failed without anybody's decision")
-        elif state == "FAILED" and code not in FAILURES:
-            faults.append(f"task {task_id} ({handler}) failed with {code}")
+        elif state == "FAILED" and code not in FAILURES and not is_excused:
+            asked = "no cancellation" if canceled_at is None else "a cancellation"
+            faults.append(f"task {task_id} ({handler}) failed with {code} after {attempts} attempts and {asked}")
     return faults
 
 

@@ -45,6 +45,7 @@ class Orders:
     application_id: str
     queues: dict[str, str]  # name -> id
     folder: str
+    concurrency: int = CONCURRENCY  # of a worker
 
     @property
     def path(self) -> Path:
@@ -59,7 +60,9 @@ def content(orders: Orders, number: int) -> dict[str, Any]:
     dice = random.Random(f"{orders.seed} {orders.name} {number}")
     soon = dice.randrange(1, 2_000)
     kinds: list[tuple[int, dict[str, Any]]] = [
-        (46, {"retry": SAFE}),
+        (26, {"retry": SAFE}),
+        (12, {"retry": SAFE, "queue_id": orders.queues["brief"]}),
+        (12, {"queue_id": orders.queues["brief"], "handler": "once", "payload": {"seconds": 0.005}}),
         (8, {"retry": SAFE, "delay_ms": dice.randrange(1, 4_000)}),
         (8, {"retry": SAFE, "resource_key": f"key {dice.randrange(RESOURCES)}", "handler": "slow", "payload": 0.05}),
         (8, {"retry": SAFE, "queue_id": orders.queues["narrow"], "handler": "slow", "payload": dice.uniform(0, 0.3)}),
@@ -170,7 +173,11 @@ def worker(orders: Orders) -> None:
     """Orbit's own worker; what must happen once is written into the books."""
     history, books = History(orders.path), Books(Path(orders.folder))
     made = Worker(
-        orders.urls[0], orders.token, queues=list(orders.queues.values()), concurrency=CONCURRENCY, name=orders.name
+        orders.urls[0],
+        orders.token,
+        queues=list(orders.queues.values()),
+        concurrency=orders.concurrency,
+        name=orders.name,
     )
 
     @contextlib.contextmanager
@@ -183,11 +190,11 @@ def worker(orders: Orders) -> None:
         finally:
             history.write("ended", attempt_id=ctx.attempt_id)
 
-    def act(ctx: Context) -> str:
+    def act(ctx: Context, seconds: float = 0.5) -> str:
         """Long enough to be killed or frozen before it and after it."""
-        time.sleep(random.uniform(0, 0.5))
+        time.sleep(random.uniform(0, seconds))
         books.act(ctx.task.task_id, ctx.attempt)
-        time.sleep(random.uniform(0, 0.5))
+        time.sleep(random.uniform(0, seconds))
         return SECRET
 
     @made.handler("echo")
@@ -209,7 +216,7 @@ def worker(orders: Orders) -> None:
     @made.handler("once")
     def once(ctx: Context, payload: Any) -> str:
         with told(ctx):
-            return act(ctx)
+            return act(ctx, payload["seconds"]) if isinstance(payload, dict) else act(ctx)
 
     @made.handler("order", steps=True)
     def order(ctx: Context, payload: Any) -> Any:

@@ -234,6 +234,19 @@ RUNS: list[tuple[str, list[Bug]]] = [
         WORKERS,
         [
             Bug(
+                "a task that must not be repeated starts before its slot is free",
+                "running that are not safe to repeat",
+                f"{TASKS}/claim_reservation.py",
+                " and task.retry_mode == RetryMode.SAFE",
+                "",
+                (f"{TASKS}/claim_reservation.py", "return has_spare_attempt and not", "return not"),
+            ),
+        ],
+    ),
+    (
+        WORKERS,
+        [
+            Bug(
                 "one attempt more than allowed",
                 "are still READY|attempts of",
                 "tasks_app/rules/endings.py",

@@ -24,8 +24,18 @@ from typing import Any
 
 import httpx2
 
-from tests.faults.auditor import ENDS, Books, Database, History, audit, audit_rows, leases_were_kept
-from tests.faults.killable import SAFE, SECRET, AnyNode, Orders
+from tests.faults.auditor import (
+    ENDS,
+    Books,
+    Database,
+    History,
+    audit,
+    audit_rows,
+    leases_were_kept,
+    slots_were_free,
+    starts_with_a_finish,
+)
+from tests.faults.killable import CONCURRENCY, SAFE, SECRET, AnyNode, Orders
 from tests.faults.parties import HANDLER
 from tests.faults.stage import (
     PAUSE_SECONDS,
@@ -46,6 +56,7 @@ NODES = 2
 QUEUE_MAX = 1_000  # so that the workers meet what was just accepted: to be canceled, or about to expire
 TENANTS = 2
 WORKERS = 2  # of a tenant: what one loses, the other goes on with
+BRIEF_SLOTS = 2  # of one more worker, which serves a queue of short tasks and so keeps a reserve
 SETTINGS = {"ORBIT_RESERVATION_MS": "3000", "ORBIT_LEASE_MS": "6000", "ORBIT_FINISH_GRACE_MS": "1000"}
 LOOK_SECONDS = 3.0  # between two audits of everything at work, or twenty times as long as one took
 PATIENCE_SECONDS = 240.0
@@ -91,18 +102,23 @@ class Torture(Stage):
     def start(self) -> list[Callable[[], None]]:
         for number, tenant in enumerate(self.tenants):
             api = self.api(tenant)
-            limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}}
+            limits = {"work": {"max_unfinished": QUEUE_MAX}, "narrow": {"max_running": 4}, "brief": {}}
             queues = {name: str(api.make_queue(**limit)["queue_id"]) for name, limit in limits.items()}
             task = {"queue_id": queues["work"], **HANDLER, "payload": 0, "retry": SAFE}
             definition = {"schedule": {"interval_ms": PLAN_MS}, "misfire": "CATCH_UP", "catch_up_limit": 1_000,
                           "overlap": "ALLOW", "task": task}  # fmt: skip
             api.post("/v1/plans", {"name": "steady", "definition": definition}).expect(201)
-            for role, name, first in (
-                ("client", f"client-{number}", number % NODES),
-                *(("worker", f"worker-{number}-{one}", one % NODES) for one in range(WORKERS)),
+            brief = {"brief": queues["brief"]}
+            others = {name: queue_id for name, queue_id in queues.items() if name not in brief}
+            for role, name, first, served, slots in (
+                ("client", f"client-{number}", number % NODES, queues, 0),
+                *(("worker", f"worker-{number}-{one}", one % NODES, others, CONCURRENCY) for one in range(WORKERS)),
+                ("worker", f"worker-{number}-brief", number % NODES, brief, BRIEF_SLOTS),
             ):
                 urls = self.urls[first:] + self.urls[:first]
-                orders = Orders(name, self.seed, urls, tenant.token, tenant.application_id, queues, str(self.folder))
+                orders = Orders(
+                    name, self.seed, urls, tenant.token, tenant.application_id, served, str(self.folder), slots
+                )
                 self.parties[name] = role, orders
                 self.processes[name] = orders.start(role)
         return [self.look, *(partial(self.operate, number) for number in range(TENANTS))]
@@ -309,6 +325,9 @@ class Torture(Stage):
         with self.database() as database:
             self.result.broken += audit(database, history, books=self.books)
             self.result.broken += leases_were_kept(database, lease_ms=int(SETTINGS["ORBIT_LEASE_MS"]))
+            slots = {name: orders.concurrency for name, (_, orders) in self.parties.items()}
+            self.result.broken += slots_were_free(database, slots)
+            handed_over = starts_with_a_finish(database)
             states = dict(database.rows("SELECT state, COUNT(*) FROM orbit_task GROUP BY state"))
             attempts = dict(database.rows("SELECT state, COUNT(*) FROM orbit_attempt GROUP BY state"))
             reconciled = database.value("SELECT COUNT(*) FROM orbit_event WHERE type = 'RECONCILED'")
@@ -318,12 +337,15 @@ class Torture(Stage):
             )
         if sessions:
             self.result.broken.append(f"{sessions} worker sessions are still connected, to nobody")
+        if not handed_over:
+            self.result.broken.append("no task was started by a finish, so that path was not tested")
         events = Counter(entry["event"] for entry in history)
         self.result.hits["client hung up"] = events["hung up"]
         self.result.lines += [
             f"tasks: {sum(states.values()):,} ({listed(states)})",
             f"attempts: {sum(attempts.values()):,} ({listed(attempts)}); {reconciled:,} decisions by an operator",
             f"acceptances told: {events['accepted']:,}; refusals: {events['rejected']:,}",
+            f"tasks not safe to repeat that were started by a finish: {handed_over:,}",
             f"commits of unknown outcome: {self.result.unknown_commits:,}",
             f"leases that ran out: {attempts.get('LOST', 0):,}",
         ]

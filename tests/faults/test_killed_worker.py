@@ -1,0 +1,46 @@
+"""A worker that is killed while it holds a reserve leaves no more UNKNOWN tasks than it had slots."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.faults.auditor import Books, Database, History, audit, slots_were_free, starts_with_a_finish
+from tests.faults.killable import Orders
+from tests.support.fixtures import Site
+from tests.support.waiting import eventually
+from tests.workers_app.nodes import Node, serving
+
+pytestmark = [pytest.mark.each_engine, pytest.mark.slow]
+
+SLOTS = 3
+TASKS = 640
+SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "2000", "ORBIT_FINISH_GRACE_MS": "1000"}
+
+
+def test_the_reserve_of_a_killed_worker_returns_to_the_queue(fresh_site: Site, tmp_path: Path) -> None:
+    with (
+        serving(fresh_site, **SETTINGS) as running,
+        Node(running) as node,
+        Database(fresh_site.database_url) as database,
+    ):
+
+        def count(*states: str) -> int:
+            return sum(state in states for state in database.column("SELECT state FROM orbit_task"))
+
+        node.submit_many(TASKS, handler="once", payload={"seconds": 0.005})
+        queues = {"work": node.queue_id}
+        orders = Orders(
+            "mortal", 0, [running.url], node.token, fresh_site.aged.application_id, queues, str(tmp_path), SLOTS
+        )
+        worker = orders.start("worker")
+        try:
+            eventually(lambda: starts_with_a_finish(database) > SLOTS and count("RESERVED", "RUNNING") > SLOTS)
+        finally:
+            worker.kill()
+            worker.wait()
+        eventually(lambda: not count("RESERVED", "RUNNING"))
+
+        assert count("UNKNOWN") <= SLOTS
+        assert count("SUCCEEDED", "READY", "UNKNOWN") == TASKS
+        assert slots_were_free(database, {"mortal": SLOTS}) == []
+        assert audit(database, History.read([orders.path]), at_rest=False, books=Books(tmp_path)) == []

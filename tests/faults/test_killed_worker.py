@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.each_engine, pytest.mark.slow]
 
 SLOTS = 3
 TASKS = 640
-SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "2000", "ORBIT_FINISH_GRACE_MS": "1000"}
+SETTINGS = {"ORBIT_RESERVATION_MS": "2000", "ORBIT_LEASE_MS": "3000", "ORBIT_FINISH_GRACE_MS": "1000"}
 
 
 def test_the_reserve_of_a_killed_worker_returns_to_the_queue(fresh_site: Site, tmp_path: Path) -> None:

@@ -70,6 +70,12 @@ async def test_idle_lane_serves_a_request_at_once_and_alone(unit: Unit) -> None:
     assert unit.batches == [[1, 2], [3]]
 
 
+async def test_requests_that_arrive_together_share_the_first_transaction(unit: Unit) -> None:
+    lane = gatherer(unit)
+    assert await asyncio.gather(lane.run([1], key="a"), lane.run([2], key="a")) == [[2], [4]]
+    assert unit.batches == [[1, 2]]
+
+
 async def test_what_queues_while_a_transaction_runs_is_served_together(unit: Unit) -> None:
     assert await queued_behind_one(gatherer(unit), unit, [10, 11], [20, 21], [30, 31]) == [[20, 22], [40, 42], [60, 62]]
     assert unit.batches == [[1], [10, 11, 20, 21, 30, 31]]
@@ -128,9 +134,7 @@ async def test_an_error_that_affects_the_whole_group_reaches_every_caller_at_onc
 
 async def test_requests_of_two_keys_share_no_transaction_and_one_does_not_wait_for_the_other(unit: Unit) -> None:
     lane = gatherer(unit)
-    unit.gate.clear()
-    stuck = [asyncio.create_task(lane.run([number], key="a")) for number in (1, 2, 3)]
-    await asyncio.to_thread(unit.held.acquire)
+    stuck = [await begun(lane, unit, [1]), *(asyncio.create_task(lane.run([number], key="a")) for number in (2, 3))]
     other = await begun(lane, unit, [10], key="b")  # it started alongside the blocked one, without waiting
     assert unit.batches == [[1], [10]]
     unit.gate.set()

@@ -6,7 +6,7 @@ record of the attempts that it holds.
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from django.conf import settings
@@ -28,6 +28,7 @@ from tasks_app.rules.attempt_items import (
 from tasks_app.runtime.overload import Load
 from workers_app import telemetry
 from workers_app.connections.commit_queues import CommitQueue, CommitQueues
+from workers_app.connections.finish_gathering import FinishGathering
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.database_clock import DatabaseClock
 
@@ -51,6 +52,7 @@ class AttemptMessages:
     connection_id: str
     load: Load
     _delayed_answers: int = 0
+    _gathering: FinishGathering = field(default_factory=FinishGathering)
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
         starts = [StartItem(item.held, self.starter) for item in items]
@@ -126,10 +128,20 @@ class AttemptMessages:
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
         for item in items:
-            if self.held.get(item.attempt_id) is not None:
+            if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.connection_id = self.connection_id
+                if attempt.took_over_at is not None:
+                    self._gathering.reported(attempt.attempt_id, attempt.took_over_at)
+                    attempt.took_over_at = None
             if item.next is not None and item.next.fencing_token != attempt_items.NO_TOKEN:
                 item.starter = self.starter
+        if not any(item.next for item in items):
+            return await self._finish(items)
+        async with self._gathering.together():
+            results = await self._finish(items)
+        return await self._start_remaining(items, results)
+
+    async def _finish(self, items: Sequence[FinishItem]) -> list[Result]:
         results = await self._commit(self.queues.finish, items)
         for item, result in zip(items, results, strict=True):
             if result.answer is Answer.LOST:
@@ -140,7 +152,9 @@ class AttemptMessages:
                 telemetry.attempt_reported(self.starter.session_id, item.attempt_id, task_id, result.state.value)
             if item.next is not None and result.next is not None:
                 self._note_start(item.next, result.next)
-        return await self._start_remaining(items, results)
+                if result.next.answer is Answer.STARTED and (following := self.held.find(item.next)) is not None:
+                    following.took_over_at = self._gathering.started(following.attempt_id)
+        return results
 
     async def _start_remaining(self, items: Sequence[FinishItem], results: list[Result]) -> list[Result]:
         """Starts each `next` that has a free slot but could not start in the transaction of its finish."""

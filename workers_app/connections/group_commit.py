@@ -1,8 +1,8 @@
 """Group commit: requests that arrive during a transaction share the next one.
 
-Batching adds no delay. An idle batcher commits a request immediately, and a busy one commits all queued requests
-together. If a transaction takes longer than `wait_seconds` (a row lock, a slow disk), the next one starts
-concurrently. A failed batch is split and retried, so that one bad request cannot fail the others.
+Batching adds no delay. An idle batcher commits the requests of one event loop iteration at once, and a busy one commits
+all queued requests together. If a transaction takes longer than `wait_seconds` (a row lock, a slow disk), the next one
+starts concurrently. A failed batch is split and retried, so that one bad request cannot fail the others.
 
 Only requests with the same key (their application) share a transaction, so one application's lock waits do not delay
 another. The state belongs to one event loop; the transactions run in thread pools. HTTP submits arrive in threads, and
@@ -95,7 +95,8 @@ class Batcher(Generic[Item, Result]):
         request: _Request[Item, Result] = _Request(items, asyncio.get_running_loop().create_future())
         queue.waiting.append(request)
         self._waiting += 1
-        self._flush(queue)
+        if len(queue.waiting) == 1:
+            asyncio.get_running_loop().call_soon(self._flush, queue)  # after the other requests of this iteration
         return await request.results
 
     def _flush(self, queue: _Queue[Item, Result]) -> None:
@@ -115,8 +116,8 @@ class Batcher(Generic[Item, Result]):
             batch = self._take(queue)
             if batch:
                 self._start(queue, batch, pool)
-        if not queue.active and queue.timer is None:
-            self._queues.pop(queue.key, None)
+        if not queue.active and queue.timer is None and self._queues.get(queue.key) is queue:
+            del self._queues[queue.key]
 
     def _flush_after(self, queue: _Queue[Item, Result], seconds: float) -> None:
         if queue.timer is None:

@@ -35,6 +35,7 @@ class HeldAttempt:
     is_delivered: bool = True  # its offer was sent, or is being sent
     early_renewals: int = 0  # minus the on-time renewals
     renewed_at: int = 0
+    took_over_at: float | None = None  # `time.monotonic()` when a finish started it, until its own finish arrives
     cancels_sent: frozenset[CancelReason] = frozenset()
 
     @classmethod

@@ -28,6 +28,7 @@ def features(release: str) -> list[str]:
 def run_everyday_program(programs: Programs, release: str) -> None:
     printed = programs.run("-m", "everyday", *features(release))
     assert printed.splitlines()[-1] == f"{programs.checkout}/sdk/orbit_sdk/__init__.py", "it ran with another SDK"
+    programs.run("-m", "short_tasks")
 
 
 @pytest.fixture

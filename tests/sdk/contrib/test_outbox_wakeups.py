@@ -121,6 +121,37 @@ def test_a_relay_that_reads_nothing_does_not_block_the_caller(alias: str, listen
 
 
 @with_commits
+def test_a_default_socket_timeout_does_not_make_the_caller_wait(alias: str, listener: socket.socket) -> None:
+    def wake_often() -> None:
+        for _ in range(2000):
+            wakeups.wake_relay_on_commit("default", alias)
+        connections.close_all()
+
+    caller, previous = threading.Thread(target=wake_often, daemon=True), socket.getdefaulttimeout()
+    socket.setdefaulttimeout(NEVER_SECONDS)
+    try:
+        caller.start()
+        eventually(lambda: not caller.is_alive())
+    finally:
+        socket.setdefaulttimeout(previous)
+
+    assert 0 < received(listener) < 2000
+
+
+@with_commits
+def test_manual_transaction_management_accumulates_no_callbacks(alias: str) -> None:
+    transaction.set_autocommit(False)
+    try:
+        with transaction.atomic():
+            outbox.add("k", a_task(), backend=alias)
+        transaction.commit()
+
+        assert connection.run_on_commit == []
+    finally:
+        transaction.set_autocommit(True)
+
+
+@with_commits
 def test_writing_works_under_manual_transaction_management(alias: str) -> None:
     transaction.set_autocommit(False)
     try:

@@ -36,7 +36,8 @@ def wake_relay_on_commit(using: str, destination: str) -> None:
     def wake_relay() -> None:
         # An error means that no relay listens here, or that it has unread wake-ups. Either way, a poll finds the entry.
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(b"\0", socket.MSG_DONTWAIT, address)
+            sender.setblocking(False)  # With only MSG_DONTWAIT, Python would retry until `socket.getdefaulttimeout()`.
+            sender.sendto(b"\0", address)
 
     connection.on_commit(wake_relay, robust=True)
 
@@ -45,6 +46,8 @@ def _runs_commit_hooks(connection: Any) -> bool:
     """False under manual transaction management, and in a `TestCase`, which never commits and may count the hooks."""
     if not connection.in_atomic_block:
         return bool(connection.get_autocommit())
+    if not connection.commit_on_exit:  # The outermost block was entered with autocommit off.
+        return False
     return not any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 

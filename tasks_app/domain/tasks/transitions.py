@@ -212,7 +212,9 @@ class Ledger:
     ) -> None:
         if event is not None:
             now_us = self.tx.now_us
-            if event is not EventType.STARTED:  # `attempt_start.move_to_running` counts it, with the time waited
+            is_undone_start = event is EventType.RETRY_SCHEDULED and columns.get("attempts") == task.attempts - 1
+            # `attempt_start.move_to_running` counts a start, with the time waited.
+            if event is not EventType.STARTED and not is_undone_start:
                 self._counted.append((event, task.queue_id, task.handler_ref))
             if event not in states.EVENTS_WITHOUT_REVISION:
                 columns["revision"] = task.revision + 1

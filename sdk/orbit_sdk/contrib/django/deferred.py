@@ -16,7 +16,7 @@ class DeferredFields:
 
     __slots__ = ()
 
-    def _defer(self, names: Iterable[str], load: Callable[[], Values]) -> None:
+    def _defer(self, names: Iterable[str], load: "DeferredRead") -> None:
         """Empty these fields. The first access to one takes its value from `load()`."""
         object.__setattr__(self, "_load_deferred", dict.fromkeys(names, load))
         for name in self._load_deferred:
@@ -26,6 +26,8 @@ class DeferredFields:
         # Python calls this for an empty slot, but also for a missing attribute, which must raise as usual.
         load = None if name == "_load_deferred" else getattr(self, "_load_deferred", {}).get(name)
         if load is not None:
+            if load.is_reading_here:  # A log handler or a query wrapper asks during the read itself.
+                return load.defaults[name]
             object.__setattr__(self, name, load()[name])
         return object.__getattribute__(self, name)
 
@@ -33,16 +35,29 @@ class DeferredFields:
 class DeferredRead:
     """Calls `read` once, on first use. It may query the database, wherever in a task that first use is."""
 
-    def __init__(self, read: Callable[[], Values]) -> None:
-        self._read = read
+    def __init__(self, read: Callable[[], Values], defaults: Values) -> None:
+        self.defaults = defaults
+        self._read_values = read
+        self._reading_thread: int | None = None
         self._values: Values | None = None
         self._lock = threading.Lock()
+
+    @property
+    def is_reading_here(self) -> bool:
+        return self._reading_thread == threading.get_ident()
 
     def __call__(self) -> Values:
         with self._lock:
             if self._values is None:
                 self._values = self._read() if _may_query_here() else self._read_in_thread()
             return self._values
+
+    def _read(self) -> Values:
+        self._reading_thread = threading.get_ident()
+        try:
+            return self._read_values()
+        finally:
+            self._reading_thread = None
 
     def _read_in_thread(self) -> Values:
         with ThreadPoolExecutor(1, thread_name_prefix="orbit-result") as thread:

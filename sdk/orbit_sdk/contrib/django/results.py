@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.conf import settings
-from django.db import DatabaseError
+from django.db import Error as DatabaseError
 from django.utils import timezone
 
 from orbit_sdk import in_memory
@@ -85,10 +85,12 @@ def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> tasks.O
     result._set(
         status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=worker_ids(ctx.attempt)
     )
-    read = partial(_read_enqueue, alias, task, offered, call.reference, now)
+    defaults = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
+    defaults["enqueued_at"] = min(project_time(offered.available_at), now)
+    read = partial(_read_enqueue, alias, task, offered, call.reference, defaults)
     # A test may inspect the result when its in-memory Orbit, its transaction and its settings are gone.
     if isinstance(task, tasks.OrbitTask) and in_memory.orbit is None:
-        load = DeferredRead(read)
+        load = DeferredRead(read, defaults)
         result._defer(["enqueued_at"], load)
         result.task._defer([name for name in _ENQUEUE_OPTIONS if not callable(getattr(task, name))], load)
     else:
@@ -99,20 +101,21 @@ def running_result(alias: str, task: Any, ctx: "Context", call: Call) -> tasks.O
 
 
 def _read_enqueue(
-    alias: str, task: Any, offered: "OfferedTask", reference: str | None, started_at: datetime
+    alias: str, task: Any, offered: "OfferedTask", reference: str | None, defaults: dict[str, Any]
 ) -> dict[str, Any]:
     """`enqueued_at` and the options of the enqueue, for an attempt of `task`."""
-    values = {name: getattr(task, name, None) for name in _ENQUEUE_OPTIONS}
-    values["enqueued_at"] = min(project_time(offered.available_at), started_at)
     try:
         entry = None if reference is None else find_entry(reference)
         if entry is not None:
-            return values | _enqueue_of_entry(entry)
+            return defaults | _enqueue_of_entry(entry)
+    except DatabaseError as error:  # The task may have broken its connection. Orbit has everything but the key.
+        _log.warning(_INCOMPLETE, reference, error)
+    try:
         client = compat.task_backends[alias].client
-        return values | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
-    except (OrbitError, DatabaseError) as error:
+        return defaults | _enqueue_of_submission(task, client, client.get_task(offered.task_id))
+    except OrbitError as error:
         _log.warning(_INCOMPLETE, reference or offered.task_id, error)
-        return values
+        return defaults
 
 
 def _read_earlier_attempts(result: Any, alias: str, offered: "OfferedTask") -> None:

@@ -28,6 +28,7 @@ EXECUTION = (
     Column("100 ms tasks/s", "100ms", decimals=1),
     Column("No-ops/s", "noop"),
     Column("Log flushes per no-op", "noop", "flushes", decimals=2),
+    Column("Commits per no-op", "noop", "commits", decimals=2),
     Column("Worker memory (PSS), MiB", "noop", "worker_memory_mib"),
 )
 ENQUEUEING = (

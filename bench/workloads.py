@@ -228,7 +228,7 @@ def _drain(tenant: Tenant, node: Node, count: int, *, prefetch: int, **task: Any
 
 def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     """One task that waits for its children: what each of them costs beside a task without a parent, and how soon the
-    parent goes on after the last one. Two workers: one has the parent, the other one runs the children."""
+    parent resumes after the last one. Two workers: one has the parent, the other one runs the children."""
     tenant = Tenant(place, "children", url=node.url)
 
     def run() -> dict[str, float]:
@@ -255,7 +255,7 @@ def children(place: Place, node: Node, scale: Scale) -> Iterator[Figure]:
     last = tenant.number("SELECT MAX(finished_at) FROM orbit_task WHERE parent_task_id = %s", parent_id)
     back = tenant.number("SELECT started_at FROM orbit_attempt WHERE task_id = %s AND number = 2", parent_id)
     assert tenant.number("SELECT attempts FROM orbit_task WHERE task_id = %s", parent_id) == 2, "it comes back once"
-    yield Figure(f"parent goes on after the last of {scale.drain:,} children", "ms", [(back - last) / 1000])
+    yield Figure(f"parent resumes after the last of {scale.drain:,} children", "ms", [(back - last) / 1000])
     took = tenant.number(ended, parent_id) - back
     yield Figure("and has read their results and ended", "ms", [took / 1000])
 

@@ -46,7 +46,7 @@ def play() -> None:
         queue = orbit.create_queue(f"outbox-{run}").queue_id
 
         def place_order(number: int) -> None:
-            """The business's own writes would stand beside the submission, in the same transaction."""
+            """A real project would write its own data here, in the same transaction as the task."""
             with transaction.atomic():
                 task = SubmitTask(queue=queue, handler="invoice.render", payload={"order": number})
                 outbox.submit(f"order-{run}-{number}/invoice", task)

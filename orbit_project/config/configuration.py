@@ -49,7 +49,7 @@ def _problem(name: str, expected: str, found: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """One variable as an operator sees it. `default` is written as it would stand in the environment, None if unset."""
+    """Describes one environment variable. `default` is its text as it would be set there, or None."""
 
     kind: Kind
     default: str | None

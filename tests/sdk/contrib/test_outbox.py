@@ -20,11 +20,7 @@ from orbit_sdk import InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
-from orbit_sdk.contrib.django.outbox_table import DueEntry
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
-from orbit_sdk.contrib.django.stored_requests import batch_call
-from orbit_sdk.encoding.jsoncodec import encode
-from orbit_sdk.models.batches import BatchItem, batch_document
 from orbit_sdk.testing import InMemoryOrbit, orbit_in_memory
 from tests.sdk.fake_api import FakeApi, a_task, receipt_object
 from tests.support.in_turn import in_turn
@@ -122,19 +118,6 @@ def test_what_is_due_is_sent_and_keeps_its_task(orbit: InMemoryOrbit) -> None:
     assert set(states().values()) == {"SENT"}
     tasks = {task.task_id for task in orbit.list_tasks()}
     assert set(OutboxEntry.objects.values_list("task_id", flat=True)) == tasks
-
-
-def test_a_batch_of_stored_requests_is_the_request_that_the_client_would_send(client: OrbitClient) -> None:
-    tasks = [
-        a_task(payload={"a": 1, "payload": [Decimal("1.10"), 2**70, "é\n"]}),
-        a_task(payload=None),
-        a_task(handler=',"payload":', retry=RetryPolicy.safe(4), available_at=datetime(2030, 1, 1, tzinfo=UTC)),
-    ]
-    items = [BatchItem(f'k"{number}', task) for number, task in enumerate(tasks)]
-
-    call = batch_call([DueEntry(0, item.key, encode_request(item.task), 0) for item in items], client.credentials)
-
-    assert call.request.body == encode(batch_document(items, client.credentials))
 
 
 def test_large_entries_share_a_request_only_as_far_as_it_goes(orbit: InMemoryOrbit) -> None:

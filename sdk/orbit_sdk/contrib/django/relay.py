@@ -29,12 +29,11 @@ from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import database, decode_request, retry_all
 from orbit_sdk.contrib.django.outbox_table import Changes, DueEntry, OutboxTable
-from orbit_sdk.contrib.django.stored_requests import batch_call
 from orbit_sdk.contrib.django.submissions import find_same_call
 from orbit_sdk.contrib.django.wakeups import WakeUps
 from orbit_sdk.errors import ApiError, BatchItemError, InvalidArgument, InvalidRequest, OrbitError, PayloadTooLarge
 from orbit_sdk.limits import BATCH_BODY_BYTES_MAX, BATCH_ITEMS_MAX
-from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
+from orbit_sdk.models.batches import BatchItem, BatchItemResult
 
 _log = logging.getLogger("orbit_sdk.outbox")
 POLL_SECONDS = 0.2  # how often an empty outbox is polled
@@ -182,7 +181,8 @@ class Relay:
     def _submit(self, entries: Sequence[DueEntry]) -> Iterator[tuple[DueEntry, Changes]]:
         """Yield each entry with the changes that record its outcome."""
         try:
-            result = self._request(entries)
+            items = [BatchItem(entry.key, decode_request(entry.request)) for entry in entries]
+            result = self._client.submit_tasks(items)
         except (InvalidRequest, InvalidArgument, PayloadTooLarge) as error:
             if len(entries) == 1:
                 yield entries[0], _refused(entries[0], getattr(error, "code", "INVALID_ARGUMENT"), str(error))
@@ -198,12 +198,6 @@ class Relay:
         else:
             for entry, item in zip(entries, result.items, strict=True):
                 yield entry, self._outcome(entry, item)
-
-    def _request(self, entries: Sequence[DueEntry]) -> BatchResult:
-        if len(entries) > 1:
-            return self._client.call(batch_call(entries, self._client.credentials))
-        # A single entry may be the one that made a batch fail. Decoding it gives the most precise error.
-        return self._client.submit_tasks([BatchItem(entries[0].key, decode_request(entries[0].request))])
 
     def _outcome(self, entry: DueEntry, item: BatchItemResult) -> Changes:
         if item.receipt is not None:

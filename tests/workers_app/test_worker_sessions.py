@@ -35,6 +35,7 @@ def test_welcome_reports_the_session_and_the_times(worker: Worker) -> None:
         "lease_ms": 30_000,
         "max_message_bytes": 1024 * 1024,
         "namespace_policy": "AGED",
+        "start_next": True,
         "resumed": False,
         "held": [],
     }

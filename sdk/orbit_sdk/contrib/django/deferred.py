@@ -71,6 +71,9 @@ def _may_query_here() -> bool:
     """Django refuses a query in an event loop. Inside a task's transaction, a query could affect it or fail with it."""
     if asyncio._get_running_loop() is not None:
         return False
-    in_transaction = [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
+    in_use = connections.all(initialized_only=True)
+    if any(one.errors_occurred and one.vendor != "sqlite" for one in in_use):
+        return False  # The task may have lost that connection.
+    in_transaction = [one for one in in_use if one.in_atomic_block]
     # On SQLite, another connection would wait for the lock of a transaction that has written, which waits for it.
     return all(one.vendor == "sqlite" and not one.needs_rollback for one in in_transaction)

@@ -64,8 +64,8 @@ class NodeProcess:
         return self._ready.is_set()
 
     def __enter__(self) -> Self:
-        self._thread.start()
         try:
+            self._thread.start()  # A signal can interrupt this call after the thread has started the child.
             while not self._ready.wait(POLL_SECONDS):
                 if not self._thread.is_alive():
                     raise NodeDidNotStart(f"the node did not start: it {self._outcome}; see its error above")
@@ -76,7 +76,8 @@ class NodeProcess:
 
     def __exit__(self, *error: object) -> None:
         self._stopping.set()
-        self._thread.join()
+        if self._thread.is_alive():
+            self._thread.join()
 
     def _supervise(self) -> None:
         delay = 0.0

@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.each_engine]
 
 SLOTS = 3
 TASKS = 128
+KILL_BACKLOGS = 4  # On a busy machine, a worker can run many tasks before it holds a reserve.
 BUSY_WORKER = str(Path(__file__).with_name("busy_worker.py"))
 
 
@@ -96,7 +97,7 @@ def run_and_kill_worker(orbit: OrbitClient, node: RunningOrbit, queue: str, fold
 def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
     orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path, retry: RetryPolicy, lost_state: str
 ) -> None:
-    submit(orbit, backlog(queue, retry=retry))
+    submit(orbit, backlog(queue, retry=retry) * KILL_BACKLOGS)
 
     run_and_kill_worker(orbit, short_leases, queue, tmp_path)
 
@@ -107,12 +108,13 @@ def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
 def test_safe_tasks_that_a_killed_worker_started_ahead_succeed(
     orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path
 ) -> None:
-    submit(orbit, backlog(queue, retry=RetryPolicy.safe(2, initial_backoff_ms=100)))
+    submit(orbit, backlog(queue, retry=RetryPolicy.safe(2, initial_backoff_ms=100)) * KILL_BACKLOGS)
 
     run_and_kill_worker(orbit, short_leases, queue, tmp_path)
 
     with make_worker(orbit, queue, lambda ctx, payload: None):
-        eventually(lambda: states(orbit, queue) == {"SUCCEEDED": TASKS}, describe=lambda: states(orbit, queue))
+        done = {"SUCCEEDED": TASKS * KILL_BACKLOGS}
+        eventually(lambda: states(orbit, queue) == done, describe=lambda: states(orbit, queue))
     assert sum(task.attempts == 2 for task in orbit.list_tasks(queue=queue)) >= 3
 
 

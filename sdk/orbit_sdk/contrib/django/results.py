@@ -1,6 +1,5 @@
 """Builds the results of `django.tasks` from outbox entries, from Orbit's tasks and from running attempts."""
 
-import copy
 import logging
 from collections.abc import Sequence
 from datetime import datetime, timedelta
@@ -288,7 +287,7 @@ def _with_options(task: Any, **options: Any) -> Any:
 
     Not `using()`, which validates them again: a result must stay readable after its queue has left the settings.
     """
-    changed = copy.copy(task)
+    changed = tasks.copy_task(task)
     for name, value in options.items():
         # A task that was defined for another backend lacks Orbit's options. A key function stays, because the copy
         # can be enqueued with other arguments.

@@ -84,10 +84,7 @@ class OrbitTask(_DeferrableTask):
         return replace(Task.using(self, **for_django), **own)
 
     def __copy__(self) -> "OrbitTask":
-        # Django 6.1 would import the task by its function's name and validate it again. Either can fail in a worker.
-        copied = object.__new__(type(self))
-        for member in fields(self):
-            object.__setattr__(copied, member.name, getattr(self, member.name))
+        copied: OrbitTask = copy_task(self)
         return copied
 
     def enqueue_many(self, calls: Calls) -> list[Any]:
@@ -112,6 +109,17 @@ class OrbitTask(_DeferrableTask):
         if result.task.func != self.func:
             raise TaskResultMismatch(f"The result belongs to {result.task.module_path}, not to {self.module_path}.")
         return result
+
+
+def copy_task(task: Any) -> Any:
+    """Return a shallow copy of a task of any backend.
+
+    On Django 6.1, `copy.copy` imports the task by its function's name and validates it again. Either can fail.
+    """
+    copied = object.__new__(type(task))
+    for member in fields(task):
+        object.__setattr__(copied, member.name, getattr(task, member.name))
+    return copied
 
 
 @contextmanager

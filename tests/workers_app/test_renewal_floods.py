@@ -39,7 +39,7 @@ def test_a_tenant_that_floods_the_node_waits_longer_and_its_progress_leaves_no_e
             await messages.renew(renewal)
         return await asyncio.gather(messages.renew(renewal), messages.renew(renewal))
 
-    monkeypatch.setattr(attempt_messages, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(attempt_messages, "asyncio", SimpleNamespace(Event=asyncio.Event, sleep=sleep))
     answers = asyncio.run(renew_all_the_time())
     queues.close(wait_seconds=10)
     assert delays == seconds
@@ -66,7 +66,7 @@ def test_progress_once_a_second_is_not_delayed(tenant: f.Tenant, monkeypatch: py
             await messages.renew([RenewItem(f.held(offer), percent=percent)])
 
     monkeypatch.setattr(messages, "clock", SimpleNamespace(now_us=lambda: next(seconds)))
-    monkeypatch.setattr(attempt_messages, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(attempt_messages, "asyncio", SimpleNamespace(Event=asyncio.Event, sleep=sleep))
     asyncio.run(report_progress())
     queues.close(wait_seconds=10)
     assert delays == []

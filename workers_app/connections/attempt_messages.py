@@ -5,7 +5,8 @@ record of the attempts that it holds.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
@@ -52,6 +53,7 @@ class AttemptMessages:
     connection_id: str
     load: Load
     _delayed_answers: int = 0
+    _progress_writes: dict[str, asyncio.Event] = field(default_factory=dict)  # by attempt id
     _gathering: FinishGathering = field(default_factory=FinishGathering)
 
     async def start(self, items: Sequence[Item]) -> list[Result]:
@@ -78,7 +80,8 @@ class AttemptMessages:
     async def renew(self, items: Sequence[RenewItem]) -> list[Result]:
         for item in items:
             item.with_event = self.principal.application_id not in self.load.flooding
-        results = await self._commit(self.queues.renew, items)
+        with self._writing_progress([item.attempt_id for item in items if item.percent is not None]):
+            results = await self._commit(self.queues.renew, items)
         early_us = settings.ORBIT.lease_ms * US_PER_MS * 3 // 10  # Longer than any delay in `_delay_answer`.
         now_us = self.clock.now_us()
         is_flood = False
@@ -98,6 +101,19 @@ class AttemptMessages:
         if is_flood:
             await self._delay_answer()
         return results
+
+    @contextmanager
+    def _writing_progress(self, attempt_ids: Sequence[str]) -> Iterator[None]:
+        """Holds back the finishes of these attempts. A finish that committed first would discard their progress."""
+        written = asyncio.Event()
+        self._progress_writes.update(dict.fromkeys(attempt_ids, written))
+        try:
+            yield
+        finally:
+            written.set()
+            for attempt_id in attempt_ids:
+                if self._progress_writes.get(attempt_id) is written:
+                    del self._progress_writes[attempt_id]
 
     def _is_progress_due(self, item: RenewItem, attempt: HeldAttempt, now_us: int) -> bool:
         """A worker that is already being delayed gets no exception: the delay itself would create the interval."""
@@ -127,6 +143,9 @@ class AttemptMessages:
         return results
 
     async def finish(self, items: Sequence[FinishItem]) -> list[Result]:
+        for item in items:
+            if (progress_written := self._progress_writes.get(item.attempt_id)) is not None:
+                await progress_written.wait()
         for item in items:
             if (attempt := self.held.get(item.attempt_id)) is not None:
                 item.connection_id = self.connection_id

@@ -37,13 +37,10 @@ def app(node: RunningOrbit, tmp_path: Path) -> Iterator[App]:
 
 
 def test_a_task_is_signaled_from_its_transaction_and_reports_progress(app: App) -> None:
-    was_seen = threading.Event()
-
     @app.task(name="approve", steps=True)
     def approve(ctx: Context) -> Any:
         first = ctx.wait_for("first")
         ctx.progress(40, "half way")
-        was_seen.wait(WAIT_SECONDS)  # Progress is guaranteed to be visible only while the attempt runs.
         return [first, ctx.wait_for("second")]
 
     with app.worker():
@@ -51,7 +48,6 @@ def test_a_task_is_signaled_from_its_transaction_and_reports_progress(app: App) 
             handle = approve.delay()
             handle.signal("first", 1.5)
         eventually(lambda: handle.progress == (40, "half way"))
-        was_seen.set()
         handle.signal("second", {"by": "ada"})
 
         assert handle.get(WAIT_SECONDS) == [1.5, {"by": "ada"}]

@@ -1,5 +1,9 @@
-"""A worker that runs short tasks, and kills itself with SIGKILL once it holds a reserve. Arguments: QUEUE SLOTS."""
+"""A worker that runs short tasks, and kills itself with SIGKILL once it holds a reserve.
 
+Arguments: the queue, the number of slots, and constants for the reserve as a JSON object.
+"""
+
+import json
 import os
 import signal
 import sys
@@ -7,7 +11,9 @@ import time
 from typing import Any
 
 from orbit_sdk import Context, Worker
+from orbit_sdk.worker.session import reserve
 
+vars(reserve).update(json.loads(sys.argv[3]))
 worker = Worker.from_env(queues=[sys.argv[1]], concurrency=int(sys.argv[2]))
 
 

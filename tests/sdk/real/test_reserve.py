@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 
 from orbit_sdk import BatchItem, Context, OrbitClient, RetryPolicy, SubmitTask, Worker
+from orbit_sdk.worker.session import reserve
 from orbit_sdk.worker.session.protocol import WorkerProtocol
+from orbit_sdk.worker.session.reserve import WAIT_SECONDS_MAX
 from tests.sdk.fake_api import a_task
 from tests.support.fixtures import RunningOrbit, make_site
 from tests.support.python import run_python
@@ -23,7 +25,9 @@ pytestmark = [pytest.mark.processes, pytest.mark.each_engine]
 
 SLOTS = 3
 TASKS = 128
-KILL_BACKLOGS = 4  # On a busy machine, a worker can run many tasks before it holds a reserve.
+# With the defaults, a worker on a busy machine finishes too slowly to keep a reserve. With these constants, it keeps
+# the largest reserve from its first finish on. tests/sdk/worker/test_reserve.py tests the defaults without a clock.
+STEADY_RESERVE = {"WINDOW_SECONDS": 600, "COVERED_SECONDS": 60_000, "WAIT_SECONDS_MAX": 600, "SUSPENSION_SECONDS": 600}
 BUSY_WORKER = str(Path(__file__).with_name("busy_worker.py"))
 
 
@@ -38,6 +42,12 @@ def short_leases() -> Iterator[RunningOrbit]:
 @pytest.fixture
 def node(request: pytest.FixtureRequest) -> RunningOrbit:
     return request.getfixturevalue("short_leases" if "short_leases" in request.fixturenames else "orbit_server")
+
+
+@pytest.fixture(autouse=True)
+def steady_reserve(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in STEADY_RESERVE.items():
+        monkeypatch.setattr(reserve, name, value)
 
 
 @pytest.fixture
@@ -89,7 +99,8 @@ def largest_reserve(sent: list[dict[str, Any]]) -> int:
 
 def run_and_kill_worker(orbit: OrbitClient, node: RunningOrbit, queue: str, folder: Path) -> None:
     environ = {"ORBIT_URL": node.url, "ORBIT_CREDENTIALS_FILE": str(node.aged.path)}
-    done = run_python(BUSY_WORKER, orbit.credentials.queue_id(queue), str(SLOTS), env=environ, cwd=folder, timeout=60)
+    arguments = (orbit.credentials.queue_id(queue), str(SLOTS), json.dumps(STEADY_RESERVE))
+    done = run_python(BUSY_WORKER, *arguments, env=environ, cwd=folder, timeout=60)
     assert done.returncode == -signal.SIGKILL, done.stderr
 
 
@@ -97,7 +108,7 @@ def run_and_kill_worker(orbit: OrbitClient, node: RunningOrbit, queue: str, fold
 def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
     orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path, retry: RetryPolicy, lost_state: str
 ) -> None:
-    submit(orbit, backlog(queue, retry=retry) * KILL_BACKLOGS)
+    submit(orbit, backlog(queue, retry=retry))
 
     run_and_kill_worker(orbit, short_leases, queue, tmp_path)
 
@@ -108,25 +119,26 @@ def test_a_killed_worker_loses_no_more_tasks_than_it_had_slots(
 def test_safe_tasks_that_a_killed_worker_started_ahead_succeed(
     orbit: OrbitClient, queue: str, short_leases: RunningOrbit, tmp_path: Path
 ) -> None:
-    submit(orbit, backlog(queue, retry=RetryPolicy.safe(2, initial_backoff_ms=100)) * KILL_BACKLOGS)
+    submit(orbit, backlog(queue, retry=RetryPolicy.safe(2, initial_backoff_ms=100)))
 
     run_and_kill_worker(orbit, short_leases, queue, tmp_path)
 
     with make_worker(orbit, queue, lambda ctx, payload: None):
-        done = {"SUCCEEDED": TASKS * KILL_BACKLOGS}
+        done = {"SUCCEEDED": TASKS}
         eventually(lambda: states(orbit, queue) == done, describe=lambda: states(orbit, queue))
     assert sum(task.attempts == 2 for task in orbit.list_tasks(queue=queue)) >= 3
 
 
 @pytest.mark.parametrize("retry", [RetryPolicy(), RetryPolicy.safe()], ids=["never", "safe"])
 def test_a_reserve_behind_a_long_task_goes_to_an_idle_worker(
-    orbit: OrbitClient, queue: str, sent: list[dict[str, Any]], retry: RetryPolicy
+    orbit: OrbitClient, queue: str, sent: list[dict[str, Any]], retry: RetryPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submit(orbit, backlog(queue, retry=retry))
     is_blocked, may_end = threading.Event(), threading.Event()
 
     def block_in_front_of_a_reserve(ctx: Context, payload: Any) -> None:
         if first._runtime.protocol.slots.offers_without_slot():
+            monkeypatch.setattr(reserve, "WAIT_SECONDS_MAX", WAIT_SECONDS_MAX)
             is_blocked.set()
             may_end.wait(120)
 

@@ -8,10 +8,10 @@ from django.db.models import Q
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import credentials, filters
+from tasks_app.admin.actions import AdminAction, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.dashboard import add_tile
 from tasks_app.admin.paging import KeysetChangeList
-from tasks_app.admin.start_page import add_tile
-from tasks_app.admin.verbs import Outcome, Verb
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED
@@ -78,7 +78,7 @@ def _drain(operator: Operator, session: WorkerSession, form: dict[str, Any]) -> 
     return Outcome(_("The worker is told to drain.") if is_new else _("It was told to drain before."))
 
 
-DRAIN = Verb(
+DRAIN = AdminAction(
     name="drain",
     title=_("Drain"),
     effect=_(
@@ -102,7 +102,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
     list_filter = (SilentSessionFilter, ConnectedFilter, "draining")
     search_fields = ("=session_id", "=worker_name", "=node_id")
     panel_template = "orbit/session.html"
-    verbs = (DRAIN,)
+    object_actions = (DRAIN,)
 
     @admin.display(description=_("connected"), boolean=True)
     def is_connected(self, session: WorkerSession) -> bool:

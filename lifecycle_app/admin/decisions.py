@@ -11,7 +11,7 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent
 from lifecycle_app.states import DECISIONS, Decision, IntentState
 from lifecycle_app.upstream.client import configured_upstream
-from tasks_app.admin.verbs import Outcome, ReasonForm, Verb, Words
+from tasks_app.admin.actions import AdminAction, Outcome, ReasonForm, Words
 from tasks_app.domain.operators.rights import Operator
 
 
@@ -37,7 +37,7 @@ def node_name(intent: OperationIntent) -> str:
     return "–" if intent.task is None or intent.task.storage_node is None else intent.task.storage_node.name
 
 
-def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> Verb:
+def _action(decision: Decision, effect: Words, *, check: Words = "", is_dangerous: bool = False) -> AdminAction:
     def run(operator: Operator, intent: OperationIntent, values: dict[str, Any]) -> Outcome:
         seen = intent.namespace_id, intent.gid, intent.operation_id, IntentState(intent.state)
         node_id = None if intent.task is None else intent.task.storage_node_id
@@ -52,7 +52,7 @@ def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous:
             return Outcome(_("The upstream knows this gid."))
         return Outcome(_("The upstream does not know this gid."))
 
-    return Verb(
+    return AdminAction(
         name=decision.value.lower().replace("_", "-"),
         title=decision.label,
         effect=effect,
@@ -65,15 +65,15 @@ def _verb(decision: Decision, effect: Words, *, check: Words = "", is_dangerous:
     )
 
 
-DECISION_VERBS = (
-    _verb(
+DECISION_ACTIONS = (
+    _action(
         Decision.LOOKUP,
         _(
             "The upstream is asked, by a read-only request, whether it knows a submission of this gid. The operation "
             "stays as it is; the answer is kept as evidence."
         ),
     ),
-    _verb(
+    _action(
         Decision.SUBMITTED,
         _(
             "The operation becomes Submitted and is metered once. It is then given to a storage node. Nothing is sent "
@@ -81,7 +81,7 @@ DECISION_VERBS = (
         ),
         check=_("I have made sure that the upstream has accepted this operation."),
     ),
-    _verb(
+    _action(
         Decision.NOT_SUBMITTED,
         _(
             "The operation and its row are forgotten, and nothing is metered. The gid can be created again, which "
@@ -90,7 +90,7 @@ DECISION_VERBS = (
         check=_("I have made sure that the upstream does not know this operation and never will."),
         is_dangerous=True,
     ),
-    _verb(
+    _action(
         Decision.DELETED,
         _(
             "The row and its favourites are removed and a tombstone stays, without waiting for the storage node. Files "
@@ -99,7 +99,7 @@ DECISION_VERBS = (
         check=_("I have made sure that the files do not exist on the storage node."),
         is_dangerous=True,
     ),
-    _verb(
+    _action(
         Decision.REASSIGN,
         _(
             "Another connected storage node downloads it from the beginning. Whatever the old node reports about it is "

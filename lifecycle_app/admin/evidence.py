@@ -9,8 +9,8 @@ from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.evidence import Kind
 from lifecycle_app.states import Decision
 from lifecycle_app.statuses import SHOWN, NodeStatus
+from tasks_app.admin.actions import Words
 from tasks_app.admin.json_viewer import HIDDEN
-from tasks_app.admin.verbs import Words
 from tasks_app.instants import parse_rfc3339, to_datetime
 
 Entry = dict[str, Any]

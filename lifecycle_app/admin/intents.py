@@ -8,7 +8,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
-from lifecycle_app.admin.decisions import DECISION_VERBS, node_name
+from lifecycle_app.admin.decisions import DECISION_ACTIONS, node_name
 from lifecycle_app.admin.evidence import line
 from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
@@ -17,15 +17,13 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin import start_page
+from tasks_app.admin import dashboard
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operators.rights import Operator, Right
 
-start_page.add_tile(
-    "intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent"
-)
-unknown_badge = start_page.badge_of("intents")
+dashboard.add_tile("intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent")
+unknown_badge = dashboard.badge_of("intents")
 # The domain's error texts, marked here for translation: the admin looks them up in the catalogue as they stand.
 REFUSALS = (
     gettext_noop("no such operation"),
@@ -78,7 +76,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
     payload_fields = ("evidence", "tombstone")
-    verbs = DECISION_VERBS
+    object_actions = DECISION_ACTIONS
     panel_template = "admin/lifecycle_app/operationintent/evidence.html"
     evidence_template = "admin/lifecycle_app/operationintent/decide.html"
     keyset = "operation_id"  # time-ordered: looking at one, or asking the upstream, does not move it

@@ -13,7 +13,7 @@ from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.statuses import TEXTS
-from tasks_app.admin import credentials, filters, start_page
+from tasks_app.admin import credentials, dashboard, filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.databases.transactions import reading
@@ -38,7 +38,7 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
 
 _AWAY = _("Storage nodes that are away with unfinished rows")
-start_page.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
+dashboard.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
 
 
 class AwayFilter(filters.OnlyFilter):

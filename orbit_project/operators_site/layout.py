@@ -22,8 +22,8 @@ def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 
 
-_UNKNOWN_BADGE = "tasks_app.admin.start_page.unknown_badge"
-_DEAD_BADGE = "tasks_app.admin.start_page.dead_badge"
+_UNKNOWN_BADGE = "tasks_app.admin.dashboard.unknown_badge"
+_DEAD_BADGE = "tasks_app.admin.dashboard.dead_badge"
 _OPERATIONS_BADGE = "lifecycle_app.admin.intents.unknown_badge"
 _NOW = [
     {"title": _("What needs a person"), "icon": "notifications_active", "link": reverse_lazy("admin:index")},
@@ -72,7 +72,7 @@ UNFOLD: dict[str, Any] = {
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},
-    "DASHBOARD_CALLBACK": "tasks_app.admin.start_page.dashboard",
+    "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.dashboard",
     "STYLES": [lambda request: static("orbit/admin.css")],
     "SCRIPTS": [lambda request: static("orbit/admin.js")],
     "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},

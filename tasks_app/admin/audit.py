@@ -15,11 +15,11 @@ from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
 from tasks_app.admin import filters
+from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.control_characters import escape_controls
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
-from tasks_app.admin.verbs import operator_of_request
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports import attention
 from tasks_app.models import ActorKind, AuditEntry

@@ -1,7 +1,7 @@
 """The base class of all admin pages: read-only, and without counting large tables.
 
-Nothing can be added, changed or deleted through a form. What an operator may do is a `Verb`: a page of its own that
-checks the right, shows what would happen, and acts by POST only (see `verbs.py`).
+Django's add, change and delete views are disabled. Each thing that an operator can do is an `AdminAction`: a separate
+page that checks the permission, shows the effect, and acts only on POST (see `actions.py`).
 """
 
 import base64
@@ -24,12 +24,12 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
-from tasks_app.admin import refusals
+from tasks_app.admin import error_messages
+from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Words, operator_of_request
+from tasks_app.admin.dashboard import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, mark_indexed
-from tasks_app.admin.start_page import forget_needs
 from tasks_app.admin.tenants import only_own
-from tasks_app.admin.verbs import FormData, Verb, VerbForm, Words, operator_of_request
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
@@ -80,9 +80,9 @@ class OrbitModelAdmin(ModelAdmin):
     payload_members: Mapping[str, str] = {}  # JSON columns, each with a member that needs the same right
     change_form_outer_before_template = "orbit/panel.html"
 
-    verbs: ClassVar[Sequence[Verb]] = ()
+    object_actions: ClassVar[Sequence[AdminAction]] = ()
     panel_template: str | None = None  # shown above the columns of one object
-    evidence_template: str | None = None  # shown beside the form of a verb; by default the panel
+    evidence_template: str | None = None  # shown beside the form of an action; by default the panel
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
         _translate_names(model)
@@ -185,7 +185,7 @@ class OrbitModelAdmin(ModelAdmin):
     def has_delete_permission(self, request: HttpRequest, obj: models.Model | None = None) -> bool:
         return False
 
-    # -- One object: its panel and the verbs that fit it
+    # -- One object: its panel and the actions that fit it
 
     def panel(self, target: Any, operator: Operator) -> dict[str, Any]:
         """What the panel's template needs; pages override it."""
@@ -198,14 +198,18 @@ class OrbitModelAdmin(ModelAdmin):
         if target is not None and self.has_view_permission(request, target):
             operator = operator_of_request(request)
             buttons = [
-                (verb, self.verb_address(target, verb), _fresh_form(verb, target) if verb.is_at_once else None)
-                for verb in self.verbs
-                if verb.is_open_to(operator) and verb.fits(target)
+                (
+                    action,
+                    self.action_address(target, action),
+                    _fresh_form(action, target) if action.is_at_once else None,
+                )
+                for action in self.object_actions
+                if action.is_open_to(operator) and action.fits(target)
             ]
             extra_context = {
                 "target": target,
                 "is_live": True,  # a panel sets it to False for what does not change any more
-                "verb_buttons": buttons,
+                "action_buttons": buttons,
                 "panel_template": self.panel_template,
                 **self.panel(target, operator),
             }
@@ -214,8 +218,8 @@ class OrbitModelAdmin(ModelAdmin):
     # -- Further pages
 
     def get_urls(self) -> list[URLPattern]:
-        name = f"{self.opts.app_label}_{self.opts.model_name}_verb"
-        routes = [*self.routes(), ("<path:object_id>/do/<slug:verb>/", self.verb_view, name)]
+        name = f"{self.opts.app_label}_{self.opts.model_name}_action"
+        routes = [*self.routes(), ("<path:object_id>/do/<slug:action>/", self.action_view, name)]
         own = [path(route, self.admin_site.admin_view(view), name=name) for route, view, name in routes]
         return [*own, *super().get_urls()]
 
@@ -225,8 +229,8 @@ class OrbitModelAdmin(ModelAdmin):
     def address(self, view: str, *args: Any) -> str:
         return reverse(f"admin:{self.opts.app_label}_{self.opts.model_name}_{view}", args=args)
 
-    def verb_address(self, target: models.Model, verb: Verb) -> str:
-        return self.address("verb", target.pk, verb.name)
+    def action_address(self, target: models.Model, action: AdminAction) -> str:
+        return self.address("action", target.pk, action.name)
 
     def authorize(self, request: HttpRequest, *rights: Enum) -> None:
         """Refuses a user who may not view this model, or lacks one of the rights."""
@@ -237,9 +241,9 @@ class OrbitModelAdmin(ModelAdmin):
         site = self.admin_site.each_context(request)
         return TemplateResponse(request, f"orbit/{template}", {**site, "opts": self.opts, "title": title, **context})
 
-    def verb_view(self, request: HttpRequest, object_id: str, verb: str) -> HttpResponse:
+    def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
         """GET shows what would happen and changes nothing. POST acts."""
-        chosen = next((one for one in self.verbs if one.name == verb), None)
+        chosen = next((one for one in self.object_actions if one.name == action), None)
         if chosen is None:
             raise Http404
         self.authorize(request, chosen.right)
@@ -250,52 +254,52 @@ class OrbitModelAdmin(ModelAdmin):
         if not chosen.is_open_to(operator_of_request(request)):
             raise PermissionDenied
         form = chosen.form(request.POST, target=target) if request.method == "POST" else _fresh_form(chosen, target)
-        return self._act(request, chosen, form) if form.is_valid() else self._verb_page(request, chosen, form)
+        return self._act(request, chosen, form) if form.is_valid() else self._action_page(request, chosen, form)
 
-    def _act(self, request: HttpRequest, verb: Verb, form: VerbForm) -> HttpResponse:
+    def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
-        if form.cleaned_data["seen"] != verb.seen(target):
-            return self._stale_page(request, verb, form, target)
+        if form.cleaned_data["seen"] != action.seen(target):
+            return self._stale_page(request, action, form, target)
         try:
-            outcome = verb.run(operator_of_request(request), target, form.cleaned_data)
+            outcome = action.run(operator_of_request(request), target, form.cleaned_data)
         except RevisionConflict:
-            return self._stale_page(request, verb, form, self.get_object(request, str(target.pk)) or target)
+            return self._stale_page(request, action, form, self.get_object(request, str(target.pk)) or target)
         except RightMissing as error:
             raise PermissionDenied from error
         except OrbitError as error:
-            messages.error(request, refusals.explain(error))
-            return self._verb_page(request, verb, form)
+            messages.error(request, error_messages.explain(error))
+            return self._action_page(request, action, form)
         forget_needs()
         back = self.address("changelist") if outcome.is_gone else self.address("change", target.pk)
         if outcome.secret is not None:
             # A secret is in this response alone, not in a message or the session. The site's pages are `no-store`.
             file = None if outcome.document is None else _as_download(request, outcome.document)
-            return self.render(request, "secret.html", verb.title, outcome=outcome, file=file, back=back)
+            return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
         messages.add_message(request, messages.WARNING if outcome.is_bad else messages.SUCCESS, str(outcome.message))
         return redirect(back)
 
-    def _stale_page(self, request: HttpRequest, verb: Verb, form: VerbForm, current: Any) -> HttpResponse:
+    def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
         """The object changed since the form was rendered: says how, and keeps what the operator typed."""
         changed = _("It changed while you were looking: it was “%(seen)s” and is “%(now)s” now. Nothing was done.")
-        messages.warning(request, changed % {"seen": form.cleaned_data["seen"], "now": verb.seen(current)})
+        messages.warning(request, changed % {"seen": form.cleaned_data["seen"], "now": action.seen(current)})
         typed = {name: value for name, value in form.cleaned_data.items() if name not in ("seen", "key")}
-        return self._verb_page(request, verb, _fresh_form(verb, current, typed))
+        return self._action_page(request, action, _fresh_form(action, current, typed))
 
-    def _verb_page(self, request: HttpRequest, verb: Verb, form: VerbForm) -> HttpResponse:
+    def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
         context = {
             "target": target,
             "object": target,  # for the theme's link back to it
-            "fits": verb.fits(target),
+            "fits": action.fits(target),
             "back": self.address("change", target.pk),
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),
         }
-        return self.render(request, "verb.html", verb.title, verb=verb, form=form, **context)
+        return self.render(request, "action.html", action.title, action=action, form=form, **context)
 
 
-def _fresh_form(verb: Verb, target: Any, typed: FormData | None = None) -> VerbForm:
-    return verb.form(initial={**(typed or {}), "seen": verb.seen(target)}, target=target)
+def _fresh_form(action: AdminAction, target: Any, typed: FormData | None = None) -> ActionForm:
+    return action.form(initial={**(typed or {}), "seen": action.seen(target)}, target=target)
 
 
 def _translate_names(model: type[models.Model]) -> None:

@@ -7,9 +7,9 @@ from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app.admin import fields
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.pages import NAMESPACE_VERBS
-from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs, Words
+from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right
@@ -36,7 +36,7 @@ def _days(help_text: Any) -> fields.Integer:
     return fields.Integer(label=label, required=False, min_value=1, max_value=3650, help_text=help_text)
 
 
-class IssueForm(VerbForm):
+class IssueForm(ActionForm):
     name = fields.Text(
         label=_("Name"),
         required=False,
@@ -52,7 +52,7 @@ class IssueForm(VerbForm):
         self.fields["queues"] = fields.queues_of(self.target.namespace_id)
 
 
-class RotateForm(VerbForm):
+class RotateForm(ActionForm):
     overlap_seconds = fields.Integer(
         label=_("Overlap in seconds"),
         min_value=0,
@@ -73,10 +73,10 @@ def _seen(credential: Credential) -> str:
     return f"{credential.token_prefix} · {state}"
 
 
-VERBS = Verbs(right=Right.MANAGE_CREDENTIALS, seen=_seen)
+ACTIONS = AdminActions(right=Right.MANAGE_CREDENTIALS, seen=_seen)
 
 
-@NAMESPACE_VERBS.add(
+@NAMESPACE_ACTIONS.add(
     "issue-credential",
     _("Issue a credential"),
     _("Whoever holds the token may do what is chosen here, in this namespace alone."),
@@ -97,7 +97,7 @@ def _issue(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
     return _shown_once(_("Credential %(id)s was issued."), issued)
 
 
-@VERBS.add(
+@ACTIONS.add(
     "rotate",
     _("Rotate"),
     _("A new token with the same rights is issued. The old one ends after the overlap."),
@@ -110,7 +110,7 @@ def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outco
     return _shown_once(_("Credential %(id)s takes its place."), issued)
 
 
-@VERBS.add(
+@ACTIONS.add(
     "revoke",
     _("Revoke"),
     _("The token stops working at once, for clients and workers alike. This cannot be undone."),
@@ -128,7 +128,7 @@ class CredentialAdmin(OrbitModelAdmin):
     search_fields = ("=credential_id", "^token_prefix", "=name")
     hidden_fields = ("token_digest",)
     panel_template = "orbit/credential.html"
-    verbs = VERBS
+    object_actions = ACTIONS
 
     def panel(self, target: Credential, operator: Operator) -> dict[str, Any]:
         scope = Queue.objects.filter(credentialqueue__credential_id=target.credential_id).order_by("name")

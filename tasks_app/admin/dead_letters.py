@@ -20,11 +20,11 @@ from django.shortcuts import redirect
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
-from tasks_app.admin import fields, refusals
+from tasks_app.admin import error_messages, fields
+from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.start_page import forget_needs
+from tasks_app.admin.dashboard import forget_needs
 from tasks_app.admin.tenants import NOBODYS, application_ids, namespace_ids
-from tasks_app.admin.verbs import operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Operator, Right
@@ -46,7 +46,7 @@ _TITLES: Final = {BulkVerb.REPLAY: _("Replay many"), BulkVerb.DISMISS: _("Dismis
 
 
 class BulkForm(forms.Form):
-    """`drawn` is the selection as it was shown, signed: [user, verb, key, [[task id, revision], …]]."""
+    """`drawn` is the selection as it was shown, signed: [user, action, key, [[task id, revision], …]]."""
 
     drawn = forms.CharField(widget=forms.HiddenInput)
     priority = fields.Integer(
@@ -58,10 +58,10 @@ class BulkForm(forms.Form):
     )
     reason = fields.reason(rows=2)
 
-    def __init__(self, *args: Any, verb: BulkVerb, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, action: BulkVerb, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.verb = verb
-        if verb is not BulkVerb.REPLAY:
+        self.action = action
+        if action is not BulkVerb.REPLAY:
             del self.fields["priority"]
 
 
@@ -87,7 +87,7 @@ class DeadLetterPages(OrbitModelAdmin):
     def routes(self) -> list[Route]:
         return [
             ("dead-letters/", self.groups_view, "tasks_app_dead_letters"),
-            ("bulk/<slug:verb>/", self.confirm_view, "tasks_app_bulk"),
+            ("bulk/<slug:action>/", self.confirm_view, "tasks_app_bulk"),
         ]
 
     def groups_view(self, request: HttpRequest) -> HttpResponse:
@@ -100,15 +100,17 @@ class DeadLetterPages(OrbitModelAdmin):
             ],
             "grouped_max": attention.GROUPED_MAX,
             "kept_days": retention.dead_letters_days(),
-            "bulk_verbs": [(verb.lower(), _TITLES[verb]) for verb in BulkVerb if operator.may(bulk.RIGHTS[verb])],
+            "bulk_actions": [
+                (action.lower(), _TITLES[action]) for action in BulkVerb if operator.may(bulk.RIGHTS[action])
+            ],
         }
         return self.render(request, "dead_letters.html", _("Dead letters"), is_cut=is_cut, **context)
 
-    def confirm_view(self, request: HttpRequest, verb: str) -> HttpResponse:
+    def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows what the query string of a list selects. POST stores that, and goes to the operation."""
-        if verb.upper() not in BulkVerb.values:
+        if action.upper() not in BulkVerb.values:
             raise Http404
-        chosen, operator = BulkVerb(verb.upper()), operator_of_request(request)
+        chosen, operator = BulkVerb(action.upper()), operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[chosen])
         if request.method != "POST":
             return self._select(request, operator, chosen)
@@ -121,26 +123,26 @@ class DeadLetterPages(OrbitModelAdmin):
             raise PermissionDenied from None
         if signed_for != [operator.name, chosen.value]:
             raise PermissionDenied
-        form = BulkForm(request.POST, verb=chosen)
+        form = BulkForm(request.POST, action=chosen)
         if form.is_valid():
             reason, priority = form.cleaned_data["reason"], form.cleaned_data.get("priority")
             try:
                 bulk_id = bulk.confirm(operator, chosen, dict(seen), key=key, reason=reason, priority=priority)
                 return redirect("admin:tasks_app_bulk_operation", bulk_id)
             except OrbitError as error:
-                messages.error(request, refusals.explain(error))
+                messages.error(request, error_messages.explain(error))
         return self._confirmation(request, form, list(dict(seen)), has_more=False)
 
-    def _select(self, request: HttpRequest, operator: Operator, verb: BulkVerb) -> HttpResponse:
-        if verb is BulkVerb.DISMISS or "attention" in request.GET:
+    def _select(self, request: HttpRequest, operator: Operator, action: BulkVerb) -> HttpResponse:
+        if action is BulkVerb.DISMISS or "attention" in request.GET:
             # The index begins with the namespace.
             fitting = self.listed(request).filter(namespace_id__in=namespace_ids(request), attention="DEAD")
         else:
             fitting = self.listed(request).filter(state__in=sorted(REPLAYABLE), replayed_as__isnull=True)
         rows = list(fitting.order_by("task_id").values_list("task_id", "revision")[: bulk.SELECTED_MAX + 1])
         seen = rows[: bulk.SELECTED_MAX]
-        drawn = signing.dumps([operator.name, verb.value, str(uuid.uuid4()), seen], salt=SALT, compress=True)
-        form = BulkForm(initial={"drawn": drawn}, verb=verb)
+        drawn = signing.dumps([operator.name, action.value, str(uuid.uuid4()), seen], salt=SALT, compress=True)
+        form = BulkForm(initial={"drawn": drawn}, action=action)
         return self._confirmation(request, form, list(dict(seen)), has_more=rows != seen)
 
     def _confirmation(self, request: HttpRequest, form: BulkForm, task_ids: list[str], has_more: bool) -> HttpResponse:
@@ -152,14 +154,14 @@ class DeadLetterPages(OrbitModelAdmin):
             "selected_max": bulk.SELECTED_MAX,
             "samples": task_ids[:SAMPLES_SHOWN],
             "kinds": kinds.most_common(),
-            "is_dismissal": form.verb is BulkVerb.DISMISS,
+            "is_dismissal": form.action is BulkVerb.DISMISS,
         }
-        return self.render(request, "select.html", _TITLES[form.verb], form=form, has_more=has_more, **context)
+        return self.render(request, "select.html", _TITLES[form.action], form=form, has_more=has_more, **context)
 
 
-def _to_confirmation(verb: str, chosen: QuerySet[Task]) -> HttpResponse:
+def _to_confirmation(action: str, chosen: QuerySet[Task]) -> HttpResponse:
     task_ids = ",".join(chosen.order_by("task_id").values_list("task_id", flat=True))
-    return redirect(f"{reverse('admin:tasks_app_bulk', args=[verb])}?task_id__in={task_ids}")
+    return redirect(f"{reverse('admin:tasks_app_bulk', args=[action])}?task_id__in={task_ids}")
 
 
 @admin.register(BulkOperation)
@@ -182,7 +184,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         return [("<str:bulk_id>/run/", self.operation_view, "tasks_app_bulk_operation")]
 
     def operation_view(self, request: HttpRequest, bulk_id: str) -> HttpResponse:
-        """GET shows the progress. POST works for a second first. Both need the right to the operation's verb."""
+        """GET shows the progress. POST works for a second first. Both need the right to the operation's action."""
         operator, until = operator_of_request(request), time.monotonic() + STEP_SECONDS
         try:
             if request.method == "POST":
@@ -200,7 +202,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
         rows = dict(results[:RESULTS_SHOWN_MAX])
         for task_id, result in rows.items():
             if result is not None and not result.is_done:  # refusals are stored in English
-                rows[task_id] = bulk.Result(False, refusals.in_readers_language(result.text))
+                rows[task_id] = bulk.Result(False, error_messages.in_readers_language(result.text))
         context = {
             "is_dismissal": operation.verb == BulkVerb.DISMISS,
             "total": total,
@@ -210,4 +212,6 @@ class BulkOperationAdmin(OrbitModelAdmin):
             "rows": list(rows.items()),
             "shown_max": RESULTS_SHOWN_MAX,
         }
-        return self.render(request, "operation.html", _TITLES[BulkVerb(operation.verb)], operation=operation, **context)
+        return self.render(
+            request, "operation.html", _TITLES[BulkVerb(operation.verb)], operation=operation, **context
+        )

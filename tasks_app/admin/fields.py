@@ -7,7 +7,7 @@ from django import forms
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
-from tasks_app.admin import refusals
+from tasks_app.admin import error_messages
 from tasks_app.errors import OrbitError
 from tasks_app.limits import REASON_LENGTH_MAX
 from tasks_app.models import Queue
@@ -37,7 +37,7 @@ class Json(forms.CharField):
             return parse_document(text).raw if text else None
         except OrbitError as error:
             if text[0] in '{["':
-                raise forms.ValidationError(refusals.explain(error)) from error
+                raise forms.ValidationError(error_messages.explain(error)) from error
             hint = _("Text stands in quotes. Write %(text)s")
             raise forms.ValidationError(hint % {"text": json.dumps(text, ensure_ascii=False)}) from error
 

@@ -9,21 +9,21 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import models
 from tasks_app.admin import filters
+from tasks_app.admin.actions import AdminActions
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
-from tasks_app.admin.verbs import Verbs
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
-NAMESPACE_VERBS = Verbs()  # the pages of credentials and webhooks add theirs
+NAMESPACE_ACTIONS = AdminActions()  # the pages of credentials and webhooks add theirs
 
 
 @admin.register(models.Namespace)
 class NamespaceAdmin(OrbitModelAdmin):
     list_display = ("name", "application", "environment", "policy", "resource_limit", "created_at")
     search_fields = ("=name", "=namespace_id")
-    verbs = NAMESPACE_VERBS
+    object_actions = NAMESPACE_ACTIONS
 
 
 @admin.register(models.CredentialQueue)

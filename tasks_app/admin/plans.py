@@ -7,10 +7,10 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from django.contrib import admin
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.cron_words import in_words
 from tasks_app.admin.json_viewer import highlighted
-from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.plans import plans
 from tasks_app.domain.plans.definitions import stored_definition
@@ -21,14 +21,14 @@ from tasks_app.models import Plan, PlanFiring, PlanVersion
 
 VERSIONS_SHOWN_MAX = 10
 FIRINGS_SHOWN_MAX = 20
-VERBS = Verbs(right=Right.OPERATE_PLAN)
+ACTIONS = AdminActions(right=Right.OPERATE_PLAN)
 
 
 def _seen(plan: Plan) -> str:
     return str(_("paused") if plan.paused else _("active"))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "pause",
     _("Pause"),
     _("Nothing fires until the plan is resumed. Times that pass meanwhile never count."),
@@ -41,7 +41,7 @@ def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     return Outcome(_("The plan is paused."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "resume", _("Resume"), _("The plan fires again from its next time on."), fits=lambda plan: plan.paused, seen=_seen
 )
 def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
@@ -49,11 +49,11 @@ def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     return Outcome(_("The plan fires again from its next time on."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "trigger",
     _("Trigger now"),
     _("The active version fires once, now, also beside an unfinished task of it."),
-    form=VerbForm,
+    form=ActionForm,
 )
 def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
     principal = allowed(operator, Right.OPERATE_PLAN, plan)
@@ -67,7 +67,7 @@ class PlanAdmin(OrbitModelAdmin):
     list_filter = ("paused",)
     search_fields = ("=name", "=plan_id")
     panel_template = "orbit/plan.html"
-    verbs = VERBS
+    object_actions = ACTIONS
 
     def panel(self, target: Plan, operator: Operator) -> dict[str, Any]:
         view = plans.get(operator_of(target.namespace_id), target.plan_id)

@@ -10,10 +10,10 @@ from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin import fields, filters, reasons
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.overview import charts, wait_text
 from tasks_app.admin.tenants import application_ids
-from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import attention, fairness, statistics, throughput
@@ -26,8 +26,8 @@ from tasks_app.models import Application, Queue
 from tasks_app.observability import telemetry
 from tasks_app.states import LEASED, UNFINISHED, Policy
 
-QUEUE_VERBS = Verbs(seen=lambda queue: str(queue.revision))
-APPLICATION_VERBS = Verbs()
+QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision))
+APPLICATION_ACTIONS = AdminActions()
 _NO_LIMIT = _("Empty: no limit. What is held already is not taken away.")
 
 
@@ -35,7 +35,7 @@ def _limit(label: Any, highest: int, lowest: int = 0, help_text: Any = _NO_LIMIT
     return fields.Integer(label=label, required=False, min_value=lowest, max_value=highest, help_text=help_text)
 
 
-class QuotasForm(VerbForm):
+class QuotasForm(ActionForm):
     prefilled = ("max_unfinished", "max_running")
 
     max_unfinished = _limit(_("Most unfinished tasks"), limits.QUOTA_MAX)
@@ -66,7 +66,7 @@ class QueueLimitsForm(QuotasForm):
             self.add_error("per_ms", _("Starts and milliseconds go together."))
 
 
-@QUEUE_VERBS.add(
+@QUEUE_ACTIONS.add(
     "pause",
     _("Pause"),
     _("Nothing of this queue is started any more. What runs goes on, and the queue still accepts."),
@@ -79,12 +79,12 @@ def _pause(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     return Outcome(_("The queue is paused."))
 
 
-@QUEUE_VERBS.add(
+@QUEUE_ACTIONS.add(
     "resume",
     _("Resume"),
     _("Tasks of this queue are started again, in their order."),
     right=Right.PAUSE_QUEUE,
-    form=VerbForm,
+    form=ActionForm,
     fits=lambda queue: queue.paused,
 )
 def _resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
@@ -92,7 +92,7 @@ def _resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     return Outcome(_("The queue is resumed."))
 
 
-@QUEUE_VERBS.add(
+@QUEUE_ACTIONS.add(
     "limits",
     _("Set limits"),
     _("The limits hold for the next task that is accepted or started; nothing is taken away."),
@@ -107,7 +107,7 @@ def _set_limits(operator: Operator, queue: Queue, data: FormData) -> Outcome:
     return Outcome(_("The limits are in force."))
 
 
-@APPLICATION_VERBS.add(
+@APPLICATION_ACTIONS.add(
     "quotas",
     _("Set quotas"),
     _("The quotas hold for all its namespaces together. Nothing that is held is taken away."),
@@ -125,7 +125,7 @@ def _queues_of(application: Application, *, paused: bool) -> QuerySet[Queue]:
     return Queue.objects.filter(application=application, paused=paused).order_by("queue_id")
 
 
-@APPLICATION_VERBS.add(
+@APPLICATION_ACTIONS.add(
     "pause-queues",
     _("Pause all queues"),
     _("Nothing of this application is started any more. What runs goes on, and its queues still accept."),
@@ -138,12 +138,12 @@ def _pause_all(operator: Operator, application: Application, data: FormData) -> 
     return Outcome(_("%(count)s queues are paused.") % {"count": len(done)})
 
 
-@APPLICATION_VERBS.add(
+@APPLICATION_ACTIONS.add(
     "resume-queues",
     _("Resume all queues"),
     _("Tasks of all its queues are started again, also of those that were paused before."),
     right=Right.PAUSE_QUEUE,
-    form=VerbForm,
+    form=ActionForm,
     fits=lambda application: _queues_of(application, paused=True).exists(),
 )
 def _resume_all(operator: Operator, application: Application, data: FormData) -> Outcome:
@@ -163,7 +163,7 @@ class QueueAdmin(OrbitModelAdmin):
     list_filter = ("paused", FullFilter)
     search_fields = ("=name", "=queue_id")
     panel_template = "orbit/queue.html"
-    verbs = QUEUE_VERBS
+    object_actions = QUEUE_ACTIONS
 
     def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
         found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
@@ -197,7 +197,7 @@ class ApplicationAdmin(OrbitModelAdmin):
     tenant_path = "application_id"
     list_display = ("name", "unfinished", "max_unfinished", "running", "max_running", "created_at")
     search_fields = ("=name", "=application_id")
-    verbs = APPLICATION_VERBS
+    object_actions = APPLICATION_ACTIONS
 
     def routes(self) -> list[Route]:
         return [("fairness/", self.fairness_view, "tasks_app_fairness")]

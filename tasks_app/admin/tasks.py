@@ -14,14 +14,14 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 from unfold.contrib.filters.admin import ChoicesDropdownFilter
 
-from tasks_app.admin import filters, reasons, time_line
+from tasks_app.admin import filters, reasons, timeline
+from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.as_calls import as_curl, as_python
 from tasks_app.admin.base import OrbitModelAdmin, first_found
 from tasks_app.admin.dead_letters import DeadLetterPages
 from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, highlighted
-from tasks_app.admin.task_verbs import VERBS, answered_steps, example_result, is_dead_letter, open_step
+from tasks_app.admin.task_actions import ACTIONS, answered_steps, example_result, is_dead_letter, open_step
 from tasks_app.admin.tenants import OwnRelatedFilter, namespace_ids
-from tasks_app.admin.verbs import operator_of_request
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.tasks import logs, wait_reasons
@@ -75,7 +75,7 @@ class TaskAdmin(DeadLetterPages):
         *("session_id", "lease_until", "visible_at", "dispatch_at", "attention", "replayed_from", "replayed_as"),
         *("parent_task_id", "plan_id", "dismissed_at", "cancel_requested_at", "cancel_reason", "application"),
     )
-    verbs = VERBS
+    object_actions = ACTIONS
     panel_template = "orbit/task.html"
     list_before_template = "orbit/task_list.html"
 
@@ -160,8 +160,8 @@ class TaskAdmin(DeadLetterPages):
             "shown_state": self.shown_state(target),
             "submitted_key": submitted_keys([target]).get(target.task_id),
             "what_failed": target.error_code and (self.what_failed(target) if may_read else target.error_code),
-            "phases": time_line.phases(begin, end, attempts, last="undecided" if is_unknown else "waiting"),
-            "marks": time_line.places(begin, end, [event.created_at for event in events]),
+            "phases": timeline.phases(begin, end, attempts, last="undecided" if is_unknown else "waiting"),
+            "marks": timeline.places(begin, end, [event.created_at for event in events]),
             "since": None if has_ended else duration_text(max(0, (end - target.updated_at) // timedelta.resolution)),
             "links": _links(target),
             **(_contents(target, attempts, asked) if may_read else {}),

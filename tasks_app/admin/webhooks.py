@@ -11,10 +11,10 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminTextInputWidget
 
 from tasks_app.admin import fields
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.filters import OnlyFilter
-from tasks_app.admin.pages import NAMESPACE_VERBS
-from tasks_app.admin.verbs import FormData, Outcome, VerbForm, Verbs
+from tasks_app.admin.pages import NAMESPACE_ACTIONS
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.webhooks import webhooks
@@ -26,7 +26,7 @@ from tasks_app.limits import WEBHOOK_NAME_LENGTH_MAX, WEBHOOK_URL_LENGTH_MAX
 from tasks_app.models import Namespace, Queue, Webhook
 from tasks_app.states import TaskState
 
-VERBS = Verbs(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
+ACTIONS = AdminActions(right=Right.MANAGE_WEBHOOKS, seen=lambda hook: f"{hook.changed_at:%Y-%m-%d %H:%M:%S.%f}")
 _FAULTS = {
     "NOT_CONNECTED": _("nobody answers at that address"),
     "NOT_ALLOWED": _("a private address, which ORBIT_WEBHOOK_NETWORKS does not allow"),
@@ -36,7 +36,7 @@ _FAULTS = {
 }
 
 
-class WebhookForm(VerbForm):
+class WebhookForm(ActionForm):
     """For a new webhook (`target` is its namespace) and for one that is there."""
 
     name = fields.Text(label=_("Name"), max_length=WEBHOOK_NAME_LENGTH_MAX)
@@ -62,7 +62,7 @@ class WebhookForm(VerbForm):
             self.add_error("url", fault)
 
 
-class ResumeForm(VerbForm):
+class ResumeForm(ActionForm):
     skip = forms.ChoiceField(
         label=_("Go on with"),
         choices=[("", _("what was not delivered yet")), ("1", _("what happens from now on; the rest is never sent"))],
@@ -80,7 +80,7 @@ def _answer(delivery: Delivery) -> str:
     return f"{_FAULTS.get(delivery.answer, f'HTTP {delivery.answer}')} ({delivery.ms} ms)"
 
 
-@NAMESPACE_VERBS.add(
+@NAMESPACE_ACTIONS.add(
     "add-webhook",
     _("Add a webhook"),
     _("An address of yours hears when tasks of this namespace end."),
@@ -92,20 +92,20 @@ def _make(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
     return Outcome(_("The webhook is made. Its receiver checks signatures with this secret."), secret)
 
 
-@VERBS.add("test", _("Send a test"), _("One message of the type orbit.test, now."), form=VerbForm, is_at_once=True)
+@ACTIONS.add("test", _("Send a test"), _("One message of the type orbit.test, now."), form=ActionForm, is_at_once=True)
 def _test(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     delivery = webhooks.send_test(operator, hook)
     words = _("The receiver took it.") if delivery.is_taken else _("The receiver did not take it.")
     return Outcome(f"{words} {_answer(delivery)}", is_bad=not delivery.is_taken)
 
 
-@VERBS.add("change", _("Change"), _("Holds for what is sent from now on."), form=WebhookForm)
+@ACTIONS.add("change", _("Change"), _("Holds for what is sent from now on."), form=WebhookForm)
 def _change(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.change(operator, hook, _subscription(data))
     return Outcome(_("The webhook is changed."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "resume",
     _("Resume"),
     _("What was not delivered is sent, in order."),
@@ -117,7 +117,7 @@ def _resume(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     return Outcome(_("It is sent again, within seconds."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "pause",
     _("Pause"),
     _("Nothing is sent until it is resumed. What happens meanwhile is kept for it as long as events are."),
@@ -128,17 +128,17 @@ def _pause(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     return Outcome(_("The webhook is paused."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "rotate",
     _("Rotate the secret"),
     _("A new secret signs from now on. For a day the old one signs as well."),
-    form=VerbForm,
+    form=ActionForm,
 )
 def _rotate(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     return Outcome(_("For a day both secrets sign: give the receiver the new one."), webhooks.rotate(operator, hook))
 
 
-@VERBS.add("remove", _("Remove"), _("Its receiver hears no more. This cannot be undone."), is_dangerous=True)
+@ACTIONS.add("remove", _("Remove"), _("Its receiver hears no more. This cannot be undone."), is_dangerous=True)
 def _remove(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.remove(operator, hook, reason=data["reason"])
     return Outcome(_("The webhook is removed."), is_gone=True)
@@ -159,7 +159,7 @@ class WebhookAdmin(OrbitModelAdmin):
     hidden_fields = ("url", "secret", "old_secret", "recent", "states")
     rare_fields = ("webhook_id", "queue_ids", "position", "next_at", "since", "old_secret_until", "failures")
     panel_template = "orbit/webhook.html"
-    verbs = VERBS
+    object_actions = ACTIONS
 
     @admin.display(description=_("address"))
     def host(self, hook: Webhook) -> str:

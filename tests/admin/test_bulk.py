@@ -17,16 +17,16 @@ from tests.tasks_app.concurrency import together
 from tests.tasks_app.factories import change_queue, rows_of, snapshot
 
 
-def confirm(verb: BulkVerb, *seen: Task) -> str:
-    return bulk.confirm(BOSS, verb, {one.task_id: one.revision for one in seen}, key="k", reason="r")
+def confirm(action: BulkVerb, *seen: Task) -> str:
+    return bulk.confirm(BOSS, action, {one.task_id: one.revision for one in seen}, key="k", reason="r")
 
 
 def run(bulk_id: str) -> BulkOperation:
     return bulk.run(BOSS, bulk_id, is_over=lambda: False)
 
 
-def confirmation(verb: str = "replay", query: str = "?attention=DEAD") -> str:
-    return url("bulk", verb) + query
+def confirmation(action: str = "replay", query: str = "?attention=DEAD") -> str:
+    return url("bulk", action) + query
 
 
 def drawn(client: Client, address: str) -> dict[str, Any]:
@@ -66,8 +66,8 @@ class TestTheConfirmation:
 
     def test_what_does_not_fit_is_not_selected(self, world: World, operator):
         world.ready(), world.unknown()
-        for verb in ("replay", "dismiss"):
-            assert "Nothing that is listed" in text(operator.get(confirmation(verb, "")))
+        for action in ("replay", "dismiss"):
+            assert "Nothing that is listed" in text(operator.get(confirmation(action, "")))
 
     def test_sent_twice_it_is_one_operation_with_one_entry(self, world: World, operator):
         world.failed()
@@ -93,12 +93,12 @@ class TestTheConfirmation:
     def test_a_selection_that_was_tampered_with_or_is_another_ones_is_refused(self, world: World, operator, client_of):
         world.failed()
         form = drawn(operator, confirmation())
-        for sender, sent, verb in (
+        for sender, sent, action in (
             (operator, {**form, "drawn": form["drawn"] + "x"}, "replay"),
             (client_of("operator"), form, "replay"),
             (operator, form, "dismiss"),
         ):
-            assert sender.post(confirmation(verb), sent).status_code == 403
+            assert sender.post(confirmation(action), sent).status_code == 403
         assert not BulkOperation.objects.exists()
 
     def test_a_page_that_is_too_old_is_drawn_again(self, world: World, operator, monkeypatch):

@@ -16,7 +16,7 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
-from tasks_app.admin import json_viewer, start_page, time_line
+from tasks_app.admin import dashboard, json_viewer, timeline
 from tasks_app.admin.overview import trend
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
@@ -216,10 +216,10 @@ class TestStartPage:
     def test_badges_are_right_after_a_decision(self, world: World, operator):
         seen = world.failed_safely()
         page = operator.get(detail(seen))
-        assert start_page.dead_badge(page.wsgi_request) == "1"
+        assert dashboard.dead_badge(page.wsgi_request) == "1"
         assert f'action="{address("task.retry", seen)}"' in text(page)
         send(operator, "task.retry", seen)
-        assert start_page.dead_badge(page.wsgi_request) == ""
+        assert dashboard.dead_badge(page.wsgi_request) == ""
 
     def test_a_silent_worker_is_seen(self, world: World, viewer):
         session = world.worker_session(seen_at=1)
@@ -242,7 +242,7 @@ class TestStartPage:
         long_ago = now() - 60_000_000
         set_columns(second.task_id, updated_at=long_ago)
         assert first.task_id < second.task_id
-        assert start_page.attention.tasks_needing("DEAD").oldest_at == long_ago
+        assert dashboard.attention.tasks_needing("DEAD").oldest_at == long_ago
 
     def test_who_would_be_cut_off_is_said_before_a_credential_is_revoked(self, world: World, administrator):
         session = world.worker_session()
@@ -256,7 +256,7 @@ class TestStartPage:
     def test_counts_stop(self, world: World, monkeypatch):
         monkeypatch.setattr("tasks_app.domain.reports.attention.COUNTED_MAX", 1)
         world.failed(), world.failed(), world.failed()
-        need = start_page.attention.tasks_needing("DEAD")
+        need = dashboard.attention.tasks_needing("DEAD")
         assert need.count == 2 and need.count_text == "1+"
 
 
@@ -429,9 +429,9 @@ class TestJsonViewer:
 
 
 class TestTimeLine:
-    def phases(self, end: int, started: int, finished: int | None, **more: Any) -> list[time_line.Phase]:
+    def phases(self, end: int, started: int, finished: int | None, **more: Any) -> list[timeline.Phase]:
         attempt = models.Attempt(started_at=to_datetime(started), finished_at=finished and to_datetime(finished))
-        return time_line.phases(to_datetime(0), to_datetime(end), [attempt], **more)
+        return timeline.phases(to_datetime(0), to_datetime(end), [attempt], **more)
 
     def test_waiting_and_running_are_to_scale(self):
         found = [(phase.kind, phase.x, phase.width) for phase in self.phases(100, 25, 50)]
@@ -441,9 +441,9 @@ class TestTimeLine:
         assert [one.kind for one in self.phases(100, 25, 50, last="undecided")] == ["waiting", "running", "undecided"]
 
     def test_a_running_attempt_continues_to_the_end_and_nothing_leaves_the_drawing(self):
-        assert all(phase.x + phase.width <= time_line.WIDTH for phase in self.phases(10_000_000, 9_999_999, None))
+        assert all(phase.x + phase.width <= timeline.WIDTH for phase in self.phases(10_000_000, 9_999_999, None))
         begin, end, *moments = map(to_datetime, (0, 10_000_000, -5, 20_000_000))
-        assert time_line.places(begin, end, moments) == [0, time_line.WIDTH]
+        assert timeline.places(begin, end, moments) == [0, timeline.WIDTH]
 
 
 def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):

@@ -12,8 +12,8 @@ from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import NotFound
 from tasks_app.ids import new_id
 from tasks_app.models import OperatorTenant
-from tests.admin.test_verbs import ORDERS, everything
-from tests.admin.world import BOSS, CASES, START, TASKS, World, address, detail, pages, send, url, verbs
+from tests.admin.test_actions import ORDERS, everything
+from tests.admin.world import BOSS, CASES, START, TASKS, World, actions, address, detail, pages, send, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, now, rows_of
 
@@ -52,8 +52,8 @@ def test_lists_and_rows_of_others_are_not_there(world: World, other: World, admi
 
 @in_turn("name", sorted(CASES))
 def test_no_action_reaches_another_tenant(world: World, administrator, name: str):
-    target, (page, verb) = CASES[name].make(World(make_tenant())), verbs()[name]
-    form = {"seen": verb.seen(target), "key": new_id(now()), **CASES[name].entered}
+    target, (page, action) = CASES[name].make(World(make_tenant())), actions()[name]
+    form = {"seen": action.seen(target), "key": new_id(now()), **CASES[name].entered}
     client, before = tied(administrator, world), everything()
     assert client.post(address(name, target), form)["Location"] == page.address("changelist")
     assert everything() == before

@@ -1,4 +1,4 @@
-"""What an operator meets, and what each verb of the site is tried on."""
+"""What an operator meets, and what each action of the site is tried on."""
 
 import json
 import uuid
@@ -11,8 +11,8 @@ from django.db.models import Model
 from django.test import Client
 from django.urls import reverse
 
+from tasks_app.admin.actions import AdminAction
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.verbs import Verb
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.domain.plans import plans
@@ -150,12 +150,12 @@ def task(task_id: str) -> Task:
     return Task.objects.select_related("namespace").get(task_id=task_id)
 
 
-# -- verbs
+# -- actions
 
 
 @dataclass(frozen=True)
 class Case:
-    """How a verb is tried: what it is done to, what is entered, who may, and what the audit then holds."""
+    """How an action is tried: what it is done to, what is entered, who may, and what the audit then holds."""
 
     make: Callable[[World], Model]
     audited_as: str
@@ -215,13 +215,17 @@ def pages() -> list[OrbitModelAdmin]:
     return [page for page in admin.site._registry.values() if isinstance(page, OrbitModelAdmin)]
 
 
-def verbs() -> dict[str, tuple[OrbitModelAdmin, Verb]]:
-    return {f"{page.model._meta.model_name}.{verb.name}": (page, verb) for page in pages() for verb in page.verbs}
+def actions() -> dict[str, tuple[OrbitModelAdmin, AdminAction]]:
+    return {
+        f"{page.model._meta.model_name}.{action.name}": (page, action)
+        for page in pages()
+        for action in page.object_actions
+    }
 
 
 def address(name: str, target: Model) -> str:
-    page, verb = verbs()[name]
-    return page.verb_address(target, verb)
+    page, action = actions()[name]
+    return page.action_address(target, action)
 
 
 def form_of(client: Client, name: str, target: Model) -> dict[str, Any]:
@@ -232,7 +236,7 @@ def form_of(client: Client, name: str, target: Model) -> dict[str, Any]:
 
 
 def send(client: Client, name: str, target: Model, **changes: Any) -> Any:
-    """Opens the page of a verb and sends its form."""
+    """Opens the page of an action and sends its form."""
     return client.post(address(name, target), {**form_of(client, name, target), **changes})
 
 

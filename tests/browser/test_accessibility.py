@@ -55,7 +55,7 @@ def places(world: World) -> dict[str, str]:
 
 
 def generated_pages(*, with_tables: bool) -> Iterator[str]:
-    """Every verb; `with_tables`: every list too, and one row of each."""
+    """Every action; `with_tables`: every list too, and one row of each."""
     yield from (address(name, case.make(World(make_tenant()))) for name, case in CASES.items())
     for page in pages() if with_tables else ():
         yield page.address("changelist")

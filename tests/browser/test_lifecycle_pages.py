@@ -27,7 +27,7 @@ def change(row: Any) -> str:
 
 def decide(intent: OperationIntent, decision: Decision) -> str:
     name = decision.value.lower().replace("_", "-")
-    return reverse("admin:lifecycle_app_operationintent_verb", args=[intent.pk, name])
+    return reverse("admin:lifecycle_app_operationintent_action", args=[intent.pk, name])
 
 
 def a_full_house(site: Site) -> dict[str, str]:

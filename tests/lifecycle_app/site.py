@@ -82,7 +82,7 @@ class Site:
     def namespace_id(self) -> str:
         return self.tenant.namespace_id
 
-    # -- Verbs
+    # -- AdminActions
 
     def create(self, gid: int, *, requester: str = "ana", name: str = "", upstream: Upstream | None = None) -> str:
         generation = Generation(self.namespace_id, gid, name or f"gallery {gid}", requester, self.owner, ACTOR)

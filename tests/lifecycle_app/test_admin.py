@@ -16,14 +16,14 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import translation
 
-from lifecycle_app.admin.decisions import DECISION_VERBS
+from lifecycle_app.admin.decisions import DECISION_ACTIONS
 from lifecycle_app.admin.intents import OperationIntentAdmin
 from lifecycle_app.domain import operations, storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
+from tasks_app.admin.actions import AdminAction
 from tasks_app.admin.tenants import NOBODYS
-from tasks_app.admin.verbs import Verb
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress
@@ -70,11 +70,11 @@ def intent(site: Site) -> OperationIntent:
 
 
 def decide_address(intent: OperationIntent, decision: Decision) -> str:
-    return reverse("admin:lifecycle_app_operationintent_verb", args=[intent.intent_id, verb_of(decision).name])
+    return reverse("admin:lifecycle_app_operationintent_action", args=[intent.intent_id, action_of(decision).name])
 
 
-def verb_of(decision: Decision) -> Verb:
-    return next(verb for verb in DECISION_VERBS if verb.name == decision.value.lower().replace("_", "-"))
+def action_of(decision: Decision) -> AdminAction:
+    return next(action for action in DECISION_ACTIONS if action.name == decision.value.lower().replace("_", "-"))
 
 
 def detail_address(intent: OperationIntent) -> str:
@@ -83,7 +83,7 @@ def detail_address(intent: OperationIntent) -> str:
 
 def form_of(intent: OperationIntent, **more: Any) -> dict[str, Any]:
     """What the page of a decision sends; None leaves a field out."""
-    form = {"seen": DECISION_VERBS[0].seen(intent), "key": "k", "reason": "I looked", "checked": "on", **more}
+    form = {"seen": DECISION_ACTIONS[0].seen(intent), "key": "k", "reason": "I looked", "checked": "on", **more}
     return {name: value for name, value in form.items() if value is not None}
 
 
@@ -361,8 +361,8 @@ class TestTenants:
 def test_every_decision_is_explained_in_chinese_too(site: Site, operator: User, decision: Decision, intent):
     client = client_of(operator, language="zh-hans")
     page = text(client.get(decide_address(intent, decision)))
-    verb = verb_of(decision)
-    for words in (verb.title, verb.effect):
+    action = action_of(decision)
+    for words in (action.title, action.effect):
         with translation.override("en"):
             english = str(words)
         with translation.override("zh-hans"):
@@ -370,7 +370,7 @@ def test_every_decision_is_explained_in_chinese_too(site: Site, operator: User, 
         assert chinese != english
         assert english not in page
     with translation.override("zh-hans"):
-        assert str(verb.title) in page
+        assert str(action.title) in page
 
 
 def test_a_viewer_does_not_see_what_the_upstream_sent(intent: OperationIntent):

@@ -47,7 +47,7 @@ _PATTERNS: Final = {
 
 
 def explain(error: OrbitError) -> str:
-    """The message for an operator whose verb was refused."""
+    """The message for an operator whose action was refused."""
     sentence = in_readers_language(error.message)
     situation = gettext(error.default_message)
     if sentence != error.message or situation == error.default_message:

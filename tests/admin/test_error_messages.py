@@ -7,7 +7,7 @@ import pytest
 from django.utils import translation
 
 from tasks_app import errors
-from tasks_app.admin import refusals
+from tasks_app.admin import error_messages
 from tasks_app.errors import FailedPrecondition, InvalidArgument, OrbitError, QueueFull
 from tests.admin.world import World, address, send, text
 from tests.tasks_app.factories import change_queue
@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def in_chinese(error: OrbitError) -> str:
     with translation.override("zh-hans"):
-        return refusals.explain(error)
+        return error_messages.explain(error)
 
 
 @pytest.mark.parametrize(
@@ -40,13 +40,13 @@ def test_refusals_are_shown_in_the_readers_language(world: World, client_of, lan
 def test_states_in_a_sentence_are_those_of_the_site():
     error = FailedPrecondition("a task that is RUNNING cannot be replayed")
     assert in_chinese(error) == "任务处于“运行中”状态，不能重放"
-    assert refusals.explain(error) == error.message
+    assert error_messages.explain(error) == error.message
 
 
 def test_a_sentence_that_nobody_translated_follows_its_situation():
     error = InvalidArgument("the moon is full")
     assert in_chinese(error) == "请求无效 (the moon is full)"
-    assert refusals.explain(error) == "the moon is full"
+    assert error_messages.explain(error) == "the moon is full"
 
 
 def test_every_situation_is_translated():
@@ -60,7 +60,7 @@ def test_the_domain_still_says_what_is_listed():
     """A sentence that is worded anew must be listed anew, or it is told in English."""
     places = (ROOT / "tasks_app/domain").rglob("*.py"), [ROOT / "tasks_app/wire/strict_json.py"]
     source = " ".join(path.read_text(encoding="utf-8") for found in places for path in found)
-    for sentence in refusals.SENTENCES:
+    for sentence in error_messages.SENTENCES:
         _, _, reason = sentence.rpartition(": ") if re.match(r"(%\(field\)s|\w+): ", sentence) else ("", "", sentence)
         for piece in re.split(r"%\(\w+\)s", reason):
             assert piece in source, sentence

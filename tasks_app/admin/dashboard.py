@@ -11,9 +11,9 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.actions import Words
 from tasks_app.admin.overview import overview, trend
 from tasks_app.admin.tenants import application_ids
-from tasks_app.admin.verbs import Words
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.reports import attention
 from tasks_app.domain.reports.attention import Need, Tenants

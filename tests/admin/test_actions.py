@@ -1,4 +1,4 @@
-"""Every verb of the operators' site, walked: rights, POST only, what was seen, the reason, the audit, one effect."""
+"""Every action of the operators' site, walked: rights, POST only, what was seen, the reason, the audit, one effect."""
 
 import re
 from collections.abc import Callable
@@ -8,15 +8,15 @@ import pytest
 from django.contrib import admin
 from django.contrib.auth.models import Group, User
 
+from tasks_app.admin.actions import ReasonForm
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.verbs import ReasonForm
 from tasks_app.domain.operators import bulk, rights
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.errors import FailedPrecondition, PermissionDenied, RevisionConflict
 from tasks_app.ids import new_id
 from tasks_app.models import BulkVerb, Credential, Task
-from tests.admin.world import BOSS, CASES, GROUPS, World, address, detail, form_of, send, task, text, verbs
+from tests.admin.world import BOSS, CASES, GROUPS, World, actions, address, detail, form_of, send, task, text
 from tests.support.in_turn import in_turn
 from tests.tasks_app.factories import make_tenant, reconcile, rows_of, snapshot
 from workers_app.operators import drain_session
@@ -35,7 +35,7 @@ def everything() -> dict[str, list[Any]]:
 class TestTheWalk:
     def test_every_action_has_a_case_here(self):
         """Those of operation intents are walked in tests/lifecycle_app/test_admin.py."""
-        assert {name for name in verbs() if not name.startswith("operationintent.")} == set(CASES)
+        assert {name for name in actions() if not name.startswith("operationintent.")} == set(CASES)
 
     def test_every_page_of_the_site_is_read_only_by_its_base_class(self):
         for model, page in admin.site._registry.items():
@@ -55,22 +55,22 @@ class TestTheWalk:
         assert BOSS.rights <= boss.get_all_permissions()
 
     def test_every_action_has_a_label_and_a_dangerous_one_asks_for_a_reason(self):
-        for name, (_, verb) in verbs().items():
-            assert str(verb.title) and len(str(verb.effect)) > 20, name
-            assert not verb.is_dangerous or issubclass(verb.form, ReasonForm), name
+        for name, (_, action) in actions().items():
+            assert str(action.title) and len(str(action.effect)) > 20, name
+            assert not action.is_dangerous or issubclass(action.form, ReasonForm), name
 
 
 @pytest.mark.parametrize("name", sorted(CASES))
 class TestEveryVerb:
     def test_it_is_done_once_when_the_form_is_in_order_and_names_who_did_it(self, world: World, client_of, name):
-        case, (_, verb) = CASES[name], verbs()[name]
+        case, (_, action) = CASES[name], actions()[name]
         target = case.make(world)
         client, page = client_of(case.groups[0]), address(name, target)
         before = everything()
         form = form_of(client, name, target)
         if "reason" in form:
             assert "reason" in client.post(page, {**form, "reason": ""}).context["form"].errors
-        if verb.seen(target):
+        if action.seen(target):
             assert "It changed while you were looking" in text(client.post(page, {**form, "seen": "other · 99"}))
         assert everything() == before
 
@@ -83,9 +83,9 @@ class TestEveryVerb:
         assert (len(audited(case.audited_as)), Task.objects.count()) == (len(entries), tasks)
 
     def test_it_is_offered_to_who_may_and_refused_to_everybody_else(self, world: World, client_of, name):
-        case, (_, verb) = CASES[name], verbs()[name]
+        case, (_, action) = CASES[name], actions()[name]
         target = case.make(world)
-        entitled = Group.objects.filter(permissions__codename=verb.right.value.partition(".")[2])
+        entitled = Group.objects.filter(permissions__codename=action.right.value.partition(".")[2])
         assert {group.name for group in entitled} == set(case.groups)
         assert address(name, target) in text(client_of(case.groups[0]).get(detail(target)))
 
@@ -99,7 +99,7 @@ class TestEveryVerb:
 def test_an_action_needs_a_post_its_csrf_token_its_right_and_a_real_reason(
     world: World, administrator, viewer, client_of
 ):
-    """One view serves every verb."""
+    """One view serves every action."""
     target = world.ready()
     page, form = address("task.cancel", target), form_of(administrator, "task.cancel", target)
     before = everything()
@@ -116,9 +116,9 @@ class TestReconcile:
     def test_a_decision_on_an_older_view_is_refused_by_the_locked_row(self, world: World):
         seen = world.unknown()
         reconcile(world.tenant, seen.task_id, Decision.SUCCEEDED)
-        _, verb = verbs()["task.reconcile"]
+        _, action = actions()["task.reconcile"]
         with pytest.raises(Exception, match="UNKNOWN"):
-            verb.run(BOSS, seen, {"decision": "RETRY", "reason": "late", "result": None, "seen": verb.seen(seen)})
+            action.run(BOSS, seen, {"decision": "RETRY", "reason": "late", "result": None, "seen": action.seen(seen)})
         assert task(seen.task_id).state == "SUCCEEDED"
 
     def test_the_result_is_kept_digit_by_digit(self, world: World, operator):
@@ -181,19 +181,19 @@ class TestDrain:
 
 
 def order_of(name: str) -> Callable[[Operator, World], Any]:
-    """What the page of a verb has the domain do, without the checks of the page."""
+    """What the page of an action has the domain do, without the checks of the page."""
 
     def order(who: Operator, world: World) -> Any:
-        target, (_, verb) = CASES[name].make(world), verbs()[name]
-        form = verb.form({"seen": verb.seen(target), "key": new_id(1), **CASES[name].entered}, target=target)
+        target, (_, action) = CASES[name].make(world), actions()[name]
+        form = action.form({"seen": action.seen(target), "key": new_id(1), **CASES[name].entered}, target=target)
         assert form.is_valid(), form.errors
-        return verb.run(who, target, form.cleaned_data)
+        return action.run(who, target, form.cleaned_data)
 
     return order
 
 
-def confirm_bulk(who: Operator, world: World, verb: BulkVerb = BulkVerb.REPLAY) -> str:
-    return bulk.confirm(who, verb, {world.failed().task_id: 1}, key=new_id(1), reason="r")
+def confirm_bulk(who: Operator, world: World, action: BulkVerb = BulkVerb.REPLAY) -> str:
+    return bulk.confirm(who, action, {world.failed().task_id: 1}, key=new_id(1), reason="r")
 
 
 ORDERS = {name: order_of(name) for name in CASES} | {

@@ -8,7 +8,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminRadioSelectWidget, UnfoldAdminSelectWidget
 
 from tasks_app.admin import fields
-from tasks_app.admin.verbs import FormData, Outcome, ReasonForm, VerbForm, Verbs
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, ReasonForm
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks import children, replays
 from tasks_app.domain.tasks.cancellation import cancel
@@ -159,7 +159,7 @@ class SignalForm(ReasonForm):
         return self.cleaned_data["payload"] or "null"
 
 
-class ReplayForm(VerbForm):
+class ReplayForm(ActionForm):
     priority = fields.Integer(label=_("Priority"), required=False, help_text=_("Empty: the priority that it had."))
 
     def clean(self) -> None:
@@ -169,7 +169,7 @@ class ReplayForm(VerbForm):
             self.add_error("priority", _("Must be %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest})
 
 
-VERBS = Verbs(seen=lambda task: f"{task.state} · {task.revision}")
+ACTIONS = AdminActions(seen=lambda task: f"{task.state} · {task.revision}")
 
 
 def _guarded(operator: Operator, data: FormData) -> dict[str, Any]:
@@ -177,7 +177,7 @@ def _guarded(operator: Operator, data: FormData) -> dict[str, Any]:
     return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
 
 
-@VERBS.add(
+@ACTIONS.add(
     "retry",
     _("Retry"),
     _(
@@ -185,7 +185,7 @@ def _guarded(operator: Operator, data: FormData) -> dict[str, Any]:
         "not repeated."
     ),
     right=Right.REPLAY,
-    form=VerbForm,
+    form=ActionForm,
     # A single click must not repeat a step that may have happened.
     fits=lambda task: is_dead_letter(task) and task.retry_mode == RetryMode.SAFE and task.steps != Steps.OPEN,
     is_at_once=True,
@@ -202,12 +202,12 @@ def _can_be_undone(task: Task) -> bool:
     return task.state == TaskState.FAILED and task.replayed_as is not None and replay.exists()
 
 
-@VERBS.add(
+@ACTIONS.add(
     "undo-retry",
     _("Take the retry back"),
     _("The new task is canceled before it starts."),
     right=Right.REPLAY,
-    form=VerbForm,
+    form=ActionForm,
     fits=_can_be_undone,
     seen=lambda task: "",
     is_at_once=True,
@@ -217,7 +217,7 @@ def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("Taken back: it does not run again, and is a dead letter as before."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "decide",
     _("Decide"),
     _(
@@ -231,7 +231,7 @@ def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
     fits=lambda task: task.state == TaskState.UNKNOWN and task.steps == Steps.OPEN,
     is_dangerous=True,
 )
-@VERBS.add(
+@ACTIONS.add(
     "reconcile",
     _("Reconcile"),
     _(
@@ -253,7 +253,7 @@ def _reconcile(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("Decided. The task goes on as you said."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "correct",
     _("Correct an answer"),
     _(
@@ -270,7 +270,7 @@ def _correct(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("Corrected. Retry or replay the task now: it goes on with this."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "signal",
     _("Send a signal"),
     _("The task waits to be told something, such as an approval. It goes on as soon as it is."),
@@ -286,7 +286,7 @@ def _signal(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("The task was told “%(name)s”.") % {"name": name})
 
 
-@VERBS.add(
+@ACTIONS.add(
     "cancel",
     _("Cancel"),
     _("A task that has not started never will. A running one is asked to stop and may still finish."),
@@ -303,7 +303,7 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("The worker is asked to stop. The task ends when it says so, or when its lease does."))
 
 
-@VERBS.add(
+@ACTIONS.add(
     "replay",
     _("Replay"),
     _(
@@ -320,7 +320,7 @@ def _replay(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(_("Accepted again as task %(task)s.") % {"task": receipt.task_id})
 
 
-@VERBS.add(
+@ACTIONS.add(
     "dismiss",
     _("Dismiss"),
     _("It leaves the dead letters and will not be run again. The task and its error are kept."),

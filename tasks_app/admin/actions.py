@@ -1,6 +1,6 @@
 """Actions of the admin site: a permission, a form, its texts, and the domain function that is called.
 
-A verb has a page of its own. GET shows what would happen and changes nothing; POST acts. The form carries what the
+An action has a page of its own. GET shows what would happen and changes nothing; POST acts. The form carries what the
 operator saw in `seen`: if the object has changed by then, nothing is done and the page says what changed. Its `key` is
 made when the page is rendered, so that a form sent twice acts once.
 """
@@ -32,7 +32,7 @@ def operator_of_request(request: HttpRequest) -> Operator:
     return Operator(user.get_username(), rights, request_id, application_ids(request))
 
 
-class VerbForm(forms.Form):
+class ActionForm(forms.Form):
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
@@ -49,7 +49,7 @@ class VerbForm(forms.Form):
         """Adapts fields and initial values to `self.target`."""
 
 
-class ReasonForm(VerbForm):
+class ReasonForm(ActionForm):
     """For actions that need a reason in the audit log."""
 
     reason = fields.reason(rows=3)
@@ -70,7 +70,7 @@ Run = Callable[[Operator, Any, FormData], Outcome]
 
 
 @dataclass(frozen=True)
-class Verb:
+class AdminAction:
     """`run(operator, target, cleaned data)` calls the domain. `seen(target)` is the guarded state, as readable text."""
 
     name: str
@@ -78,7 +78,7 @@ class Verb:
     effect: Words
     right: Enum  # one of `Right`, or of the same enum of another app
     run: Run
-    form: type[VerbForm] = ReasonForm
+    form: type[ActionForm] = ReasonForm
     fits: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
     is_dangerous: bool = False
@@ -89,17 +89,17 @@ class Verb:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)
 
 
-class Verbs(list[Verb]):
-    """The verbs of one page, in the order of their buttons. `shared` are fields of `Verb` for all of them."""
+class AdminActions(list[AdminAction]):
+    """The actions of one page, in the order of their buttons. `shared` are fields of `AdminAction` for all of them."""
 
     def __init__(self, **shared: Any) -> None:
         self._shared = shared
 
     def add(self, name: str, title: Words, effect: Words, **options: Any) -> Callable[[Run], Run]:
-        """Decorates the function that a verb runs."""
+        """Decorates the function that an action runs."""
 
         def register(run: Run) -> Run:
-            self.append(Verb(name, title, effect, run=run, **self._shared | options))
+            self.append(AdminAction(name, title, effect, run=run, **self._shared | options))
             return run
 
         return register

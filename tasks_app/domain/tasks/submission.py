@@ -2,6 +2,7 @@
 
 Every way to create a task (submit, batch item, replay, plan firing) goes through `accept_some`, and `_accept_in` lists
 the steps of its transaction. A caller gets a receipt only after that transaction has committed.
+`_accept_with_retries` lists every reason why the transaction runs again.
 
 - `admission.py` has the rules that accept or refuse a submission.
 - `duplicates.py` looks up idempotency keys.
@@ -10,10 +11,13 @@ the steps of its transaction. A caller gets a receipt only after that transactio
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
+
+from django.db import IntegrityError
 
 from tasks_app import errors
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_insert_transaction, run_transaction
+from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, run_transaction, violated
 from tasks_app.domain.tasks import admission, duplicates, inserts, registry
 from tasks_app.domain.tasks.duplicates import find_receipt
 from tasks_app.domain.tasks.registry import Unregistered
@@ -31,8 +35,14 @@ class _KeyTaken:
     """A concurrent request committed one of the idempotency keys. The next transaction will find its record."""
 
 
-# The result of one transaction: the outcomes, or the reason why it must run again.
-_Result = list[Outcome] | _KeyTaken | Unregistered
+class _BatchRefused(NamedTuple):
+    """The whole transaction was refused, because the credential is invalid or a quota ran out."""
+
+    error: OrbitError
+
+
+# The result of one transaction: the outcomes, or the reason why there are none.
+_Result = list[Outcome] | _KeyTaken | Unregistered | _BatchRefused
 
 
 def accept(principal: Principal, submission: Submission) -> Accepted:
@@ -69,6 +79,62 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     return outcomes
 
 
+def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
+    """Returns the first submissions whose payloads together are within the size limit of a single payload."""
+    size = 0
+    for count, submission in enumerate(submissions):
+        size += len(submission.request.payload.encode("utf-8"))
+        if count and size > PAYLOAD_BYTES_MAX:
+            return submissions[:count]
+    return submissions
+
+
+def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
+    """Repeats the transaction until at least the first candidate has an outcome.
+
+    Each case below is a reason to repeat it. The only other one is a COMMIT that gets no reply, after which
+    `_resolve_unknown_commit` runs the transaction again to learn its result.
+    """
+    while True:
+        match _try_transaction(principal, candidates):
+            case list() as outcomes:
+                return outcomes
+            case _KeyTaken():  # A second lookup found the key, or the insert violated its unique constraint.
+                continue
+            case Unregistered(handlers, resource_keys):  # The task rows refer to these, so they must exist first.
+                registry.register(principal.namespace_id, handlers, resource_keys)
+            case _BatchRefused(error):
+                if len(candidates) == 1:
+                    return [error]
+                candidates = candidates[:1]  # It may not apply to every candidate. The caller submits the others again.
+
+
+def _try_transaction(principal: Principal, candidates: Sequence[Candidate]) -> _Result:
+    """Runs the transaction, and turns the exceptions that call for a retry into results."""
+    try:
+        result = run_transaction(
+            partial(_accept_or_roll_back, principal, candidates),
+            on_unknown=partial(_resolve_unknown_commit, principal, candidates),
+        )
+    except IntegrityError as error:
+        if not violated(error, "idempotency_key_unique"):
+            raise
+        return _KeyTaken()
+    except OrbitError as error:
+        return _BatchRefused(error)
+    if _any_accepted(result):
+        crash_points.point("accept.committed")
+    return result
+
+
+def _accept_or_roll_back(principal: Principal, candidates: Sequence[Candidate], tx: Tx) -> _Result:
+    """Rolls back unless a submission was accepted, because a `before_rows` hook may have written rows."""
+    result = _accept_in(tx, principal, candidates)
+    if not _any_accepted(result):
+        tx.set_rollback()
+    return result
+
+
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> _Result:
     """Runs the steps of one transaction."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
@@ -93,39 +159,6 @@ def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) ->
     return decisions.outcomes
 
 
-def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Repeats the transaction until at least the first candidate has an outcome."""
-    while True:
-        try:
-            result = run_insert_transaction(
-                partial(_accept_or_roll_back, principal, candidates),
-                unique="idempotency_key_unique",
-                on_unknown=partial(_resolve_unknown_commit, principal, candidates),
-            )
-        except OrbitError as refusal:  # of the whole transaction: the credential is invalid, or a quota ran out
-            if len(candidates) == 1:
-                return [refusal]
-            candidates = candidates[:1]  # It may not apply to every candidate. The caller submits the others again.
-            continue
-        if _any_accepted(result):
-            crash_points.point("accept.committed")
-        match result:
-            case list() as outcomes:
-                return outcomes
-            case Unregistered(handlers, resource_keys):
-                registry.register(principal.namespace_id, handlers, resource_keys)
-            case _KeyTaken():
-                continue
-
-
-def _accept_or_roll_back(principal: Principal, candidates: Sequence[Candidate], tx: Tx) -> _Result:
-    """Rolls back unless a submission was accepted, because a `before_rows` hook may have written rows."""
-    result = _accept_in(tx, principal, candidates)
-    if not _any_accepted(result):
-        tx.set_rollback()
-    return result
-
-
 def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate]) -> _Result:
     """Submits again after a COMMIT got no reply. The locking read of the keys waits for the lost transaction to end.
 
@@ -142,16 +175,6 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
 
 def _any_accepted(result: _Result) -> bool:
     return isinstance(result, list) and any(isinstance(outcome, Accepted) for outcome in result)
-
-
-def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]:
-    """Returns the first submissions whose payloads together are within the size limit of a single payload."""
-    size = 0
-    for count, submission in enumerate(submissions):
-        size += len(submission.request.payload.encode("utf-8"))
-        if count and size > PAYLOAD_BYTES_MAX:
-            return submissions[:count]
-    return submissions
 
 
 def _record_metrics(outcomes: Sequence[Outcome]) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from tasks_app.domain.tasks import claims, registry, sweeps
+from tasks_app.domain.tasks import claims, key_rechecks, registry, sweeps
 from tasks_app.states import Lane, TaskState
 from tests.support.plans import explain
 from tests.tasks_app import factories as f
@@ -199,7 +199,7 @@ def test_a_recheck_of_a_key_with_many_waiters_is_a_few_seeks(tenant: Tenant):
     template = behind_a_busy_key(tenant)
     f.backlog(template, BACKLOG)
     f.execute("UPDATE orbit_resource_key SET recheck_at = 1")
-    loaded = work_of(sweeps.recheck_resource_keys)
+    loaded = work_of(key_rechecks.recheck_resource_keys)
     assert loaded < (60 if connection.vendor == "mysql" else 10_000)
 
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from tasks_app.domain.tasks import attempts, claims, registry, sweeps
+from tasks_app.domain.tasks import attempts, claims, key_rechecks, registry, sweeps
 from tasks_app.observability.telemetry import DATABASE_RETRIES
 from tasks_app.rules.attempt_items import Answer, RenewItem
 from tasks_app.rules.endings import Report
@@ -63,7 +63,7 @@ def test_submitters_workers_and_sweepers_at_once_do_every_task(database: None, p
     def sweep(_: random.Random) -> None:
         while not is_done():
             sweeps.sweep_due()
-            sweeps.recheck_resource_keys()
+            key_rechecks.recheck_resource_keys()
 
     parties = [submit] * SUBMITTERS + [work] * WORKERS + [sweep] * 2
     outcomes = together([partial(party, random.Random(seed)) for seed, party in enumerate(parties)])

@@ -14,9 +14,10 @@ from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.instants import US_PER_SECOND
+from tasks_app.models import Application
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.runtime.overload import Load
-from tasks_app.runtime.set_aside import SetAside
+from tasks_app.runtime.set_aside import SetAside, is_lock_error
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
@@ -40,16 +41,16 @@ class BatchSelector:
     """Reads batches, and remembers the round-robin position and the rows to skip."""
 
     def __init__(self) -> None:
-        self.failing_tasks: SetAside[DueTask] = SetAside("task")
-        self.failing_applications: SetAside[str] = SetAside("application")
-        self.locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
+        self._failing_tasks: SetAside[DueTask] = SetAside("task")
+        self._failing_applications: SetAside[str] = SetAside("application")
+        self._locked: dict[DueTask, float] = {}  # rows that were found locked, and until when to skip them
         self.last = ""  # the application that was served last
         self.expected: Sequence[tuple[str, int]] = ()  # (application, its next `wake_at`) as of the last sweep
 
     def next_batch(self, load: Load) -> Batch:
         """Reads the next batch: an equal share for each application whose turn it is, oldest tasks first."""
         skipped = self._tasks_to_skip()
-        skipped_applications = self.failing_applications.resting()
+        skipped_applications = self._failing_applications.resting()
         with reading() as tx:
             waiting = sorted(self._applications_with_due_tasks(tx) - skipped_applications)
             turn = self._turn(waiting)
@@ -72,19 +73,38 @@ class BatchSelector:
         """Splits a batch so that rows that failed before are tried separately, after the others."""
         found: dict[str, list[DueTask]] = defaultdict(list)
         for one in due:
-            has_failed = one in self.failing_tasks or one.application_id in self.failing_applications
+            has_failed = one in self._failing_tasks or one.application_id in self._failing_applications
             found[one.application_id if has_failed else ""].append(one)
         return [found[name] for name in sorted(found)]
 
     def skip_locked(self, tasks: Iterable[DueTask]) -> None:
         """Leaves these tasks out of the next batches, because another transaction has locked them."""
-        self.locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
+        self._locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
+
+    def forget_locked(self) -> None:
+        """Includes the tasks that were found locked in the next batch again."""
+        self._locked.clear()
+
+    def record_failure(self, task: DueTask, error: Exception) -> None:
+        """Reports the error and skips the task for a while. After a lock error, it skips the whole application."""
+        application_id, task_id = task
+        name = Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id
+        if is_lock_error(error):
+            self._failing_applications.failed(application_id, error, application=name)
+        else:
+            self._failing_tasks.failed(task, error, application=name, task_id=task_id)
+
+    def record_success(self, tasks: Iterable[DueTask]) -> None:
+        """Forgets the earlier failures of these tasks and of their applications."""
+        for task in tasks:
+            self._failing_tasks.worked(task)
+            self._failing_applications.worked(task.application_id)
 
     def _tasks_to_skip(self) -> set[DueTask]:
         """Returns the tasks that failed or were found locked recently."""
         # Entries expire by time, because one tenant's backlog could keep the sweep from ever reaching its end.
-        self.locked = {task: until for task, until in self.locked.items() if until > time.monotonic()}
-        return self.failing_tasks.resting() | self.locked.keys()
+        self._locked = {task: until for task, until in self._locked.items() if until > time.monotonic()}
+        return self._failing_tasks.resting() | self._locked.keys()
 
     def _turn(self, waiting: Sequence[str]) -> list[str]:
         """Returns the next applications to serve, round robin in the order of their ids."""

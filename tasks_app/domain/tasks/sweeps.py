@@ -13,19 +13,15 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tasks_app.databases import crash_points
-from tasks_app.databases.transactions import Tx, database_now_us, run_transaction
-from tasks_app.domain.limits import resource_keys
+from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.sweep_batches import BatchSelector, DueTask
 from tasks_app.domain.tasks.transitions import Ledger
-from tasks_app.models import Application, ResourceKey
 from tasks_app.runtime.hints import HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.runtime.set_aside import SetAside, is_lock_error, is_row_error, short_lock_timeout
+from tasks_app.runtime.set_aside import is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
-
-RECHECK_BATCH = 50
 
 _selector = BatchSelector()
 
@@ -44,13 +40,32 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
-    changed = sum(_sweep(part) for part in _selector.parts(due))
+    changed = sum(_sweep_isolating_failures(part) for part in _selector.parts(due))
     if not more:
-        _selector.locked.clear()
+        _selector.forget_locked()
     return Swept(len(due), changed, more)
 
 
+def _sweep_isolating_failures(due: Sequence[DueTask]) -> int:
+    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
+    try:
+        with short_lock_timeout():
+            changed = run_transaction(partial(_sweep_in, due=due))
+    except Exception as error:
+        if not is_row_error(error):
+            raise
+        parts = _split(due, by_row=not is_lock_error(error))
+        if len(parts) > 1:
+            return sum(_sweep_isolating_failures(part) for part in parts)
+        _selector.record_failure(due[0], error)
+        return 0
+    crash_points.point("sweep.committed")
+    _selector.record_success(due)
+    return changed
+
+
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
+    """Runs the transaction of one batch, and returns how many rows changed."""
     rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
     _selector.skip_locked(task for task in due if task.task_id not in rows)
     ledger = Ledger(tx)
@@ -81,31 +96,6 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     return True
 
 
-def _sweep(due: Sequence[DueTask]) -> int:
-    """Sweeps these rows and returns how many changed. Raises only errors that no particular row caused."""
-    try:
-        with short_lock_timeout():
-            changed = run_transaction(partial(_sweep_in, due=due))
-    except Exception as error:
-        if not is_row_error(error):
-            raise
-        parts = _split(due, by_row=not is_lock_error(error))
-        if len(parts) > 1:
-            return sum(_sweep(part) for part in parts)
-        application_id, task_id = due[0]
-        name = Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id
-        if is_lock_error(error):
-            _selector.failing_applications.failed(application_id, error, application=name)
-        else:
-            _selector.failing_tasks.failed(due[0], error, application=name, task_id=task_id)
-        return 0
-    crash_points.point("sweep.committed")
-    for one in due:
-        _selector.failing_tasks.worked(one)
-        _selector.failing_applications.worked(one.application_id)
-    return changed
-
-
 def _split(due: Sequence[DueTask], *, by_row: bool) -> list[Sequence[DueTask]]:
     """Splits by application, then in halves. A held lock (of a counter or key) blocks all rows of its application."""
     by_application: dict[str, list[DueTask]] = defaultdict(list)
@@ -114,22 +104,3 @@ def _split(due: Sequence[DueTask], *, by_row: bool) -> list[Sequence[DueTask]]:
     if len(by_application) > 1 or not by_row or len(due) == 1:
         return list(by_application.values())
     return [due[: len(due) // 2], due[len(due) // 2 :]]
-
-
-_keys: SetAside[int] = SetAside("resource_key")
-
-
-def recheck_resource_keys() -> int:
-    """Rechecks the resource keys for which a waiting task was skipped because it was locked. Returns how many."""
-    skipped = _keys.resting()
-    due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
-    refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
-    for ref in refs:
-        try:
-            with short_lock_timeout():
-                run_transaction(partial(resource_keys.recheck, resource_ref=ref))
-        except Exception as error:
-            _keys.failed(ref, error, resource_ref=ref)
-        else:
-            _keys.worked(ref)
-    return len(refs)

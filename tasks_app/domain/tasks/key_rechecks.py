@@ -1,0 +1,31 @@
+"""Rechecks the resource keys for which a waiting task was skipped because it was locked.
+
+Every node does this periodically. Each key has its own transaction, and a key that fails is skipped for a while.
+"""
+
+from functools import partial
+
+from tasks_app.databases.transactions import database_now_us, run_transaction
+from tasks_app.domain.limits import resource_keys
+from tasks_app.models import ResourceKey
+from tasks_app.runtime.set_aside import SetAside, short_lock_timeout
+
+RECHECK_BATCH = 50
+
+_failing_keys: SetAside[int] = SetAside("resource_key")
+
+
+def recheck_resource_keys() -> int:
+    """Rechecks one batch of the keys that are due, and returns how many."""
+    skipped = _failing_keys.resting()
+    due = ResourceKey.objects.filter(recheck_at__lte=database_now_us()).order_by("recheck_at")
+    refs = [ref for ref in due.values_list("pk", flat=True)[: RECHECK_BATCH + len(skipped)] if ref not in skipped]
+    for ref in refs:
+        try:
+            with short_lock_timeout():
+                run_transaction(partial(resource_keys.recheck, resource_ref=ref))
+        except Exception as error:
+            _failing_keys.failed(ref, error, resource_ref=ref)
+        else:
+            _failing_keys.worked(ref)
+    return len(refs)

@@ -1,0 +1,57 @@
+"""A finish does not overtake the progress that its attempt reported just before."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from tasks_app.rules.attempt_items import Answer, FinishItem, RenewItem, Result
+from tasks_app.rules.endings import Report
+from tasks_app.runtime.overload import Load
+from tasks_app.states import TaskState
+from tests.tasks_app import factories as f
+from workers_app.connections.attempt_messages import AttemptMessages
+from workers_app.connections.commit_queues import CommitQueues
+from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.database_clock import DatabaseClock
+
+
+def test_a_finish_that_arrives_before_the_progress_is_committed_keeps_the_progress(
+    tenant: f.Tenant, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task_id, offer = f.submit(tenant), f.run_one(tenant)
+    held, queues = HeldAttempts(), CommitQueues(threads=1)
+    held.add(HeldAttempt.of(offer.task, is_delivered=True))
+    messages = AttemptMessages(held=held, queues=queues, clock=DatabaseClock(), principal=tenant.principal,
+                               starter=f.starter(tenant), connection_id="c", load=Load())  # fmt: skip
+    commit_renewal, commit_finish = queues.renew.run, queues.finish.run
+    finish_arrived = asyncio.Event()
+    finish_committing = asyncio.Lock()
+
+    async def slow_renewal(items: Sequence[RenewItem], *, application_id: str) -> Sequence[Result]:
+        """Commits as late as possible: if the finish has reached its queue, only after that has committed."""
+        await finish_arrived.wait()
+        async with finish_committing:
+            return await commit_renewal(items, application_id=application_id)
+
+    async def observed_finish(items: Sequence[FinishItem], *, application_id: str) -> Sequence[Result]:
+        async with finish_committing:
+            return await commit_finish(items, application_id=application_id)
+
+    async def finish() -> list[Result]:
+        finish_arrived.set()  # The renewal continues only when the finish first waits for something.
+        return await messages.finish([FinishItem(f.held(offer), Report.SUCCEEDED)])
+
+    async def report_progress_and_finish() -> tuple[list[Result], list[Result]]:
+        progress = messages.renew([RenewItem(f.held(offer), percent=40)])
+        return await asyncio.wait_for(asyncio.gather(progress, finish()), timeout=60)
+
+    monkeypatch.setattr(queues.renew, "run", slow_renewal)
+    monkeypatch.setattr(queues.finish, "run", observed_finish)
+    try:
+        (renewed,), (finished,) = asyncio.run(report_progress_and_finish())
+    finally:
+        queues.close(wait_seconds=10)
+
+    assert f.attempts_of(task_id)[0].progress_percent == 40
+    assert (renewed.answer, finished.state) == (Answer.RENEWED, TaskState.SUCCEEDED)

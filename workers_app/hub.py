@@ -139,7 +139,7 @@ class WorkersHub:
         One application may use all connections. On a full node it loses one to any application that has fewer. The
         connection that holds the fewest attempts is closed, and the newest one breaks a tie.
         """
-        connections = [one for one in self._connections.values() if not one.has_ended]
+        connections = [one for one in self._connections.values() if not one.has_started_closing]
         if len(connections) < settings.ORBIT.max_connections:
             return True
         counts = Counter(one.principal.application_id for one in connections)
@@ -254,7 +254,7 @@ class WorkersHub:
         connected = [
             sessions.Connected(one.connection_id, one.principal.credential_id, one.claimant)
             for one in connections
-            if one.claimant is not None and not one.is_gone
+            if one.claimant is not None and not one.is_disconnected
         ]
         if not connected:
             return

@@ -26,24 +26,24 @@ def slots(requests: asyncio.Queue[None], monkeypatch: pytest.MonkeyPatch) -> Fre
 
 async def test_slots_that_become_free_one_after_the_other_are_asked_for_once(slots, requests) -> None:
     for _ in range(2):
-        slots.changed(by_end=True, is_any_left=True)
+        slots.changed(after_finish=True, holds_others=True)
     assert requests.qsize() == 0
-    slots.changed(by_end=True, is_any_left=False)
+    slots.changed(after_finish=True, holds_others=False)
     assert requests.qsize() == 1
     await asyncio.sleep(2 * freed_slots.MOMENT_SECONDS)
     assert requests.qsize() == 1
 
 
 async def test_a_free_slot_waits_no_longer_than_a_moment_for_the_others(slots, requests) -> None:
-    slots.changed(by_end=True, is_any_left=True)
+    slots.changed(after_finish=True, holds_others=True)
     assert requests.qsize() == 0
     await asyncio.wait_for(requests.get(), 10)
 
 
 async def test_what_else_changes_and_ends_of_longer_tasks_are_reported_at_once(slots, requests, monkeypatch) -> None:
-    slots.changed(by_end=False, is_any_left=True)
+    slots.changed(after_finish=False, holds_others=True)
     assert requests.qsize() == 1
     monkeypatch.setattr(freed_slots, "BRIEF_SECONDS", 0)
     slots.taken()
-    slots.changed(by_end=True, is_any_left=True)
+    slots.changed(after_finish=True, holds_others=True)
     assert requests.qsize() == 3

@@ -34,7 +34,10 @@ class Claiming(Protocol):
     """A connection as the dispatcher sees it."""
 
     connection_id: str
-    reserve: int  # how many of the tasks that it holds may be waiting for a slot
+
+    @property
+    def reserve(self) -> int:
+        """How many of the tasks that it holds may be waiting for a slot."""
 
     @property
     def starts_at_once(self) -> Starter | None:

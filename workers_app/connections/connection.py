@@ -6,14 +6,17 @@ Reading from the socket never waits for a claim. Each message is answered in its
 the dispatcher. `end` starts the close. `lost` reports that the socket has disconnected, with or without `end`, and
 releases the unstarted attempts. All code here runs on the event loop.
 
-A drain stops the offers. It is requested by the worker, by the node at shutdown (`drain_for_shutdown`) or by an
-operator (`drain_for_operator`). `states.py` lists the states.
+- `handshake.py` waits for `hello` and builds the `welcome`.
+- `capacity.py` calculates how many tasks the worker can take.
+- `attempt_messages.py` commits the messages about attempts.
+- `states.py` lists the states, and compares the three kinds of drain.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol, TypeVar
 
 from django.conf import settings
@@ -22,16 +25,18 @@ from tasks_app.domain.tasks import logs
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.errors import OrbitError
-from tasks_app.limits import FRAME_BYTES_MAX, INBOUND_FRAMES_IN_FLIGHT_MAX, LOG_BYTES_MAX
+from tasks_app.limits import INBOUND_FRAMES_IN_FLIGHT_MAX
 from tasks_app.rules.attempt_items import Claimant, Result, Starter
 from tasks_app.runtime.overload import Load
 from tasks_app.states import Policy
 from workers_app import sessions, telemetry
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Dispatcher
+from workers_app.connections import handshake
 from workers_app.connections.attempt_messages import AttemptMessages
+from workers_app.connections.capacity import Capacity
 from workers_app.connections.commit_queues import CommitQueues
-from workers_app.connections.freed_slots import FreedSlots, worth_claiming
+from workers_app.connections.freed_slots import FreedSlots
 from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
 from workers_app.connections.offer_queue import OfferQueue
 from workers_app.connections.states import ServerDrain, State, WorkerDrain
@@ -69,7 +74,7 @@ class Node(Protocol):
 
 
 class WorkerConnection:
-    """One WebSocket connection of a worker. `principal` is the credential that authenticated the handshake."""
+    """One WebSocket connection of a worker. `principal` is the credential that authenticated its HTTP request."""
 
     _attempts: AttemptMessages  # Set by `hello`.
 
@@ -88,14 +93,12 @@ class WorkerConnection:
 
         # The session. `hello` sets these.
         self.claimant: Claimant | None = None
-        self.capacity = 0
-        self.reserve = 0  # The part of the capacity that is beyond the worker's slots. `resize` sets it.
-        self._normal_reserved_slots = 0
+        self._capacity = Capacity()
         self._starts_on_offer = False
         self._capabilities: dict[int, client_messages.Capability] = {}
 
         # Incoming messages.
-        self._hello_timer: asyncio.TimerHandle | None = None
+        self._hello_wait = handshake.HelloWait()
         self._in_flight = asyncio.Semaphore(INBOUND_FRAMES_IN_FLIGHT_MAX)
         self._answering: set[asyncio.Task[None]] = set()
         self._is_silent_since_lost_lease = False
@@ -107,27 +110,29 @@ class WorkerConnection:
         )
 
     @property
-    def has_ended(self) -> bool:
+    def has_started_closing(self) -> bool:
         """Whether the server has decided to close the connection."""
         return self._state in (State.CLOSING, State.CLOSED)
 
     @property
-    def is_gone(self) -> bool:
+    def is_disconnected(self) -> bool:
         """Whether the socket has disconnected."""
         return self._state in (State.LOST, State.CLOSED)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no attempt is running and no message is being answered."""
+        return not self.held.running and not self._answering
 
     # -- Socket events
 
     def opened(self) -> None:
-        """Starts the timeout for `hello`, after the handshake."""
-        seconds = settings.ORBIT.hello_timeout_ms / 1000
-        self._hello_timer = asyncio.get_running_loop().call_later(
-            seconds, self.end, CloseCode.SILENT, f"no hello within {seconds:g} s"
-        )
+        """Starts the timeout for `hello`."""
+        self._hello_wait.start(on_timeout=partial(self.end, CloseCode.SILENT))
 
     async def received(self, text: str | None) -> None:
         """Handles a frame (None for a binary frame). Waits while too many messages are still unanswered."""
-        if self.has_ended:
+        if self.has_started_closing:
             return
         self._is_silent_since_lost_lease = False
         try:
@@ -145,16 +150,16 @@ class WorkerConnection:
         await self._in_flight.acquire()
         task = asyncio.create_task(self._answer(message))
         self._answering.add(task)
-        task.add_done_callback(self._answered)
+        task.add_done_callback(self._on_answered)
 
-    def _answered(self, task: asyncio.Task[None]) -> None:
+    def _on_answered(self, task: asyncio.Task[None]) -> None:
         self._answering.discard(task)
         self._in_flight.release()
 
     async def lost(self) -> None:
         """Handles the disconnect. Unstarted attempts are released; running attempts keep their leases."""
-        self._state = State.CLOSED if self.has_ended else State.LOST
-        self._cancel_hello_timer()
+        self._state = State.CLOSED if self.has_started_closing else State.LOST
+        self._hello_wait.stop()
         self._stop_claiming()
         try:
             if self.claimant is not None:
@@ -171,9 +176,7 @@ class WorkerConnection:
     # -- Hello
 
     async def _hello(self, hello: client_messages.Hello) -> None:
-        if self._hello_timer is None:  # The first hello canceled the timer.
-            raise ProtocolError("hello was already sent")
-        self._cancel_hello_timer()
+        self._hello_wait.hello_received()
         hello.check_policy(self.principal.policy)
         try:
             opened = await self._in_db_thread(
@@ -188,22 +191,22 @@ class WorkerConnection:
             telemetry.failed("hello", error)
             self.end(CloseCode.NODE_RESTARTS, "the session could not be opened; reconnect")
             return
-        claimant = self.claimant = self._open(hello, opened)
-        await self._outlet.send(self._welcome(hello, opened))
+        claimant = self.claimant = self._adopt_session(hello, opened)
+        await self._outlet.send(handshake.welcome(self.principal, hello, opened, node_id=self._node.node_id))
         for task in opened.held:
             if task.cancel_requested_at is not None:
                 self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
         if self._server_drain is not ServerDrain.NONE:
             await self._outlet.send(server_messages.drain())
-        elif not self.has_ended:
+        elif not self.has_started_closing:
             self._node.dispatcher.register(self, claimant)
-            await self._shrink()
+            await self._revoke_excess()
             self._update_claim_request()
 
-    def _open(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> Claimant:
+    def _adopt_session(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> Claimant:
+        """Takes over the session, with the attempts that it already holds."""
         principal = self.principal
-        self.capacity = hello.capacity
-        self._normal_reserved_slots = hello.normal_reserved_slots
+        self._capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
         self._capabilities = opened.capabilities
         # In a STRICT namespace a reservation may have to yield until its worker starts it.
         self._starts_on_offer = hello.start_on_offer and principal.policy is Policy.AGED
@@ -223,35 +226,7 @@ class WorkerConnection:
         telemetry.session_opened(
             opened.session_id, hello.worker_name, resumed=opened.resumed, held=len(self.held), address=self._address
         )
-        return Claimant(
-            application_id=principal.application_id,
-            namespace_id=principal.namespace_id,
-            policy=principal.policy,
-            session_id=opened.session_id,
-            queue_ids=hello.queue_ids,
-            handler_refs=tuple(sorted(opened.capabilities)),
-            resource_keys=hello.resource_keys,
-        )
-
-    def _welcome(self, hello: client_messages.Hello, opened: sessions.OpenedSession) -> str:
-        return server_messages.welcome(
-            session_id=opened.session_id,
-            node_id=self._node.node_id,
-            server_time=opened.now_us,
-            scan_cycle_ms=settings.ORBIT.scan_cycle_ms,
-            reservation_ms=settings.ORBIT.reservation_ms,
-            lease_ms=settings.ORBIT.lease_ms,
-            max_message_bytes=FRAME_BYTES_MAX,
-            namespace_policy=self.principal.policy,
-            resumed=opened.resumed,
-            held=opened.held,
-            log_bytes_max=LOG_BYTES_MAX if hello.logs and settings.ORBIT.retain_task_logs_days else None,
-        )
-
-    def _cancel_hello_timer(self) -> None:
-        if self._hello_timer is not None:
-            self._hello_timer.cancel()
-            self._hello_timer = None
+        return handshake.claimant(principal, hello, opened)
 
     # -- Answers
 
@@ -269,8 +244,8 @@ class WorkerConnection:
         await self._outlet.send(answer)
         if isinstance(message, client_messages.Drain) and self._worker_drain is WorkerDrain.REQUESTED:
             self._worker_drain = WorkerDrain.ANSWERED
-        may_delay = isinstance(message, client_messages.Finish) and not self.reserve
-        self._slots.changed(by_end=may_delay, is_any_left=len(self.held) > 0)
+        may_delay = isinstance(message, client_messages.Finish) and not self._capacity.reserve
+        self._slots.changed(after_finish=may_delay, holds_others=len(self.held) > 0)
         self._close_if_drained()
 
     async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
@@ -313,16 +288,16 @@ class WorkerConnection:
             await self._in_db_thread(lambda: logs.append(lines))
 
     async def _resize(self, capacity: int, reserve: int) -> None:
-        slots_change = capacity - reserve != self.capacity - self.reserve
-        self.capacity, self.reserve = capacity, reserve
+        slots_before = self._capacity.slots
+        self._capacity = self._capacity._replace(total=capacity, reserve=reserve)
         self._update_claim_request()
-        if slots_change:
+        if self._capacity.slots != slots_before:
             self._store_capacity()
-        await self._shrink()
+        await self._revoke_excess()
 
-    async def _shrink(self) -> None:
+    async def _revoke_excess(self) -> None:
         """Revokes unstarted reservations beyond the capacity, newest first."""
-        excess = max(0, len(self.held) - self.capacity)
+        excess = self._capacity.excess(len(self.held))
         surplus = self.held.unstarted_newest_first()[:excess]
         for attempt_id in await self._attempts.release_unstarted(surplus):
             await self._revoke(attempt_id, RevokeReason.CAPACITY)
@@ -330,7 +305,7 @@ class WorkerConnection:
     def _store_capacity(self) -> None:
         """Stores the capacity, without the reserve. It runs in the background, because only operators read it."""
         session_id = self._attempts.starter.session_id
-        capacity = self.capacity - self.reserve
+        capacity = self._capacity.slots
         draining = self._worker_drain is not WorkerDrain.NONE
         self._background.spawn(
             self._in_db_thread(
@@ -351,14 +326,17 @@ class WorkerConnection:
 
     @property
     def _free_slots(self) -> int:
-        return max(0, self.capacity - len(self.held)) if self._takes_offers else 0
+        return self._capacity.free(len(self.held)) if self._takes_offers else 0
+
+    @property
+    def reserve(self) -> int:
+        """The part of the capacity that is beyond the worker's slots."""
+        return self._capacity.reserve
 
     @property
     def free_urgent_slots(self) -> int | None:
         """The free slots for priorities above 0, or None if `normal_reserved_slots` reserves no slots."""
-        if not self._normal_reserved_slots:
-            return None
-        return max(0, self.capacity - self._normal_reserved_slots - self.held.urgent)
+        return self._capacity.free_for_urgent(self.held.urgent)
 
     @property
     def starts_at_once(self) -> Starter | None:
@@ -372,14 +350,15 @@ class WorkerConnection:
     def slots_after(self, ended: int) -> int:
         """The number of tasks to claim once `ended` attempts have finished; 0 if more are about to finish."""
         held = len(self.held) - ended
-        if not self._takes_offers or self._offers or self._normal_reserved_slots:
+        if not self._takes_offers or self._offers or self._capacity.normal_reserved_slots:
             return 0
-        if held and not self.reserve and self._slots.more_will_end:
+        if held and not self._capacity.reserve and self._slots.more_will_finish:
             return 0
-        return worth_claiming(self.capacity - held, self.reserve)
+        return self._capacity.worth_claiming(held)
 
     def _update_claim_request(self) -> None:
-        wanted = 0 if self._offers else worth_claiming(self._free_slots, self.reserve)
+        may_claim = not self._offers and self._takes_offers
+        wanted = self._capacity.worth_claiming(len(self.held)) if may_claim else 0
         self._node.dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
 
     def _stop_claiming(self) -> None:
@@ -463,7 +442,7 @@ class WorkerConnection:
                 await self._revoke(attempt_id, RevokeReason.QUEUE_PAUSED)
             self._update_claim_request()
 
-    # -- Drain and close
+    # -- Drains (see the table in `states.py`)
 
     async def _drain_for_worker(self) -> None:
         """Handles the worker's `drain`: stops the offers and releases the unstarted attempts."""
@@ -479,7 +458,7 @@ class WorkerConnection:
             return
         self._server_drain = ServerDrain.REQUESTED
         self._stop_claiming()
-        if self.claimant is not None and not self.has_ended:
+        if self.claimant is not None and not self.has_started_closing:
             unsent = [attempt for attempt in self.held if not attempt.is_delivered]
             self._background.spawn(self._outlet.send(server_messages.drain()))
             self._background.spawn(self._attempts.release_unstarted(unsent))
@@ -489,13 +468,13 @@ class WorkerConnection:
 
         The worker sees the same messages as at a node's shutdown, so it reconnects.
         """
-        if self.claimant is None or self.has_ended or self._server_drain is not ServerDrain.NONE:
+        if self.claimant is None or self.has_started_closing or self._server_drain is not ServerDrain.NONE:
             return
         self._server_drain = ServerDrain.REQUESTED
         self._stop_claiming()
-        self._background.spawn(self._drain_for_operator())
+        self._background.spawn(self._release_then_close_when_empty())
 
-    async def _drain_for_operator(self) -> None:
+    async def _release_then_close_when_empty(self) -> None:
         await self._outlet.send(server_messages.drain())
         delivered = {attempt.attempt_id for attempt in self.held if attempt.is_delivered}
         try:
@@ -506,13 +485,8 @@ class WorkerConnection:
             self._server_drain = ServerDrain.CLOSE_WHEN_EMPTY
             self._close_if_drained()
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether no attempt is running and no message is being answered."""
-        return not self.held.running and not self._answering
-
     def _close_if_drained(self) -> None:
-        if len(self.held) or self.has_ended:
+        if len(self.held) or self.has_started_closing:
             return
         if self._server_drain is ServerDrain.CLOSE_WHEN_EMPTY and self._worker_drain is WorkerDrain.NONE:
             self.end(CloseCode.NODE_RESTARTS, "an operator requested a drain; reconnect")
@@ -524,12 +498,14 @@ class WorkerConnection:
         await self._outlet.send(server_messages.drained())
         self.end(CloseCode.NORMAL, "drained")
 
+    # -- Close
+
     def end(self, code: CloseCode, reason: str, *, re: int | None = None) -> None:
         """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers."""
-        if self.has_ended:
+        if self.has_started_closing:
             return
-        self._state = State.CLOSED if self.is_gone else State.CLOSING
-        self._cancel_hello_timer()
+        self._state = State.CLOSED if self.is_disconnected else State.CLOSING
+        self._hello_wait.stop()
         self._stop_claiming()
         session_id = None if self.claimant is None else self.claimant.session_id
         telemetry.connection_closed(session_id=session_id, code=code, reason=reason)

@@ -16,11 +16,6 @@ BRIEF_SECONDS: Final = 0.02
 MOMENT_SECONDS: Final = 0.005
 
 
-def worth_claiming(free: int, reserve: int) -> int:
-    """How many tasks to request for a connection with `free` capacity, of which up to `reserve` is beyond its slots."""
-    return free if free > 0 and 2 * free >= reserve else 0
-
-
 class FreedSlots:
     """Calls `request` when the connection should ask the dispatcher for tasks. Use it only from the event loop."""
 
@@ -35,13 +30,13 @@ class FreedSlots:
         self._request_now()
 
     @property
-    def more_will_end(self) -> bool:
+    def more_will_finish(self) -> bool:
         """Whether the last offers are so recent that, if one has finished, the others probably will soon."""
         return time.monotonic() < self._brief_until
 
-    def changed(self, *, by_end: bool, is_any_left: bool) -> None:
-        """Handles a change in the slots. `by_end`: tasks finished. `is_any_left`: the connection holds others."""
-        if not (by_end and is_any_left and self.more_will_end):
+    def changed(self, *, after_finish: bool, holds_others: bool) -> None:
+        """Handles a change in the slots. After a finish, it waits briefly if other held attempts may finish too."""
+        if not (after_finish and holds_others and self.more_will_finish):
             self._request_now()
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(MOMENT_SECONDS, self._request_now)

@@ -1,5 +1,14 @@
 """The states of a worker connection.
 
+A drain stops the offers and lets the running attempts finish. There are three kinds:
+
+    Initiator  Attempts released   The server sends          Who closes, and when
+    ---------  ------------------  ------------------------  ----------------------------------------------------
+    worker     all unstarted       `draining`, `drained`     the connection, when it holds no attempts (NORMAL)
+    shutdown   those not yet sent  `drain`                   the worker, or the node later in its shutdown
+    operator   all unstarted       `drain`, then `revoke`    the connection, when it holds no attempts
+                                   for each that was sent    (NODE_RESTARTS, unless the worker has drained too)
+
 The worker and the server can each request a drain, both at the same time, so each side's drain has its own state. No
 state ever moves backwards.
 """

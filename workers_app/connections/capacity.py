@@ -1,0 +1,33 @@
+"""Calculates how many more tasks a worker can take. It does no I/O."""
+
+from typing import NamedTuple
+
+
+class Capacity(NamedTuple):
+    """What a worker has announced in `hello` and `resize`. `held` is always a number of attempts that it holds."""
+
+    total: int = 0  # How many attempts the worker may hold, running or not.
+    reserve: int = 0  # The part of the total that is beyond the worker's slots.
+    normal_reserved_slots: int = 0  # The slots that priorities above 0 may not use.
+
+    @property
+    def slots(self) -> int:
+        """How many attempts the worker runs at a time."""
+        return self.total - self.reserve
+
+    def free(self, held: int) -> int:
+        return max(0, self.total - held)
+
+    def excess(self, held: int) -> int:
+        return max(0, held - self.total)
+
+    def free_for_urgent(self, held_urgent: int) -> int | None:
+        """The free slots for priorities above 0, or None if no slots are reserved for normal priorities."""
+        if not self.normal_reserved_slots:
+            return None
+        return max(0, self.total - self.normal_reserved_slots - held_urgent)
+
+    def worth_claiming(self, held: int) -> int:
+        """How many tasks to request. A reserve is refilled only when it is at least half empty."""
+        free = self.total - held
+        return free if free > 0 and 2 * free >= self.reserve else 0

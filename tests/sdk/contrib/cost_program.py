@@ -19,7 +19,7 @@ from django.utils import timezone
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.running.django_connections import fresh_connections
-from tests.sdk.contrib.database_program import ALIAS, set_up
+from tests.sdk.contrib.database_program import ALIAS, as_if_decorated, set_up
 
 opened: list[Any] = []
 queries: list[str] = []
@@ -154,7 +154,8 @@ class CostChecks(unittest.TestCase):
         for duplicate in (copy.copy, copy.deepcopy):
             with self.subTest(duplicate.__name__):
                 expected = self.run_task(plain)
-                copied = duplicate(seen[0])
+                with as_if_decorated(plain):
+                    copied = duplicate(seen[0])
                 self.assertEqual((enqueue_of(copied), copied), (expected, seen[0]))
                 self.assertFalse(hasattr(seen[0].task, "missing"))
 

@@ -7,9 +7,10 @@ import sys
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from io import StringIO
 from typing import Any
+from unittest import mock
 from urllib.parse import unquote, urlsplit
 
 import django
@@ -35,6 +36,15 @@ class WriteRouter:
 
     def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
         return db == ALIAS
+
+
+def as_if_decorated(function: Any) -> Any:
+    """Bind the function's name to a task, as `@task` does. Django 6.1 copies and pickles a task by that name."""
+    from orbit_sdk.contrib.django import task
+
+    if django.VERSION < (6, 1):
+        return nullcontext()  # Earlier versions pickle the function itself, by that name.
+    return mock.patch.object(sys.modules[function.__module__], function.__name__, task(function, takes_context=True))
 
 
 def set_up(url: str, isolation_level: str | None = None) -> None:

@@ -15,7 +15,7 @@ from django.db import InterfaceError, connections
 from orbit_sdk.testing import InMemoryOrbit
 from orbit_sdk.worker.handling.handlers import Handlers
 from orbit_sdk.worker.running.django_connections import fresh_connections
-from tests.sdk.contrib.database_program import ALIAS, set_up
+from tests.sdk.contrib.database_program import ALIAS, as_if_decorated, set_up
 
 WAIT_SECONDS = 5
 seen: list[Any] = []
@@ -95,7 +95,10 @@ class DeferredChecks(unittest.TestCase):
     def test_dataclass_helpers_and_pickle_load_the_fields(self) -> None:
         self.assertEqual(dataclasses.asdict(self.run_task(plain))["task"]["queue_name"], "other")
         self.assertEqual(dataclasses.replace(self.run_task(plain).task, priority=1).retry, 3)
-        self.assertEqual(pickle.loads(pickle.dumps(self.run_task(plain))).task.queue_name, "other")
+        result = self.run_task(plain)
+        with as_if_decorated(plain):
+            copied = pickle.loads(pickle.dumps(result))
+        self.assertEqual((copied.task.queue_name, copied.task.retry), ("other", 3))
 
 
 if __name__ == "__main__":

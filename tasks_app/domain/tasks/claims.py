@@ -103,7 +103,8 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
         offers += claim_reservation.assign_tasks(ledger, order, locked, capacity, permits)
 
         # If every candidate was taken, the queues are empty. A skipped candidate may have hidden others.
-        took_every_candidate = len(offers) == len(tried) == len(candidates)
+        has_skipped = len(offers) < len(tried)
+        took_every_candidate = not has_skipped and len(offers) == len(candidates)
         if capacity.total < 1 or took_every_candidate:
             break
 

@@ -4,6 +4,7 @@ The projects' tests are the files `tests/**/project_*.py`, which `make test` doe
 missing PostgreSQL or Python 3.12 is an error.
 """
 
+import argparse
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -26,14 +27,20 @@ SERVER_PARTS = [
 
 
 def main() -> int:
+    parser = argparse.ArgumentParser(description="Test on each supported Django; other arguments go to pytest.")
+    parser.add_argument("--only", choices=("environments", "projects", "server"), help="run only this part")
+    options, arguments = parser.parse_known_args()
     if postgres.find_programs() is None:
         raise StepFailed("PostgreSQL is not installed", next_command="apt-get install postgresql")
     suite.prepare()
     build_environments()
+    if options.only == "environments":
+        return 0
     files = tuple(str(path.relative_to(ROOT)) for path in sorted(ROOT.glob("tests/**/project_*.py")))
     tests = tuple(file for file in files if not file.startswith("tests/support/"))
     projects = suite.Part("Django projects", "", "mysql", 3, tests, ("worksteal",))
-    return suite.run([projects, *SERVER_PARTS], sys.argv[1:])
+    parts = {"projects": [projects], "server": SERVER_PARTS, None: [projects, *SERVER_PARTS]}
+    return suite.run(parts[options.only], arguments)
 
 
 def build_environments() -> None:

@@ -96,6 +96,9 @@ class Task(models.Model):
             ("replay_tasks", "Can replay many tasks at once"),
             ("dismiss_task", "Can dismiss dead letters"),
             ("dismiss_tasks", "Can dismiss many dead letters at once"),
+            ("submit_task", "Can submit tasks"),
+            ("cancel_tasks", "Can cancel many tasks at once"),
+            ("export_tasks", "Can export tasks"),
         ]
         constraints = [
             is_member("task_state_known", "state", TaskState.values),

@@ -45,7 +45,10 @@ class Application(StartRated, models.Model):
 
     class Meta:
         db_table = "orbit_application"
-        permissions = [("set_application_quotas", "Can change the quotas of applications")]
+        permissions = [
+            ("set_application_quotas", "Can change the quotas of applications"),
+            ("create_tenants", "Can add applications and namespaces"),
+        ]
         constraints = [
             models.UniqueConstraint(fields=["name"], name="application_name_unique"),
             at_least("application_max_unfinished_not_negative", "max_unfinished", 0, null=True),
@@ -131,6 +134,7 @@ class Queue(StartRated, models.Model):
         permissions = [
             ("pause_queue", "Can pause and resume queues"),
             ("set_queue_limits", "Can change the limits of queues"),
+            ("create_queue", "Can add queues"),
         ]
         constraints = [
             models.UniqueConstraint(fields=["namespace", "name"], name="queue_name_unique"),

@@ -29,6 +29,7 @@ def client_of(database: None) -> Iterator[Callable[..., Client]]:
     """`client_of("operator")`: a logged-in member of that group; `rights` gives single permissions instead."""
     if not Group.objects.exists():  # a test that truncated all tables took those of the migration along
         import_module("orbit_project.migrations.0001_operator_groups").make_groups(apps, None)
+        import_module("orbit_project.migrations.0003_rights_to_create").grant(apps, None)
     made: list[int] = []
 
     def make(group: str | None = None, *, rights: tuple[str, ...] = (), language: str = "en", **more: Any) -> Client:

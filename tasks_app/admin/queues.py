@@ -5,25 +5,21 @@ from typing import Any
 from django import forms
 from django.contrib import admin
 from django.db.models import QuerySet
-from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
 from tasks_app.admin import fields, filters, reasons
 from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome
-from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.overview import charts, wait_text
-from tasks_app.admin.tenants import application_ids
+from tasks_app.admin.backlog import BacklogPage, FairnessPage
+from tasks_app.admin.overview import charts
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator, Right, allowed
-from tasks_app.domain.reports import attention, fairness, statistics, throughput
+from tasks_app.domain.reports import attention, statistics, throughput
 from tasks_app.domain.tasks import wait_reasons
 from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
-from tasks_app.domain.upkeep import checks, retention
 from tasks_app.instants import US_PER_MS, duration_text
 from tasks_app.models import Application, Queue
-from tasks_app.observability import telemetry
 from tasks_app.states import LEASED, UNFINISHED, Policy
 
 QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision))
@@ -158,7 +154,7 @@ class FullFilter(filters.OnlyFilter):
 
 
 @admin.register(Queue)
-class QueueAdmin(OrbitModelAdmin):
+class QueueAdmin(BacklogPage):
     list_display = ("name", "namespace", "paused", "unfinished", "max_unfinished", "running", "max_running", "weight")
     list_filter = ("paused", FullFilter)
     search_fields = ("=name", "=queue_id")
@@ -181,34 +177,10 @@ class QueueAdmin(OrbitModelAdmin):
             "charts": charts(hour),
         }
 
-    def routes(self) -> list[Route]:
-        return [("backlog/", self.backlog_view, "tasks_app_queue_backlog")]
-
-    def backlog_view(self, request: HttpRequest) -> HttpResponse:
-        """Queue by priority, with the oldest wait."""
-        self.authorize(request)
-        lines = attention.backlog(application_ids(request))
-        priorities = sorted({tier.priority for _queue, tiers in lines for tier in tiers}, reverse=True)
-        return self.render(request, "backlog.html", _("Backlog by priority"), priorities=priorities, lines=lines)
-
 
 @admin.register(Application)
-class ApplicationAdmin(OrbitModelAdmin):
+class ApplicationAdmin(FairnessPage):
     tenant_path = "application_id"
     list_display = ("name", "unfinished", "max_unfinished", "running", "max_running", "created_at")
     search_fields = ("=name", "=application_id")
     object_actions = APPLICATION_ACTIONS
-
-    def routes(self) -> list[Route]:
-        return [("fairness/", self.fairness_view, "tasks_app_fairness")]
-
-    def fairness_view(self, request: HttpRequest) -> HttpResponse:
-        """Each application's share of the work, and the health of the database."""
-        self.authorize(request)
-        shares = fairness.shares(application_ids(request))
-        context = {
-            "shares": [(one, wait_text(one.hour.waited_ms(50)), wait_text(one.hour.waited_ms(95))) for one in shares],
-            "database_retries": telemetry.database_retries(),
-            "retention": [(kind, retention.is_behind(kind)) for kind in retention.kinds()],
-        }
-        return self.render(request, "fairness.html", _("Fairness and health"), check=checks.last_run(), **context)

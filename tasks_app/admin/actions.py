@@ -16,9 +16,10 @@ from django import forms
 from django.http import HttpRequest
 from django.utils.functional import Promise
 
-from tasks_app.admin import fields
+from tasks_app.admin import error_messages, fields
 from tasks_app.admin.tenants import application_ids
 from tasks_app.domain.operators.rights import Operator
+from tasks_app.errors import OrbitError
 
 Words = str | Promise
 FormData = dict[str, Any]
@@ -34,6 +35,7 @@ def operator_of_request(request: HttpRequest) -> Operator:
 
 class ActionForm(forms.Form):
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
+    domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.CharField(widget=forms.HiddenInput, max_length=64)
@@ -47,6 +49,13 @@ class ActionForm(forms.Form):
 
     def prepare(self) -> None:
         """Adapts fields and initial values to `self.target`."""
+
+    def add_domain_error(self, error: OrbitError) -> None:
+        """Shows the error at the visible field that it names, or above the form."""
+        named = str(error.details[0].get("field", "")) if error.details else ""
+        name = self.domain_fields.get(named, named)
+        is_visible = name in self.fields and not self[name].is_hidden
+        self.add_error(name if is_visible else None, error_messages.explain(error))
 
 
 class ReasonForm(ActionForm):
@@ -64,6 +73,7 @@ class Outcome:
     document: Mapping[str, Any] | None = None  # the credentials file that holds the secret
     is_bad: bool = False  # shown as a warning
     is_gone: bool = False  # the object was deleted
+    address: str | None = None  # the page to show next, such as that of a new object
 
 
 Run = Callable[[Operator, Any, FormData], Outcome]
@@ -84,6 +94,7 @@ class AdminAction:
     is_dangerous: bool = False
     is_at_once: bool = False  # a button without a page: it asks nothing, and can be taken back
     is_global: bool = False  # refused to operators who are tied to applications
+    template: str = "action.html"  # in templates/orbit/; another template should extend this one
 
     def is_open_to(self, operator: Operator) -> bool:
         return operator.may(self.right) and not (self.is_global and operator.application_ids is not None)

@@ -1,0 +1,75 @@
+"""Actions that create an object. They have a button above the list and a form page, but no target."""
+
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+
+from tasks_app.admin.actions import ActionForm, AdminAction, operator_of_request
+from tasks_app.admin.base import OrbitModelAdmin, _as_download
+from tasks_app.errors import OrbitError
+from tasks_app.errors import PermissionDenied as RightMissing
+
+
+class CreateForm(ActionForm):
+    """The form of a create action. `prepare()` uses `self.request` to offer only the operator's own tenants."""
+
+    def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
+        self.request = request
+        super().__init__(*args, target=None, **kwargs)
+
+
+class CreatingAdmin(OrbitModelAdmin):
+    """Admin pages with `create_actions`: actions whose form is a `CreateForm` and whose `run` gets None as target."""
+
+    create_actions: ClassVar[Sequence[AdminAction]] = ()
+
+    def routes(self) -> list[Any]:
+        name = f"{self.opts.app_label}_{self.opts.model_name}_create"
+        return [*super().routes(), ("do/<slug:action>/", self.create_view, name)]
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        operator = operator_of_request(request)
+        allowed = [action for action in self.create_actions if action.is_open_to(operator)]
+        buttons = [(action, self.address("create", action.name)) for action in allowed]
+        return super().changelist_view(request, {**(extra_context or {}), "create_buttons": buttons})
+
+    def create_view(self, request: HttpRequest, action: str) -> HttpResponse:
+        """GET shows the form, with initial values from the query string. POST creates, unless it asks for a preview."""
+        chosen = next((one for one in self.create_actions if one.name == action), None)
+        if chosen is None:
+            raise Http404
+        self.authorize(request)
+        if not chosen.is_open_to(operator_of_request(request)):
+            raise PermissionDenied
+        form_class: Any = chosen.form
+        if request.method == "POST":
+            form = form_class(request.POST, request=request)
+        else:
+            initial = {name: value for name, value in request.GET.items() if name not in ("key", "seen")}
+            form = form_class(initial=initial, request=request)
+        if form.is_valid() and "preview" not in request.POST:
+            return self._create(request, chosen, form)
+        return self._create_page(request, chosen, form)
+
+    def _create(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
+        try:
+            outcome = action.run(operator_of_request(request), None, form.cleaned_data)
+        except RightMissing as error:
+            raise PermissionDenied from error
+        except OrbitError as error:
+            form.add_domain_error(error)
+            return self._create_page(request, action, form)
+        back = outcome.address or self.address("changelist")
+        if outcome.secret is not None:
+            file = None if outcome.document is None else _as_download(request, outcome.document)
+            return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
+        messages.add_message(request, messages.WARNING if outcome.is_bad else messages.SUCCESS, str(outcome.message))
+        return redirect(back)
+
+    def _create_page(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
+        back = self.address("changelist")
+        return self.render(request, action.template, action.title, action=action, form=form, fits=True, back=back)

@@ -27,6 +27,7 @@ from orbit_sdk.worker.stuck import WorkerStuck, limit_exit_time
 F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT_CONCURRENCY = 10
 DEFAULT_DRAIN_SECONDS = 30.0
+_APP_VERSION_LENGTH_MAX = 64
 BACKGROUND_JOIN_SECONDS = 5.0
 
 
@@ -73,6 +74,7 @@ class Worker:
         if self.normal_reserved_slots and credentials.policy is Policy.AGED:
             raise ConfigError("normal_reserved_slots has no meaning in an AGED namespace")
         self.name = checked_name(name or _default_name(), "the worker's name")
+        self._app_version = _app_version()
         self.queue_ids = _checked_queues(credentials, queues)
         self.resource_keys = resource_keys
         if not drain_timeout >= 0:
@@ -272,7 +274,13 @@ class Worker:
             steps=any(handler.steps for handler in self.handlers),
             max_starts=None if self._recycling is None else self._recycling.max_tasks,
             keeps_reserve=self._keeps_reserve and self.prefetch == self.concurrency,
+            app_version=self._app_version,
         )
+
+
+def _app_version() -> str | None:
+    version = os.environ.get("ORBIT_APP_VERSION", "").strip()
+    return checked_name(version, "ORBIT_APP_VERSION", length_max=_APP_VERSION_LENGTH_MAX) if version else None
 
 
 def _default_name() -> str:

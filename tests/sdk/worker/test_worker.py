@@ -41,6 +41,22 @@ def test_hello_says_what_the_worker_can_do(node: FakeNode, make_worker: MakeWork
     assert hello.sdk and hello.sdk.startswith("orbit-sdk/")
 
 
+def test_hello_reports_the_application_version(
+    node: FakeNode, make_worker: MakeWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("ORBIT_APP_VERSION", f" {'7' * 64}\n")
+    worker = make_worker()
+    worker.handler("a")(lambda ctx, payload: None)
+
+    with worker:
+        hello = node.wait(lambda: node.hellos)[0]
+
+    assert hello.sdk and hello.sdk.endswith(f" python app/{'7' * 64}")
+    monkeypatch.setenv("ORBIT_APP_VERSION", "7" * 65)
+    with pytest.raises(ConfigError, match="ORBIT_APP_VERSION must be 1 to 64"):
+        make_worker()
+
+
 def test_coroutines_run_together_in_one_thread_of_their_own(node: FakeNode, make_worker: MakeWorker) -> None:
     worker = make_worker(concurrency=3)
     together = asyncio.Barrier(3)

@@ -53,6 +53,7 @@ class Profile:
     steps: bool = False  # A handler records steps, so the server must support them.
     max_starts: int | None = None  # The worker starts no more attempts than this.
     keeps_reserve: bool = False  # The worker may hold a few tasks beyond `capacity` while its tasks are short.
+    app_version: str | None = None  # The release of the program, for display on the admin site.
 
     def hello(self, capacity: int, session_id: str | None, *, for_old_server: bool) -> str:
         """The first message on a connection."""
@@ -66,6 +67,8 @@ class Profile:
         # Every worker that supports steps runs the chains, groups and chords of its queues.
         if not for_old_server and len(handlers) < HELLO_HANDLERS_MAX and (FLOW_HANDLER, FLOW_VERSION) not in handlers:
             handlers.append((FLOW_HANDLER, FLOW_VERSION))
+        # The application's version is part of `sdk`, because nodes refuse members that they do not know.
+        application = "" if self.app_version is None else f" app/{self.app_version}"
         message = {
             "type": "hello",
             "protocol": 1,
@@ -75,7 +78,7 @@ class Profile:
             "handlers": [{"handler": name, "handler_version": version} for name, version in handlers],
             "resource_keys": self.resource_keys,
             "normal_reserved_slots": min(self.normal_reserved_slots, capacity - 1),
-            "sdk": f"orbit-sdk/{VERSION} python",
+            "sdk": f"orbit-sdk/{VERSION} python{application}",
         }
         has_slot_for_every_offer = self.capacity <= self.concurrency and self.max_starts is None
         optional = {

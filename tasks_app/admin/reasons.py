@@ -1,48 +1,80 @@
-"""Says in a sentence why a task waits."""
+"""Explains why a task is waiting: a full sentence for its page, and a short phrase for lists."""
 
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any
 
 from django.utils.translation import gettext as _
 
 from tasks_app.domain.tasks.wait_reasons import Reason, Waiting
-from tasks_app.instants import to_datetime
+from tasks_app.instants import parse_rfc3339, to_datetime
+from tasks_app.models import Task, Wait
+from tasks_app.states import Lane, TaskState
 
 
 def sentence(waiting: Waiting) -> str:
-    """What holds the task back, and when or how that ends."""
+    """Say what keeps the task from starting, and when that will change."""
+    if waiting.reason is Reason.WAITS:
+        return _suspension(waiting.detail)
     detail = dict(waiting.detail)
     for name, value in detail.items():
         if name.endswith("_at") and isinstance(value, int):
-            detail[name] = f"{to_datetime(value):%Y-%m-%d %H:%M:%S} UTC"
-    behind = _("%(ahead)s tasks of this queue are ahead of it.")
+            detail[name] = utc_text(to_datetime(value))
+    behind = _("Tasks ahead of it in the queue: %(ahead)s.")
     if detail.get("more"):
-        behind = _("More than %(ahead)s tasks of this queue are ahead of it.")
-    paused = _("Its queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("Its queue is paused.")
+        behind = _("More than %(ahead)s tasks are ahead of it in the queue.")
+    paused = _("The queue is paused: %(pause_reason)s") if detail.get("pause_reason") else _("The queue is paused.")
     texts = {
-        Reason.WAITS: _waits(detail),
-        Reason.NOT_DUE: _("It is not due before %(available_at)s."),
-        Reason.YIELD_DELAY: _("It gave way to a more urgent task and is seen again at %(visible_at)s."),
+        Reason.NOT_DUE: _("Scheduled to start at %(available_at)s."),
+        Reason.YIELD_DELAY: _("Yielded to a task with a higher priority. It can start again at %(visible_at)s."),
         Reason.QUEUE_PAUSED: paused,
-        Reason.NO_COMPATIBLE_WORKER: _("No connected worker of this queue knows the handler %(handler)s."),
-        Reason.APPLICATION_LIMIT: _("Its application runs %(running)s tasks of %(max_running)s allowed."),
-        Reason.QUEUE_LIMIT: _("Its queue runs %(running)s tasks of %(max_running)s allowed."),
-        Reason.RESOURCE_KEY: _("The resource key %(resource_key)s is held by other tasks."),
-        Reason.START_RATE: _("The start rate is used up; the next start is possible at %(next_at)s."),
-        Reason.NO_FREE_WORKER: _("All %(capacity)s slots of its %(workers)s workers are taken."),
+        Reason.NO_COMPATIBLE_WORKER: _("No connected worker on this queue can run the handler %(handler)s."),
+        Reason.APPLICATION_LIMIT: _("The application is at its concurrency limit (%(running)s of %(max_running)s)."),
+        Reason.QUEUE_LIMIT: _("The queue is at its concurrency limit (%(running)s of %(max_running)s)."),
+        Reason.RESOURCE_KEY: _("Other tasks hold the resource key %(resource_key)s."),
+        Reason.START_RATE: _("The start rate limit has been reached. The next task can start at %(next_at)s."),
+        Reason.NO_FREE_WORKER: _("All worker slots are busy (workers: %(workers)s, slots: %(capacity)s)."),
         Reason.BEHIND_OTHERS: behind,
     }
     return texts[waiting.reason] % detail
 
 
-def _waits(detail: Mapping[str, Any]) -> str:
-    found = []
+def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
+    """Map the ID of each SCHEDULED task to a short phrase that says what it waits for. Makes at most one query."""
+    scheduled = [task for task in tasks if task.state == TaskState.SCHEDULED]
+    waits = Wait.objects.in_bulk([task.task_id for task in scheduled if task.attempts])
+    return {task.task_id: _phrase(task, waits.get(task.task_id)) for task in scheduled}
+
+
+def utc_text(moment: datetime) -> str:
+    return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _phrase(task: Task, wait: Wait | None) -> str:
+    due = {"time": utc_text(task.available_at)}
+    if wait is None or wait.attempt != task.attempts:
+        return (_("Retry at %(time)s") if task.lane == Lane.BACK_OFF else _("Starts at %(time)s")) % due
+    if signals := json.loads(wait.signals):
+        return _("Waiting for signal %(names)s") % {"names": _quoted(signals)}
+    if wait.child_id is not None:
+        return _("Waiting for child tasks")
+    return _("Sleeping until %(time)s") % due
+
+
+def _suspension(detail: Mapping[str, Any]) -> str:
+    sentences = []
     if detail.get("signals"):
-        found.append(_("It waits to be told one of: %(signals)s.") % {"signals": ", ".join(detail["signals"])})
+        sentences.append(_("Waiting for signal %(names)s.") % {"names": _quoted(detail["signals"])})
     if detail.get("children_left"):
-        found.append(_("It waits for %(count)s tasks that it started.") % {"count": detail["children_left"]})
+        sentences.append(_("Waiting for child tasks (%(count)s unfinished).") % {"count": detail["children_left"]})
     if detail.get("unknown_children"):
-        found.append(_("Of some of them nobody knows the outcome: decide about these first."))
+        sentences.append(_("Resolve the child tasks with an unknown outcome first."))
     if detail.get("until"):
-        found.append(_("It goes on by itself at %(until)s.") % {"until": detail["until"]})
-    return " ".join(found).replace("%", "%%")
+        text = _("Resumes at %(time)s at the latest.") if sentences else _("Sleeping until %(time)s.")
+        sentences.append(text % {"time": utc_text(to_datetime(parse_rfc3339(detail["until"])))})
+    return " ".join(sentences) or _("The wait is over. The task is about to resume.")
+
+
+def _quoted(names: Sequence[str]) -> str:
+    return _(" or ").join(f"“{name}”" for name in names)

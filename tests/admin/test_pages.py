@@ -264,7 +264,7 @@ class TestTaskPage:
     def test_it_says_why_it_waits(self, world: World, viewer):
         seen = world.ready()
         world.paused_queue()
-        assert "Its queue is paused" in text(viewer.get(detail(seen)))
+        assert "The queue is paused" in text(viewer.get(detail(seen)))
 
     def test_it_shows_what_was_done_and_asks_about_what_nobody_knows(self, world: World, viewer, operator):
         seen = world.half_done()
@@ -450,7 +450,7 @@ def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):
     world.ready()
     send(operator, "queue.pause", world.queue(), reason="the bank is closed")
     page = text(operator.get(detail(world.queue())))
-    assert "First in line" in page and "Oldest wait" in page and "Its queue is paused: the bank is closed" in page
+    assert "First in line" in page and "Oldest wait" in page and "The queue is paused: the bank is closed" in page
 
 
 def test_a_resource_key_says_who_holds_it(world: World, viewer):

@@ -1,8 +1,8 @@
-"""Actions of the admin site: a permission, a form, its texts, and the domain function that is called.
+"""Defines the actions of the admin site. An action has a permission, a form and a function that calls the domain.
 
-An action has a page of its own. GET shows what would happen and changes nothing; POST acts. The form carries what the
-operator saw in `seen`: if the object has changed by then, nothing is done and the page says what changed. Its `key` is
-made when the page is rendered, so that a form sent twice acts once.
+Each action has its own page: GET shows the form and changes nothing, and POST performs the action. The hidden field
+`seen` holds the state that the operator saw. If the object has changed since, the action is refused. The hidden field
+`key` is generated when the page is rendered, so that a form that is submitted twice takes effect once.
 """
 
 import uuid
@@ -26,7 +26,7 @@ FormData = dict[str, Any]
 
 
 def operator_of_request(request: HttpRequest) -> Operator:
-    """The user of a request with the rights that they have at this moment."""
+    """Returns the user of a request, with their current permissions."""
     request_id = structlog.contextvars.get_contextvars().get("request_id")
     user: Any = request.user
     rights = frozenset(user.get_all_permissions())
@@ -36,6 +36,8 @@ def operator_of_request(request: HttpRequest) -> Operator:
 class ActionForm(forms.Form):
     prefilled: ClassVar[tuple[str, ...]] = ()  # fields whose initial value is the target's
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
+    side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
+    advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.CharField(widget=forms.HiddenInput, max_length=64)
@@ -49,6 +51,22 @@ class ActionForm(forms.Form):
 
     def prepare(self) -> None:
         """Adapts fields and initial values to `self.target`."""
+
+    def rows(self) -> list[list[forms.BoundField]]:
+        return self._in_rows([one for one in self.visible_fields() if one.name not in self.advanced])
+
+    def advanced_rows(self) -> list[list[forms.BoundField]]:
+        return self._in_rows([one for one in self.visible_fields() if one.name in self.advanced])
+
+    def has_advanced_errors(self) -> bool:
+        return any(name in self.errors for name in self.advanced)
+
+    def _in_rows(self, shown: list[forms.BoundField]) -> list[list[forms.BoundField]]:
+        row_of = {name: group[0] for group in self.side_by_side for name in group}
+        rows: dict[str, list[forms.BoundField]] = {}
+        for one in shown:
+            rows.setdefault(row_of.get(one.name, one.name), []).append(one)
+        return list(rows.values())
 
     def add_domain_error(self, error: OrbitError) -> None:
         """Shows the error at the visible field that it names, or above the form."""
@@ -66,7 +84,7 @@ class ReasonForm(ActionForm):
 
 @dataclass(frozen=True)
 class Outcome:
-    """What to tell the operator; `secret` is shown once, in the answer to this POST alone."""
+    """The result to show to the operator. `secret` appears only in the response to this POST."""
 
     message: Words
     secret: str | None = None
@@ -92,7 +110,7 @@ class AdminAction:
     fits: Callable[[Any], bool] = field(default=lambda target: True)
     seen: Callable[[Any], str] = field(default=lambda target: "")
     is_dangerous: bool = False
-    is_at_once: bool = False  # a button without a page: it asks nothing, and can be taken back
+    is_at_once: bool = False  # a button without a confirmation page, for an action that can be undone
     is_global: bool = False  # refused to operators who are tied to applications
     template: str = "action.html"  # in templates/orbit/; another template should extend this one
 

@@ -1,7 +1,8 @@
 """Form fields with the theme's widgets, and the fields that several forms share."""
 
 import json
-from typing import Any
+import re
+from typing import Any, Final
 
 from django import forms
 from django.db.models import QuerySet
@@ -13,21 +14,54 @@ from tasks_app.admin import error_messages
 from tasks_app.admin.tenants import only_own
 from tasks_app.errors import OrbitError
 from tasks_app.ids import is_id
-from tasks_app.limits import REASON_LENGTH_MAX
+from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX
 from tasks_app.models import Application, Namespace, Queue
 from tasks_app.wire.strict_json import parse_document
+
+_WHOLE_NUMBER: Final = re.compile(r"[+-]?\d+")
 
 
 class Text(forms.CharField):
     widget = widgets.UnfoldAdminTextInputWidget
 
 
+class Name(Text):
+    """The name of an application, a namespace or a queue."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(max_length=NAME_LENGTH_MAX, **options)
+
+    def validate(self, value: str) -> None:
+        super().validate(value)
+        if not value.isprintable():
+            raise forms.ValidationError(_("A name cannot contain tabs, line breaks or invisible characters."))
+
+
 class Integer(forms.IntegerField):
-    widget = widgets.UnfoldAdminIntegerFieldWidget
+    """Accepts only digits and a sign. Django's field reads `10.000` as 10, which many users write for ten thousand."""
+
+    # In an input of type "number", the browser drops or reinterprets separators before the server sees them.
+    widget = widgets.UnfoldAdminTextInputWidget
+    default_error_messages = {"invalid": _("Enter a whole number without separators, such as 10000.")}  # noqa: RUF012
+
+    def widget_attrs(self, widget: forms.Widget) -> dict[str, Any]:
+        # The numeric keyboard of a phone has no minus sign.
+        is_unsigned = isinstance(self.min_value, int) and self.min_value >= 0
+        return {"inputmode": "numeric"} if is_unsigned else {}
+
+    def to_python(self, value: Any) -> int | None:
+        text = "" if value is None else str(value).strip()
+        if text and not _WHOLE_NUMBER.fullmatch(text):
+            raise forms.ValidationError(self.error_messages["invalid"], code="invalid")
+        return super().to_python(text)
 
 
 class Select(forms.ChoiceField):
     widget = widgets.UnfoldAdminSelectWidget
+
+
+class Radios(forms.ChoiceField):
+    widget = widgets.UnfoldAdminRadioSelectWidget
 
 
 class Checkboxes(forms.MultipleChoiceField):
@@ -35,7 +69,7 @@ class Checkboxes(forms.MultipleChoiceField):
 
 
 class Json(forms.CharField):
-    """Strict JSON, cleaned to its text, digit for digit; None if empty."""
+    """Strict JSON. The cleaned value is its text, so numbers keep their precision, or None if it is empty."""
 
     widget = widgets.UnfoldAdminTextareaWidget(attrs={"rows": 3})
 
@@ -46,7 +80,7 @@ class Json(forms.CharField):
         except OrbitError as error:
             if text[0] in '{["':
                 raise forms.ValidationError(error_messages.explain(error)) from error
-            hint = _("Text stands in quotes. Write %(text)s")
+            hint = _("In JSON, a string needs double quotes: %(text)s")
             raise forms.ValidationError(hint % {"text": json.dumps(text, ensure_ascii=False)}) from error
 
 
@@ -55,13 +89,13 @@ def reason(*, rows: int) -> forms.CharField:
         label=_("Reason"),
         max_length=REASON_LENGTH_MAX,
         widget=widgets.UnfoldAdminTextareaWidget(attrs={"rows": rows}),
-        help_text=_("Stays in the audit trail, with your name."),
+        help_text=_("Saved in the audit log with your username."),
     )
 
 
 def queues_of(namespace_id: str) -> Checkboxes:
     queues = Queue.objects.filter(namespace_id=namespace_id).order_by("name").values_list("queue_id", "name")
-    help_text = _("None chosen: every queue of the namespace, also those that are made later.")
+    help_text = _("Select none to include all current and future queues of the namespace.")
     return Checkboxes(label=_("Queues"), choices=list(queues), required=False, help_text=help_text)
 
 

@@ -39,6 +39,7 @@ from orbit_sdk.errors import (
     WaitTimeout,
 )
 from orbit_sdk.models.batches import BatchItem, BatchItemResult, BatchResult
+from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
@@ -88,6 +89,7 @@ __all__ = ["App", "Config", "Priority", "QueueConfig", "TaskHandle", "__version_
 __all__ += ["AsyncOrbitClient", "BatchItem", "Credentials", "OrbitClient", "RetryPolicy", "StartRate", "SubmitTask"]
 
 # Responses
+__all__ += ["CancelResult"]
 __all__ += ["Accepted", "AttemptLog", "BatchItemError", "BatchItemResult", "BatchResult", "Event", "EventPage"]
 __all__ += ["Attempt", "LateReport"]
 __all__ += ["Firing", "Operation", "Plan", "PlanSync", "PlanVersion"]

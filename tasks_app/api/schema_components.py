@@ -13,6 +13,7 @@ from tasks_app.domain.plans.definitions import TASK_MEMBERS_UNKNOWN
 from tasks_app.domain.plans.plans import BlockReason
 from tasks_app.domain.plans.schedule import Misfire, Overlap
 from tasks_app.domain.plans.syncing import PLANS_MAX
+from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.domain.tasks.wait_reasons import Reason
 from tasks_app.models import FiringStatus
 from tasks_app.states import REPLAYABLE, AttemptState, EventType, RetryPriority, TaskState
@@ -291,6 +292,33 @@ COMPONENTS: Final[dict[str, Schema]] = {
             "minimum": 0,
             "description": "Present if `children` was set or the task is a flow.",
         },
+    ),
+    "CancelSelection": closed(
+        queue_id=ref("Id"),
+        states={**listed(one_of(sorted(map(str, CANCELABLE)))), "minItems": 1, "maxItems": len(CANCELABLE)},
+        handler=STRING,
+        priority=PRIORITY,
+        resource_key=STRING,
+        created_from={"type": "string", "format": "date-time"},
+        created_to={"type": "string", "format": "date-time"},
+        parent_task_id=ref("Id"),
+        all=described(BOOLEAN, "Must be true if no filter is given."),
+        children=described(BOOLEAN, "Whether to also cancel unfinished descendants. Always applies to a flow."),
+        reason=_REASON,
+        dry_run=described(BOOLEAN, "Whether to only count the tasks, in `matched`."),
+        cursor=described(STRING, "The `next_cursor` of the previous response."),
+    ),
+    "CancelResult": shown(
+        matched=described(_COUNT, "The matching tasks that this request handled."),
+        canceled=_COUNT,
+        cancel_requested=described(_COUNT, "Running tasks whose workers were asked to stop."),
+        skipped=described(_COUNT, "Tasks that finished, or otherwise stopped matching, before their turn."),
+        refused=described(
+            listed(ref("Id")), "Tasks left unchanged because a descendant's queue is outside the credential's scope."
+        ),
+        children_canceled=described(_COUNT, "Descendants that were canceled or asked to stop."),
+        created_to=ref("Instant"),
+        next_cursor=nullable(STRING),
     ),
     "SignalRequest": closed(
         ["name"],

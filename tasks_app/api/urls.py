@@ -3,7 +3,16 @@
 from django.urls import path, re_path, register_converter
 from django.urls.converters import StringConverter
 
-from tasks_app.api import docs_views, event_views, plan_views, queue_views, replay_views, service_views, task_views
+from tasks_app.api import (
+    cancel_views,
+    docs_views,
+    event_views,
+    plan_views,
+    queue_views,
+    replay_views,
+    service_views,
+    task_views,
+)
 from tasks_app.api.errors import unknown_path
 
 
@@ -28,6 +37,7 @@ urlpatterns = [
     path("v1/openapi.json", docs_views.openapi),
     path("v1/tasks", task_views.Tasks.as_view()),
     path("v1/tasks:batch", task_views.TaskBatch.as_view()),
+    path("v1/tasks:cancel", cancel_views.TasksCancel.as_view()),
     path("v1/tasks:replay", replay_views.TasksReplay.as_view()),
     path("v1/tasks/<segment:task_id>", task_views.Task.as_view()),
     path("v1/tasks/<segment:task_id>:cancel", task_views.TaskCancel.as_view()),

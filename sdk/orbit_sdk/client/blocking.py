@@ -17,12 +17,14 @@ from orbit_sdk import limits
 from orbit_sdk.client import answers
 from orbit_sdk.client.answers import Page, accepted, one, page
 from orbit_sdk.client.base import BaseClient
+from orbit_sdk.client.cancellations import cancel_all_pages
 from orbit_sdk.client.repeating import Script, until_ended, until_known
 from orbit_sdk.client.transport import HttpTransport, Transport
 from orbit_sdk.driven import drive
 from orbit_sdk.encoding.wire import Answer, Call, Request, check_id, get, long_poll, post, query_of, without_none
 from orbit_sdk.errors import InvalidRequest
 from orbit_sdk.models.batches import BatchItem, BatchResult, batch_document, read_batch
+from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.models.events import AttemptLog, Event, EventPage
 from orbit_sdk.models.operations import Operation, Reconciliation
 from orbit_sdk.models.plans import Firing, Plan, PlanSync, PlanVersion
@@ -158,6 +160,44 @@ class OrbitClient(BaseClient[Transport]):
         With `children`, its unfinished descendants are also canceled, except those in the UNKNOWN state.
         """
         return self.call(_task_action(task_id, ":cancel", revision=revision, reason=reason, children=children or None))
+
+    def cancel_tasks(
+        self,
+        *,
+        queue: str | None = None,
+        states: Iterable[TaskState | str] | None = None,
+        handler: str | None = None,
+        priority: int | None = None,
+        resource_key: str | None = None,
+        created_from: datetime | None = None,
+        created_to: datetime | None = None,
+        parent_task_id: str | None = None,
+        all_tasks: bool = False,
+        children: bool = False,
+        reason: str | None = None,
+        dry_run: bool = False,
+    ) -> CancelResult:
+        """Cancel every unfinished task that matches the filters, except UNKNOWN ones. Running ones are asked to stop.
+
+        Pass at least one filter, or `all_tasks=True`. `children` also cancels their descendants, and `dry_run` only
+        counts. This can take many requests and is not atomic. After an error, call it again to cancel the rest.
+        """
+        times = query_of(created_from=created_from, created_to=created_to)
+        filters = {
+            "queue_id": None if queue is None else self.credentials.queue_id(queue),
+            "states": None if states is None else list(states),
+            "handler": handler,
+            "priority": priority,
+            "resource_key": resource_key,
+            "parent_task_id": parent_task_id,
+            **dict(times),
+        }
+        if filters["states"] == []:
+            raise InvalidRequest("states", "must not be empty")
+        if not all_tasks and not without_none(filters):
+            raise InvalidRequest("all_tasks", "must be True if no filter is given")
+        options = {"all": all_tasks, "children": children, "reason": reason, "dry_run": dry_run}
+        return self._drive(cancel_all_pages(filters | options))
 
     def reconcile_task(
         self,

@@ -26,6 +26,7 @@ from orbit_sdk.errors import ConnectionLost, InvalidRequest
 from orbit_sdk.models.queues import Queue
 from orbit_sdk.models.tasks import Task
 from orbit_sdk.simulation.attempts import LocalAttempt
+from orbit_sdk.simulation.cancellations import cancel_matching
 from orbit_sdk.simulation.plans import ScheduleClock
 from orbit_sdk.simulation.store import QueueRow, Store, TaskRow, as_json
 from orbit_sdk.simulation.submissions import Refused
@@ -238,7 +239,12 @@ class _MemoryTransport:
             case "POST /v1/tasks:batch":
                 return self._submit_batch(document["items"])
             case "GET /v1/tasks":
-                return _page(self._find_tasks(request), query)
+                states = [value for name, value in request.query if name == "state"]
+                return _page(self._find_tasks(query, states), query)
+            case "POST /v1/tasks:cancel":
+                filters = {name: str(value) for name, value in decode(request.body or b"{}").items()}
+                found = self._find_tasks(filters, document.get("states", ()))
+                return cancel_matching(store, [store.task(task["task_id"]) for task in reversed(found)], document)
             case "GET /v1/tasks/{id}":
                 return _task(store.task(task_id))
             case "GET /v1/tasks/{id}/steps":
@@ -315,11 +321,10 @@ class _MemoryTransport:
         counts = Counter(result["status"] for result in results)
         return {"items": results, "summary": {status.lower(): counts[status] for status in BatchStatus}}
 
-    def _find_tasks(self, request: Request) -> list[Json]:
-        query = dict(request.query)
+    def _find_tasks(self, filters: Mapping[str, str], states: Sequence[str]) -> list[Json]:
+        query = dict(filters)
         if "parent_task_id" in query:
             query["parent_task_id"] = self._resolve(query["parent_task_id"])
-        states = [value for name, value in request.query if name == "state"]
         equal = ("queue_id", "handler", "priority", "resource_key", "parent_task_id")
         self._store.let_time_pass()
         rows = [(task, as_json(task, Task)) for task in reversed(self._store.tasks.values())]

@@ -1,12 +1,16 @@
 """Cancels a task, or asks the worker that runs it to stop."""
 
+from typing import Final
+
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.rows import TaskRow, lock_own, require_revision, wrong_state
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.runtime.hints import HintKind
-from tasks_app.states import EventType, TaskState
+from tasks_app.states import UNFINISHED, EventType, TaskState
+
+CANCELABLE: Final = UNFINISHED - {TaskState.UNKNOWN}
 
 
 def cancel(principal: Principal, task_id: str, *, revision: int, reason: str | None, actor: Actor) -> TaskRow:

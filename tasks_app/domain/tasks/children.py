@@ -8,26 +8,24 @@ the parent quickly, and a sweep over all waiting parents covers lost hints.
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import waits
-from tasks_app.domain.tasks.cancellation import cancel, cancel_locked
+from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel, cancel_locked
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.models import Task
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
-from tasks_app.states import UNFINISHED, TaskState
 
 SWEEP_ROWS = 20_000  # parents checked per sweep; the next sweep continues after them
 TOGETHER_SECONDS = 0.05  # hints that arrive within this time are checked together
 CANCEL_BATCH = 200
 FLOW_HANDLER = "orbit.flow"  # the SDK's handler for a chain, a group or a chord
-_CANCELABLE = UNFINISHED - {TaskState.UNKNOWN}
 _HINTS_MAX = 10_000  # further ones are left to the sweep
 
 
@@ -115,13 +113,20 @@ def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: 
     itself is canceled first, so that it gets no further children. A descendant that is submitted to a queue out of
     scope after the check is left alone.
     """
-    for _, queue_id in _unfinished_descendants(principal, task_id):
+    for _, queue_id in unfinished_descendants(principal, task_id):
         principal.require_queue(queue_id)
     cancel(principal, task_id, revision=revision, reason=reason, actor=actor)
-    canceled: set[str] = set()
+    return cancel_descendants(principal, task_id, reason=reason, actor=actor)
+
+
+def cancel_descendants(
+    principal: Principal, task_id: str, *, reason: str | None, actor: Actor, handled: Collection[str] = ()
+) -> int:
+    """Cancels the unfinished descendants that are in scope and not yet `handled`, and returns their number."""
+    canceled = set(handled)
 
     def remaining() -> list[str]:
-        descendants = _unfinished_descendants(principal, task_id)
+        descendants = unfinished_descendants(principal, task_id)
         return [child for child, queue_id in descendants if child not in canceled and principal.in_scope(queue_id)]
 
     while left := remaining():
@@ -129,16 +134,16 @@ def cancel_family(principal: Principal, task_id: str, *, revision: int, reason: 
             batch = left[first : first + CANCEL_BATCH]
             run_transaction(partial(_cancel_in, task_ids=batch, reason=reason, actor=actor))
             canceled.update(batch)
-    return len(canceled)
+    return len(canceled) - len(handled)
 
 
 def _cancel_in(tx: Tx, *, task_ids: Sequence[str], reason: str | None, actor: Actor) -> None:
     for row in lock(tx, task_ids).values():
-        if row.state in _CANCELABLE:
+        if row.state in CANCELABLE:
             cancel_locked(tx, row, revision=row.revision, reason=reason, actor=actor)
 
 
-def _unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str, str]]:
+def unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str, str]]:
     """(task_id, queue_id) of the descendants that can be canceled, each after its parent, even below an ended one."""
     found: list[tuple[str, str]] = []
     parents = [task_id]
@@ -151,5 +156,5 @@ def _unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[st
                 [*batch, principal.namespace_id],
             )
             parents += [child_id for child_id, *_ in rows]
-            found += [(child_id, queue_id) for child_id, queue_id, state in rows if state in _CANCELABLE]
+            found += [(child_id, queue_id) for child_id, queue_id, state in rows if state in CANCELABLE]
     return found

@@ -6,7 +6,7 @@ A task is looked up by id and namespace together, so another tenant's id costs t
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tasks_app import ids
 from tasks_app.databases import dialect
@@ -131,7 +131,8 @@ def page(
         if wanted.parent_task_id is not None:
             found, last = _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=before)
         else:
-            found, last = _search(tx, plan, before=before, count=limit + 1, is_scoped=principal.queue_scope is not None)
+            is_scoped = principal.queue_scope is not None
+            found, last = _search(tx, plan, _NEWEST_FIRST, start=before, count=limit + 1, is_scoped=is_scoped)
             if len(found) > limit:
                 found, last = found[:limit], found[limit - 1]
         if not found:
@@ -140,6 +141,36 @@ def page(
         columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
         rows = tx.rows(f"SELECT {columns} FROM orbit_task t{_JOINS} WHERE {where} ORDER BY t.task_id DESC", params)
     return [_view(row) for row in rows], last
+
+
+def matching_ids(
+    principal: Principal, wanted: TaskFilter, *, limit: int, after: str | None
+) -> tuple[list[str], str | None]:
+    """Like `page`, but returns only IDs, oldest first. The children of one parent come newest first."""
+    if wanted.queue_id is not None:
+        queues.get(principal, wanted.queue_id)
+    plan = _plan(principal, wanted)
+    if plan is None:
+        return [], None
+    with reading() as tx:
+        if wanted.parent_task_id is not None:
+            return _children(tx, principal.namespace_id, wanted, plan, limit=limit, before=after)
+        is_scoped = principal.queue_scope is not None
+        found, last = _search(tx, plan, _OLDEST_FIRST, start=after, count=limit + 1, is_scoped=is_scoped)
+    return (found[:limit], found[limit - 1]) if len(found) > limit else (found, last)
+
+
+class _Order(NamedTuple):
+    """The SQL that walks through task IDs in one direction."""
+
+    keyword: str
+    beyond: str  # the comparison for IDs that come after a given one
+    within: str  # its opposite
+    last_digit: str  # the hex digit that comes last
+
+
+_NEWEST_FIRST: Final = _Order("DESC", "<", ">=", "0")
+_OLDEST_FIRST: Final = _Order("ASC", ">", "<=", "f")
 
 
 @dataclass(slots=True)
@@ -175,40 +206,44 @@ def _children(
     return found, found[-1] if len(rows) > len(found) else None
 
 
-def _search(tx: Tx, plan: _Plan, *, before: str | None, count: int, is_scoped: bool) -> tuple[list[str], str | None]:
-    """Returns up to `count` ids, newest first, and the id at which the search stopped if it timed out.
+def _search(
+    tx: Tx, plan: _Plan, order: _Order, *, start: str | None, count: int, is_scoped: bool
+) -> tuple[list[str], str | None]:
+    """Returns up to `count` ids that come after `start`, and the id at which the search stopped if it timed out.
 
     If the second index matches few rows, all of them are read. Otherwise the first index is scanned in chunks, so that
     a filter that matches nothing never reads millions of rows in one statement.
     """
-    walk = [*plan.walk, *_before("t.task_id", before)]
+    beyond = f"t.task_id {order.beyond} %s"
+    walk = plan.walk if start is None else [*plan.walk, (beyond, [start])]
     if plan.indexed:
         where, params = _where(plan.indexed)
         index = dialect.force_index(tx.connection, plan.index)
         few = f"SELECT 1 FROM orbit_task t{index} WHERE {where} LIMIT {LIST_STRETCH_ROWS + 1}"
         if tx.rows(f"SELECT COUNT(*) FROM ({few}) few", params)[0][0] <= LIST_STRETCH_ROWS:
-            return _ids(tx, plan.index, walk + plan.rest, count), None
+            return _ids(tx, plan.index, walk + plan.rest, order, count), None
     found: list[str] = []
     ends_at = time.monotonic() + LIST_SECONDS_MAX
     while True:
-        edge = _ids(tx, plan.walk_index, walk, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
+        edge = _ids(tx, plan.walk_index, walk, order, 1, offset=LIST_STRETCH_ROWS - 1) if plan.rest else []
         if edge and is_scoped:
             # The edge may become a cursor, which the caller can decode, and it may be a task outside the scope.
-            edge = [edge[0][:_ID_TIME_DIGITS].ljust(len(edge[0]), "0")]
-        stretch = [*walk, ("t.task_id >= %s", edge)] if edge else walk
-        found += _ids(tx, plan.walk_index, stretch + plan.rest, count - len(found))
+            edge = [edge[0][:_ID_TIME_DIGITS].ljust(len(edge[0]), order.last_digit)]
+        stretch = [*walk, (f"t.task_id {order.within} %s", edge)] if edge else walk
+        found += _ids(tx, plan.walk_index, stretch + plan.rest, order, count - len(found))
         if not edge or len(found) == count:
             return found, None
         if time.monotonic() >= ends_at:
             return found, edge[0]
-        walk = [*plan.walk, ("t.task_id < %s", edge)]
+        walk = [*plan.walk, (beyond, edge)]
 
 
-def _ids(tx: Tx, index: str, conditions: list[Query], count: int, *, offset: int = 0) -> list[str]:
-    """Returns ids, newest first. Without the index hint, the optimizers scan a whole namespace for a short range."""
+def _ids(tx: Tx, index: str, conditions: list[Query], order: _Order, count: int, *, offset: int = 0) -> list[str]:
+    """Returns ids in order. Without the index hint, the optimizers scan a whole namespace for a short range."""
     where, params = _where(conditions)
     sql = f"SELECT t.task_id FROM orbit_task t{dialect.force_index(tx.connection, index)} WHERE {where}"
-    return [task_id for (task_id,) in tx.rows(f"{sql} ORDER BY t.task_id DESC LIMIT {count} OFFSET {offset}", params)]
+    rows = tx.rows(f"{sql} ORDER BY t.task_id {order.keyword} LIMIT {count} OFFSET {offset}", params)
+    return [task_id for (task_id,) in rows]
 
 
 def _plan(principal: Principal, wanted: TaskFilter) -> _Plan | None:

@@ -70,6 +70,7 @@ CASES = [
     Case("GET", "/v1/tasks/{task}/attempts", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, {"name": "approved"}, key="k"),
     CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
+    Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}),
     Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final, NoReturn
 
 from typer import Argument, Exit, Option, Typer
 
+from orbit_sdk.cli.commands.cancel_all import cancel_all
 from orbit_sdk.cli.documents import parse_json
 from orbit_sdk.cli.options import Cursor, Key, Limit, NewPriority, Queue, checked_wait, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
@@ -133,6 +134,9 @@ def cancel(
     seen = revision or session.client.get_task(task_id).revision
     task = session.client.cancel_task(task_id, seen, reason=reason, children=children)
     session.show(f"{task.task_id} {task.state}" + (" (cancellation requested)" if not task.ended else ""))
+
+
+app.command("cancel-all")(cancel_all)
 
 
 @app.command()

@@ -1,0 +1,107 @@
+"""`orbit task cancel-all`: cancel every unfinished task that matches a filter."""
+
+import sys
+from dataclasses import asdict
+from datetime import datetime
+from typing import Annotated, Any
+
+from typer import BadParameter, Exit, Option, confirm
+
+from orbit_sdk.cli.options import Queue, normalized_id
+from orbit_sdk.cli.session import ExitCode, session
+from orbit_sdk.cli.times import as_rfc3339
+from orbit_sdk.models.cancellations import CancelResult
+from orbit_sdk.states import TaskState
+
+
+def cancel_all(
+    queue: Queue = None,
+    state: Annotated[
+        list[TaskState] | None,
+        Option(
+            "--state",
+            case_sensitive=False,
+            metavar="STATE",
+            help="SCHEDULED, READY, RESERVED or RUNNING. Can be repeated.",
+        ),
+    ] = None,
+    handler: Annotated[str | None, Option(help="Only tasks of this handler.")] = None,
+    priority: Annotated[int | None, Option(help="Only tasks with this priority.")] = None,
+    resource_key: Annotated[str | None, Option(help="Only tasks with this resource key.")] = None,
+    parent: Annotated[str | None, Option(metavar="ID", help="Only the children of this task.")] = None,
+    created_from: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted at or after TIME.")] = None,
+    created_to: Annotated[str | None, Option(metavar="TIME", help="Only tasks accepted before TIME.")] = None,
+    all_: Annotated[bool, Option("--all", help="Allow canceling without a filter.")] = False,
+    children: Annotated[bool, Option("--children", help="Also cancel their descendants.")] = False,
+    reason: Annotated[str | None, Option(help="Reason to record in the audit log.")] = None,
+    dry_run: Annotated[bool, Option("--dry-run", help="Count the matching tasks and cancel nothing.")] = False,
+    yes: Annotated[bool, Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Cancel all unfinished tasks that match a filter; running ones are asked to stop."""
+    filters: dict[str, Any] = {
+        "queue": queue,
+        "states": state or None,
+        "handler": handler,
+        "priority": priority,
+        "resource_key": resource_key,
+        "parent_task_id": None if parent is None else normalized_id(parent),
+        "created_from": _time(created_from, "--created-from"),
+        "created_to": _time(created_to, "--created-to"),
+    }
+    if not all_ and all(value is None for value in filters.values()):
+        raise BadParameter("pass a filter such as --queue, or --all to cancel every unfinished task")
+    if not (yes or dry_run or _can_ask()):
+        raise BadParameter("pass --yes to cancel without confirmation, or --dry-run to count the tasks")
+    if dry_run or not yes:
+        with session.spinner("counting"):
+            counted = session.client.cancel_tasks(**filters, all_tasks=all_, dry_run=True)
+        if dry_run or not counted.matched:
+            session.show(f"{_tasks(counted.matched)} would be canceled", data=_as_json(counted))
+            return
+        descendants = ", including descendants" if children else ""
+        if not confirm(f"Cancel {_tasks(counted.matched)}{descendants}?", err=True):
+            session.warn("nothing was canceled")
+            raise Exit(ExitCode.REFUSED)
+        filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed
+    with session.spinner("canceling"):
+        result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
+    session.show(_summary(result), data=_as_json(result))
+    for task_id in result.refused:
+        session.warn(f"{task_id} was not canceled: a descendant is in a queue that the credential cannot access")
+    raise Exit(ExitCode.REFUSED if result.refused else ExitCode.OK)
+
+
+def _can_ask() -> bool:
+    return sys.stdin.isatty()
+
+
+def _time(text: str | None, option: str) -> datetime | None:
+    if text is None:
+        return None
+    rule = "must be a time with a time zone, such as 2026-12-27T08:30:00Z"
+    try:
+        moment = datetime.fromisoformat(as_rfc3339(text))
+    except ValueError:
+        raise BadParameter(rule, param_hint=option) from None
+    if moment.tzinfo is None:
+        raise BadParameter(rule, param_hint=option)
+    return moment
+
+
+def _tasks(count: int) -> str:
+    return "1 task" if count == 1 else f"{count} tasks"
+
+
+def _summary(result: CancelResult) -> str:
+    others = {
+        "asked to stop": result.cancel_requested,
+        "skipped": result.skipped,
+        "refused": len(result.refused),
+    }
+    counts = [f"{result.canceled} canceled", *(f"{count} {label}" for label, count in others.items() if count)]
+    descendants = f"; descendants canceled: {result.children_canceled}" if result.children_canceled else ""
+    return f"{_tasks(result.matched)} matched: {', '.join(counts)}{descendants}"
+
+
+def _as_json(result: CancelResult) -> dict[str, Any]:
+    return {**asdict(result), "refused": list(result.refused), "created_to": result.created_to.isoformat()}

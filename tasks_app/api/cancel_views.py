@@ -1,0 +1,111 @@
+"""The view of `/v1/tasks:cancel`, which cancels the tasks that match a filter."""
+
+import time
+from dataclasses import astuple, replace
+from typing import Final
+
+from django.http import HttpResponse
+from rest_framework.request import Request
+
+from tasks_app import limits
+from tasks_app.api.cursors import seal, unseal
+from tasks_app.api.endpoints import Endpoint, reason_of
+from tasks_app.api.openapi import Returns, operation
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.tasks import bulk_cancellation
+from tasks_app.domain.tasks.bulk_cancellation import Cancellations, CancelOrder, Outcome
+from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.reads import TaskFilter
+from tasks_app.errors import InvalidArgument
+from tasks_app.instants import format_rfc3339
+from tasks_app.states import Action, TaskState
+from tasks_app.wire.json_fields import Faults, Fields, read_string
+from tasks_app.wire.json_schema import ref
+from tasks_app.wire.printable import printable_fault
+
+WORK_SECONDS: Final = 2.0  # after this time, a request returns what it has done and a cursor
+_NAME_LENGTH_MAX: Final = 2048
+_STATES: Final = sorted(state.value for state in CANCELABLE)
+
+
+class TasksCancel(Endpoint):
+    @operation(
+        "cancel_tasks",
+        action=Action.TASKS_CANCEL,
+        summary="Cancel the tasks that match a filter",
+        description=(
+            f"Handles up to {bulk_cancellation.PAGE_TASKS_MAX} unfinished tasks per request. Send the same body with "
+            "`cursor` set to `next_cursor` until that is null. Tasks accepted after the first request and UNKNOWN "
+            "tasks are not included. Running tasks are asked to stop. This request is not atomic, and you can "
+            "safely repeat it."
+        ),
+        body="CancelSelection",
+        answers={200: Returns(ref("CancelResult"), "What this request did, and where to continue.")},
+        refusals=[404],
+    )
+    def post(self, request: Request) -> HttpResponse:
+        fields = self.fields()
+        wanted, is_dry_run = _filter(fields), bool(fields.boolean("dry_run"))
+        order = CancelOrder(self.actor, reason_of(fields), children=bool(fields.boolean("children")))
+        # A dry run's cursor must not continue a real run, which would skip the tasks that were only counted.
+        binding = ["cancel", self.principal.namespace_id, *astuple(wanted), order.children, is_dry_run]
+        cursor = fields.string("cursor")
+        created_to, after = (_end_of_selection(wanted), None) if cursor is None else unseal(cursor, binding)
+        wanted = replace(wanted, created_to=created_to)
+        if is_dry_run:
+            done = Cancellations()
+            matched, position = bulk_cancellation.count_page(self.principal, wanted, after=after)
+        else:
+            ends_at = time.monotonic() + WORK_SECONDS
+            done, position = bulk_cancellation.cancel_page(
+                self.principal, wanted, order, after=after, is_over=lambda: time.monotonic() >= ends_at
+            )
+            matched = len(done.outcomes)
+        return self.answer(
+            {
+                "matched": matched,
+                "canceled": len(done.task_ids(Outcome.CANCELED)),
+                "cancel_requested": len(done.task_ids(Outcome.REQUESTED)),
+                "skipped": len(done.task_ids(Outcome.SKIPPED)),
+                "refused": done.task_ids(Outcome.REFUSED),
+                "children_canceled": done.descendants.total(),
+                "created_to": format_rfc3339(created_to),
+                "next_cursor": None if position is None else seal(binding, [created_to, position]),
+            }
+        )
+
+
+def _end_of_selection(wanted: TaskFilter) -> int:
+    """Excludes tasks accepted from now on, so that the run ends even while new tasks keep arriving."""
+    just_after_now = database_now_us() + 1
+    return just_after_now if wanted.created_to is None else min(wanted.created_to, just_after_now)
+
+
+def _filter(fields: Fields) -> TaskFilter:
+    states = {read_string(node) for node in fields.elements("states", at_least=1, at_most=len(_STATES)) or ()}
+    if not states <= set(_STATES):
+        raise InvalidArgument.field("states", f"must contain only {', '.join(_STATES)}", allowed=_STATES)
+    wanted = TaskFilter(
+        queue_id=fields.identity("queue_id"),
+        states=tuple(map(TaskState, sorted(states))),
+        handler=_name(fields, "handler"),
+        priority=fields.integer("priority"),
+        resource_key=_name(fields, "resource_key"),
+        created_from=fields.instant("created_from"),
+        created_to=fields.instant("created_to"),
+        parent_task_id=fields.identity("parent_task_id"),
+    )
+    faults = Faults()
+    faults.range("priority", wanted.priority, limits.STRICT_PRIORITY_MIN, limits.STRICT_PRIORITY_MAX)
+    if not fields.boolean("all") and wanted == TaskFilter():
+        faults.add("all", "must be true if no filter is given")
+    if refusal := faults.refusal():
+        raise refusal
+    return wanted
+
+
+def _name(fields: Fields, member: str) -> str | None:
+    name = fields.string(member)
+    if name is not None and (reason := printable_fault(name, length_max=_NAME_LENGTH_MAX)):
+        raise InvalidArgument.field(member, reason)
+    return name

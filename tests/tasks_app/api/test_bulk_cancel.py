@@ -1,0 +1,188 @@
+"""`POST /v1/tasks:cancel`: canceling the tasks that match a filter."""
+
+from typing import Any
+
+import pytest
+
+from tasks_app.api import cancel_views
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks import bulk_cancellation, children, reads
+from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
+from tasks_app.models import AuditEntry, Task
+from tasks_app.rules.endings import Report
+from tests.support.in_turn import in_turn
+from tests.tasks_app import factories as f
+from tests.tasks_app.api.callers import ABSENT, Caller
+from tests.tasks_app.factories import Tenant
+
+PATH = "/v1/tasks:cancel"
+
+
+def cancel(caller: Caller, **body: Any) -> dict[str, Any]:
+    return caller.post(PATH, body).expect(200).data
+
+
+def all_pages(caller: Caller, **body: Any) -> list[dict[str, Any]]:
+    pages = [cancel(caller, **body)]
+    while pages[-1]["next_cursor"] is not None:
+        pages.append(cancel(caller, **body, cursor=pages[-1]["next_cursor"]))
+    return pages
+
+
+def canceled() -> set[str]:
+    return set(Task.objects.filter(state="CANCELED").values_list("task_id", flat=True))
+
+
+def started(tenant: Tenant, **fields: Any) -> Any:
+    f.submit(tenant, **fields)
+    return f.run_one(tenant)
+
+
+def waiting_parent(tenant: Tenant, count: int, **child_fields: Any) -> tuple[str, list[str]]:
+    offer = started(tenant)
+    child_ids = [f.submit_child(tenant, offer, handler="child", **child_fields) for _ in range(count)]
+    f.wait(offer, children=True)
+    return f.id_of(offer), child_ids
+
+
+def test_queued_tasks_are_canceled_and_running_ones_are_asked_to_stop(caller: Caller, tenant: Tenant):
+    f.lose(unknown := started(tenant))
+    f.finish(started(tenant), Report.SUCCEEDED)
+    running = started(tenant)
+    queued = {f.submit(tenant), f.submit(tenant, delay_ms=60_000)}
+    f.submit(f.make_tenant())
+
+    result = cancel(caller, all=True, reason="bad import")
+
+    assert (result["matched"], result["canceled"], result["cancel_requested"]) == (3, 2, 1)
+    assert canceled() == queued and result["next_cursor"] is None
+    assert f.row(running).cancel_requested_at is not None and f.row(unknown).state == "UNKNOWN"
+    entries = AuditEntry.objects.filter(action="task.cancel", reason="bad import")
+    assert {entry.object_id for entry in entries} == {*queued, f.id_of(running)}
+
+
+def test_each_filter_selects_only_its_tasks(caller: Caller, tenant: Tenant):
+    _, (child,) = waiting_parent(tenant, 1)
+    other_queue = f.make_queue(tenant)
+    f.submit(tenant)
+    cases = [
+        ({"parent_task_id": Task.objects.get(pk=child).parent_task_id}, child),
+        ({"queue_id": other_queue}, f.submit(tenant, queue_id=other_queue)),
+        ({"handler": "export"}, f.submit(tenant, handler="export")),
+        ({"priority": 7}, f.submit(tenant, priority=7)),
+        ({"resource_key": "disk"}, f.submit(tenant, resource_key="disk")),
+        ({"states": ["SCHEDULED"], "priority": 2}, f.submit(tenant, priority=2, delay_ms=60_000)),
+    ]
+    f.submit(tenant, priority=2)
+    for body, task_id in cases:
+        before = canceled()
+        assert cancel(caller, **body)["matched"] == 1
+        assert canceled() - before == {task_id}
+
+
+@pytest.mark.parametrize("is_scoped", [False, True])
+def test_the_cursor_covers_every_match_and_no_later_task(tenant: Tenant, monkeypatch, is_scoped: bool):
+    caller = Caller.of(tenant, queue_ids=[tenant.queue_id] if is_scoped else None)
+    monkeypatch.setattr(bulk_cancellation, "PAGE_TASKS_MAX", 2)
+    monkeypatch.setattr(reads, "LIST_STRETCH_ROWS", 3)
+    monkeypatch.setattr(reads, "LIST_SECONDS_MAX", 0)
+    task_ids = f.submit_together(tenant, *[{"priority": int(n % 3 == 0)} for n in range(15)])
+    first = cancel(caller, priority=1)
+    assert canceled() == {task_ids[0]}
+    f.submit(tenant, priority=1)
+
+    cursor, count = first["next_cursor"], first["canceled"]
+    while cursor is not None:
+        page = cancel(caller, priority=1, cursor=cursor)
+        cursor, count = page["next_cursor"], count + page["canceled"]
+
+    assert canceled() == set(task_ids[::3]) and count == 5
+
+
+def test_a_request_that_runs_out_of_time_continues_where_it_stopped(caller: Caller, tenant: Tenant, monkeypatch):
+    monkeypatch.setattr(cancel_views, "WORK_SECONDS", 0)
+    monkeypatch.setattr(bulk_cancellation, "TRANSACTION_TASKS_MAX", 2)
+    task_ids = f.submit_many(tenant, 5)
+    assert [page["canceled"] for page in all_pages(caller, all=True)] == [2, 2, 1]
+    assert canceled() == set(task_ids)
+
+
+def test_a_dry_run_counts_and_its_cursor_cannot_continue_a_real_run(caller: Caller, tenant: Tenant, monkeypatch):
+    monkeypatch.setattr(bulk_cancellation, "COUNTED_TASKS_MAX", 2)
+    f.submit_many(tenant, 3)
+    pages = all_pages(caller, all=True, dry_run=True)
+    assert [page["matched"] for page in pages] == [2, 1]
+    assert caller.post(PATH, {"all": True, "cursor": pages[0]["next_cursor"]}).expect(400).fields == ["cursor"]
+    assert not canceled()
+
+
+@pytest.mark.parametrize("with_children", [False, True])
+def test_children_are_canceled_only_on_request(caller: Caller, tenant: Tenant, with_children: bool):
+    parent, child_ids = waiting_parent(tenant, 2)
+    result = cancel(caller, states=["SCHEDULED"], children=with_children)
+    assert canceled() == ({parent, *child_ids} if with_children else {parent})
+    assert (result["canceled"], result["children_canceled"]) == (1, 2 if with_children else 0)
+
+
+def test_the_parts_of_a_flow_are_always_canceled(caller: Caller, tenant: Tenant, monkeypatch):
+    parent, child_ids = waiting_parent(tenant, 2)
+    monkeypatch.setattr(children, "FLOW_HANDLER", Task.objects.get(pk=parent).handler.handler)
+    assert cancel(caller, states=["SCHEDULED"])["children_canceled"] == 2
+    assert canceled() == {parent, *child_ids}
+
+
+def test_repeating_an_interrupted_request_reaches_the_remaining_children(caller: Caller, tenant: Tenant, monkeypatch):
+    parent, child_ids = waiting_parent(tenant, 3)
+    monkeypatch.setattr(children, "CANCEL_BATCH", 1)
+    transactions = [bulk_cancellation.run_idempotent_transaction]  # the second transaction raises IndexError
+    with monkeypatch.context() as patched, pytest.raises(IndexError):
+        patched.setattr(bulk_cancellation, "run_idempotent_transaction", lambda work: transactions.pop()(work))
+        bulk_cancellation.cancel_tasks(tenant.principal, [parent], CancelOrder(SYSTEM, children=True), is_over=bool)
+    assert len(canceled()) == 1
+
+    assert cancel(caller, states=["SCHEDULED"], children=True)["children_canceled"] == 2
+    assert canceled() == {parent, *child_ids}
+
+
+def test_a_task_that_started_after_it_was_selected_is_spared_with_its_children(tenant: Tenant):
+    alone, parent = started(tenant), started(tenant)
+    f.submit_child(tenant, parent)
+    order = CancelOrder(SYSTEM, children=True, stops_running=False)
+    with f.nothing_changes():
+        done = bulk_cancellation.cancel_tasks(tenant.principal, [f.id_of(alone), f.id_of(parent)], order, is_over=bool)
+    assert list(done.outcomes.values()) == [Outcome.SKIPPED] * 2
+
+
+def test_a_scoped_credential_cancels_nothing_outside_its_queues(tenant: Tenant):
+    other_queue = f.make_queue(tenant)
+    parent, _ = waiting_parent(tenant, 1, queue_id=other_queue)
+    own = f.submit(tenant)
+    caller = Caller.of(tenant, queue_ids=[tenant.queue_id])
+
+    result = cancel(caller, all=True, children=True)
+
+    assert canceled() == {own} and result["refused"] == [parent]
+    caller.post(PATH, {"queue_id": other_queue}).expect(403)
+    caller.post(PATH, {"queue_id": ABSENT}).expect(404)
+
+
+@in_turn(
+    ("body", "field"),
+    [
+        ({}, "all"),
+        ({"all": False, "children": True}, "all"),
+        ({"states": []}, "states"),
+        ({"states": ["UNKNOWN"]}, "states"),
+        ({"handler": ""}, "handler"),
+        ({"handler": None}, "handler"),
+        ({"resource_key": "a\0"}, "resource_key"),
+        ({"priority": 10}, "priority"),
+        ({"created_to": "yesterday"}, "created_to"),
+        ({"queue": "mail"}, "queue"),
+        ({"all": True, "cursor": "😀"}, "cursor"),
+    ],
+)
+def test_an_invalid_filter_cancels_nothing(caller: Caller, tenant: Tenant, body: dict[str, Any], field: str):
+    f.submit(tenant)
+    assert caller.post(PATH, body).expect(400).fields == [field]
+    assert not canceled()

@@ -5,9 +5,8 @@ page that checks the permission, shows the effect, and acts only on POST (see `a
 """
 
 import base64
-import contextlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any, ClassVar, Final
 
@@ -28,13 +27,13 @@ from tasks_app.admin import error_messages
 from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Words, operator_of_request
 from tasks_app.admin.dashboard import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
-from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, mark_indexed
+from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator
+from tasks_app.admin.search import SearchMixin
 from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
 
-FOUND_MAX: Final = 200  # rows that one search shows
 # Columns whose text names the row's owners, and what must be loaded for that.
 _RELATED: Final = {
     "application": "application",
@@ -46,23 +45,13 @@ _RELATED: Final = {
 Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
 
-def _matching(search_field: str, term: str) -> Q:
-    """`=name` is equality and `^name` a prefix. Both are case-sensitive, so that an index can answer them."""
-    name = search_field[1:]
-    return Q(**{{"=": name, "^": f"{name}__startswith"}[search_field[0]]: term})
-
-
-def first_found(rows: QuerySet[Any], column: str = "pk") -> list[Any]:
-    return list(rows.values_list(column, flat=True)[:FOUND_MAX])
-
-
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
     """A credentials file as a data URL: the browser saves it without asking the server for the secret again."""
     text = json.dumps({"url": request.build_absolute_uri("/").rstrip("/"), **document}, ensure_ascii=False, indent=2)
     return f"data:application/json;base64,{base64.b64encode(text.encode()).decode()}"
 
 
-class OrbitModelAdmin(ModelAdmin):
+class OrbitModelAdmin(SearchMixin, ModelAdmin):
     list_per_page = 50
     show_full_result_count = False
     paginator = KeysetPaginator
@@ -71,7 +60,6 @@ class OrbitModelAdmin(ModelAdmin):
     actions: tuple[str, ...] | None = None
     keyset = "pk"  # the unique, time-ordered column that lists are in the order of
     is_oldest_first = False
-    unindexed_search: tuple[str, ...] = ()  # those `search_fields` that have no index: the newest rows are scanned
     tenant_path = "namespace_id"  # from a row to its namespace's or application's id; NOBODYS: it has none
     hidden_fields: tuple[str, ...] = ()  # columns that nobody needs to see, such as digests
     rare_fields: tuple[str, ...] = ()  # columns that are folded away below the others
@@ -118,43 +106,26 @@ class OrbitModelAdmin(ModelAdmin):
         return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Those of all `rows` that a page scans, in the order of an index, when no index answers its filters."""
+        """Returns the part of `rows` that a page scans, in index order, when no index answers its filters."""
         return rows
 
     def complete(self, rows: list[Any]) -> None:
-        """Adds to the rows of one page what their columns show and their table does not hold."""
+        """Adds data from other tables to the rows of one page."""
 
     def listed(self, request: HttpRequest) -> QuerySet[Any]:
-        """All rows that match the search and the filters in the request's query string."""
+        """Returns all rows that match the search and filters in the request's query string."""
+        return self.change_list(request).queryset
+
+    def matching(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
+        """Yields `columns` of all rows that match the request's search and filters, oldest first, in batches."""
+        return self.change_list(request).batches(request, *columns, where=where)
+
+    def change_list(self, request: HttpRequest) -> KeysetChangeList:
         try:
-            return self.get_changelist_instance(request).queryset
+            change_list: KeysetChangeList = self.get_changelist_instance(request)
         except IncorrectLookupParameters as error:
             raise Http404 from error
-
-    def get_search_results(
-        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
-    ) -> tuple[QuerySet[Any], bool]:
-        term = search_term.strip()
-        if not term:
-            return queryset, False
-        found = self.find(request, term)
-        if not found and (condition := self.scan_for(request, term)):
-            return queryset.filter(condition), False
-        mark_indexed(request)
-        return queryset.filter(pk__in=found), False
-
-    def find(self, request: HttpRequest, term: str) -> list[Any]:
-        """The primary keys that indexes find for a search."""
-        found: list[Any] = []
-        for name in self.search_fields:
-            if name not in self.unindexed_search:
-                with contextlib.suppress(ValueError):  # letters, for a column of numbers
-                    found += first_found(self.model._default_manager.filter(_matching(name, term)))
-        return found
-
-    def scan_for(self, request: HttpRequest, term: str) -> Q:
-        """What a bounded scan looks for when no index found anything; empty: there is no scan."""
-        return Q(*(_matching(name, term) for name in self.unindexed_search), _connector=Q.OR)
+        return change_list
 
     # -- Rows are read-only
 

@@ -3,6 +3,8 @@
 Every filter is part of the URL, so that a filtered list can be shared.
 """
 
+import json
+import re
 from abc import abstractmethod
 from collections.abc import Callable
 from datetime import datetime
@@ -172,6 +174,15 @@ class ErrorCodeFilter(NameFilter):
 
     def condition(self, request: HttpRequest, name: str) -> Q:
         return Q(error_code=name)
+
+
+def json_contains(lookup: str, text: str) -> Q:
+    """Matches JSON that contains `text`. JSON is stored as it was sent, so this also tries the common escapes."""
+    escaped = json.dumps(text)[1:-1]
+    upper_case_hex = re.sub(r"(?<=\\u)[0-9a-f]{4}", lambda digits: digits[0].upper(), escaped)
+    spellings = {text, json.dumps(text, ensure_ascii=False)[1:-1], escaped, upper_case_hex, escaped.replace("/", "\\/")}
+    # JSON never contains a raw NUL, and SQLite would cut the pattern there.
+    return Q(*((lookup, one) for one in sorted(spellings) if "\0" not in one), _connector=Q.OR)
 
 
 class OnlyFilter(admin.SimpleListFilter):

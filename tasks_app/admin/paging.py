@@ -1,27 +1,61 @@
-"""Pages through lists of any length by primary key, without COUNT or OFFSET, reading at most `LOOKED_MAX` rows.
+"""Pages through lists of any length by primary key, without COUNT or a growing OFFSET.
 
-Primary keys are time-ordered, so a page is a range of them: its address can be shared, and it stays the same while new
-rows arrive. Where no index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
+Primary keys are time-ordered, so a page is a range of them: its URL can be shared, and new rows do not shift it. If no
+index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
 """
 
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django.contrib.admin.options import IncorrectLookupParameters
-from django.core.exceptions import ValidationError
-from django.db.models import Q, QuerySet
+from django.contrib.admin.utils import NotRelationField, get_fields_from_path
+from django.core.exceptions import FieldDoesNotExist, ValidationError
+from django.db.models import CharField, Q, QuerySet, TextField
 from django.http import HttpRequest
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
-AFTER: Final = "_after"  # the page that begins after this key
-BEFORE: Final = "_before"  # the page that ends before this key
-OLDEST: Final = "_oldest"  # "1": oldest first
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.fields import AsciiField
+
+AFTER: Final = "_after"  # the page starts after this key
+BEFORE: Final = "_before"  # the page ends before this key
+OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
+SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
 LOOKED_MAX: Final = 20_000
+BATCH_ROWS: Final = 500
+
+_COMPARISONS: Final = frozenset({"exact", "in", "gt", "gte", "lt", "lte", "isnull"})
+_TEXT_LOOKUPS: Final = frozenset(
+    {"iexact", "contains", "icontains", "startswith", "istartswith", "endswith", "iendswith"}
+)
+
+RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or None) -> condition
+
+
+@dataclass(slots=True)
+class Scan:
+    """What the filters and the search of one request tell the list about reading its rows."""
+
+    is_indexed: bool = False  # an index finds the rows, so the scan needs no limit
+    key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
+    search_mode: str | None = None
+    search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
+    unsearched: QuerySet[Any] | None = None  # the filtered rows before the search is applied
+    search_in_range: RangeCondition | None = None
+    notes: list[str] = field(default_factory=list)  # limits that the page must state
+    errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
+
+
+def scan_of(request: HttpRequest) -> Scan:
+    scan: Scan = vars(request).setdefault("orbit_scan", Scan())
+    return scan
 
 
 def mark_indexed(request: HttpRequest) -> None:
-    """An index finds the rows of this request's list, so its scan needs no bound."""
-    request.orbit_is_indexed = True  # type: ignore[attr-defined]
+    """Declares that an index finds the rows of this request's list."""
+    scan_of(request).is_indexed = True
 
 
 class KeysetPaginator(InfinitePaginator):
@@ -29,7 +63,7 @@ class KeysetPaginator(InfinitePaginator):
 
 
 class KeysetChangeList(ChangeList):
-    """`…_address` are query strings or None; `looked` is how many rows a page that is cut short looked through."""
+    """Each `…_address` is a query string or None. `looked` is the number of rows scanned for an incomplete page."""
 
     first_address: str | None = None
     next_address: str | None = None
@@ -38,21 +72,28 @@ class KeysetChangeList(ChangeList):
 
     def get_filters_params(self, params: Any = None) -> Any:
         found = super().get_filters_params(params)
-        for name in (AFTER, BEFORE, OLDEST):
+        for name in (AFTER, BEFORE, OLDEST, SEARCH_MODE):
             found.pop(name, None)
         return found
 
+    def get_filters(self, request: HttpRequest) -> Any:
+        filters = super().get_filters(request)
+        _specs, _has_filters, field_lookups, *_rest = filters
+        for lookup, values in field_lookups.items():
+            if not _is_supported(self.model, lookup, values):
+                raise IncorrectLookupParameters(lookup)
+        return filters
+
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> QuerySet[Any]:
-        # Links of filters and of the search begin at the first page again.
+        # Filter and search links start at the first page again.
         for name in (AFTER, BEFORE):
             self.params.pop(name, None)
             self.filter_params.pop(name, None)
+        self.scan = vars(request)["orbit_scan"] = Scan()
         return super().get_queryset(request, exclude_parameters)
 
     def apply_select_related(self, qs: QuerySet[Any]) -> QuerySet[Any]:
-        """Related rows come by a query of their own: joined, the optimiser may begin at their small table and sort the
-        large one (15 s at a million tasks, 5 ms like this).
-        """
+        """Loads related rows separately. With a join, the optimizer may start at their table and sort the large one."""
         names = self.list_select_related
         return qs.prefetch_related(*names) if isinstance(names, list | tuple) else super().apply_select_related(qs)
 
@@ -63,6 +104,15 @@ class KeysetChangeList(ChangeList):
     @property
     def other_order_address(self) -> str:
         return str(self.get_query_string({OLDEST: "0" if self.is_oldest_first else "1"}))
+
+    @property
+    def search_links(self) -> list[tuple[Any, str, bool]]:
+        """The label and query string of each search mode, and whether it is in use. Empty if there is no choice."""
+        modes = self.scan.search_modes if len(self.scan.search_modes) > 1 else {}
+        return [
+            (label, self.get_query_string({SEARCH_MODE: name}), name == self.scan.search_mode)
+            for name, label in modes.items()
+        ]
 
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[str]:
         key = self.model_admin.keyset
@@ -76,49 +126,94 @@ class KeysetChangeList(ChangeList):
         before, after = self._key(request, BEFORE), self._key(request, AFTER)
         backwards = before is not None
         cursor = before if backwards else after
-        rises = self.is_oldest_first != backwards
-        order = key if rises else f"-{key}"
-        beyond, within = (f"{key}__gt", f"{key}__lte") if rises else (f"{key}__lt", f"{key}__gte")
-
-        past_cursor = Q() if cursor is None else Q(**{beyond: cursor})
-        found = self.queryset.order_by(order).filter(past_cursor)
-        edge = None
-        if not getattr(request, "orbit_is_indexed", False):
-            scanned = self.model_admin.scanned(request, self.root_queryset).filter(past_cursor)
-            edge = scanned.order_by(order).values_list(key, flat=True)[LOOKED_MAX - 1 : LOOKED_MAX].first()
-        if edge is not None:
-            found = found.filter(**{within: edge})
+        found, edge = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
         rows = list(found[: size + 1])
-        is_cut = edge is not None and len(rows) <= size
-        goes_on = getattr(rows[size - 1], key) if len(rows) > size else edge
+        is_incomplete = edge is not None and len(rows) <= size
+        resume_at = getattr(rows[size - 1], key) if len(rows) > size else edge
         rows = rows[:size]
         if backwards:
             rows.reverse()
-            following, preceding = getattr(rows[-1], key) if rows else None, goes_on
+            following, preceding = getattr(rows[-1], key) if rows else None, resume_at
         else:
-            following, preceding = goes_on, getattr(rows[0], key) if rows and cursor is not None else None
-        self.looked = LOOKED_MAX if is_cut else None
+            following, preceding = resume_at, getattr(rows[0], key) if rows and cursor is not None else None
+        self.looked = LOOKED_MAX if is_incomplete else None
         self.next_address = None if following is None else self.get_query_string({AFTER: following})
         self.previous_address = None if preceding is None else self.get_query_string({BEFORE: preceding})
         self.first_address = self.get_query_string() if cursor is not None else None
+        self.continue_address = self.previous_address if backwards else self.next_address
 
+        now_us = database_now_us()
+        for row in rows:
+            row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
         self.model_admin.complete(rows)
         self.result_list = rows
-        self.result_count = self.full_result_count = len(rows)  # if they differ, the theme offers to show all rows
+        self.result_count = self.full_result_count = len(rows)  # If they differ, the theme offers to show all rows.
         self.show_full_result_count = self.show_admin_actions = self.can_show_all = False
         self.multi_page = True
         self.page_num = 1
         self.paginator = self.model_admin.get_paginator(request, rows, size)
+
+    def batches(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
+        """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
+        key, cursor = self.model_admin.keyset, None
+        while True:
+            found, edge = self._window(request, cursor, ascending=True)
+            found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
+            rest = found
+            while rows := list(rest[:BATCH_ROWS]):
+                rest = found.filter(**{f"{key}__gt": rows[-1][key]})
+                is_last = len(rows) < BATCH_ROWS
+                yield rows
+                if is_last:
+                    break
+            if edge is None:
+                return
+            cursor = edge
+
+    def _window(self, request: HttpRequest, cursor: Any, *, ascending: bool) -> tuple[QuerySet[Any], Any]:
+        """Returns the matches among the next `LOOKED_MAX` rows, and the last of those rows' keys if more may follow."""
+        key, scan = self.model_admin.keyset, self.scan
+        order = key if ascending else f"-{key}"
+        beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
+        window = Q() if cursor is None else Q((beyond, cursor))
+        edge = None
+        if not scan.is_indexed or scan.search_in_range:
+            scanned = self.model_admin.scanned(request, self.root_queryset).filter(window, scan.key_range)
+            edge = scanned.order_by(order).values_list(key, flat=True)[LOOKED_MAX - 1 : LOOKED_MAX].first()
+        if edge is not None:
+            window &= Q((within, edge))
+        found = self.queryset
+        if scan.search_in_range and scan.unsearched is not None:
+            lowest, highest = (cursor, edge) if ascending else (edge, cursor)
+            found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
+        return found.filter(window).order_by(order), edge
 
     def _key(self, request: HttpRequest, name: str) -> Any | None:
         text = request.GET.get(name)
         if not text:
             return None
         meta, key = self.model._meta, self.model_admin.keyset
-        field = meta.pk if key == "pk" else meta.get_field(key)
+        key_field = meta.pk if key == "pk" else meta.get_field(key)
         try:
-            value = field.to_python(text)
-            field.run_validators(value)
-        except ValidationError as error:
+            value = key_field.to_python(text)
+            key_field.run_validators(value)
+            key_field.get_prep_value(value)
+        except (ValidationError, ValueError) as error:
             raise IncorrectLookupParameters(error) from error
         return value
+
+
+def _is_supported(model: Any, lookup: str, values: list[Any]) -> bool:
+    """Rejects lookups in a URL that the database could refuse, such as regular expressions and parts of dates."""
+    path, _separator, operator = lookup.rpartition("__")
+    if operator not in _COMPARISONS | _TEXT_LOOKUPS:
+        path, operator = lookup, "exact"
+    try:
+        column = model._meta.pk if path == "pk" else get_fields_from_path(model, path)[-1]
+    except (FieldDoesNotExist, NotRelationField):
+        return False
+    if operator in _COMPARISONS:
+        return True
+    if isinstance(column, AsciiField):
+        return all(value.isascii() for value in values)
+    return isinstance(column, CharField | TextField)

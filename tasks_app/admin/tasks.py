@@ -9,22 +9,19 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 from unfold.contrib.filters.admin import ChoicesDropdownFilter
 
-from tasks_app.admin import filters
+from tasks_app.admin import filters, task_search
 from tasks_app.admin.actions import operator_of_request
-from tasks_app.admin.base import OrbitModelAdmin, first_found
+from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dead_letters import DeadLetterPages
+from tasks_app.admin.search import SearchMode
 from tasks_app.admin.task_actions import ACTIONS
 from tasks_app.admin.task_page import TaskPage
 from tasks_app.admin.task_summary import error_summary, state_badge, submitted_keys
 from tasks_app.admin.tenants import OwnRelatedFilter, namespace_ids
 from tasks_app.domain.operators.rights import Right
-from tasks_app.fields import as_ascii
-from tasks_app.ids import is_id
-from tasks_app.models import Attempt, Event, IdempotencyRecord, Queue, ResourceKey, Task
+from tasks_app.models import Attempt, Event, IdempotencyRecord, Queue, Task
 from tasks_app.models.records import Operation
 from tasks_app.states import TaskState
-
-_BEHIND_EVERY_KEY = "\x7f"  # keys are printable ASCII
 
 
 @admin.register(Task)
@@ -78,24 +75,8 @@ class TaskAdmin(TaskPage, DeadLetterPages):
             return ("task_id", "shown_state", "queue", "handler", "priority", "attempts", "started_at")
         return self.list_display
 
-    def find(self, request: HttpRequest, term: str) -> list[Any]:
-        """By a task's id or reference, an attempt's id, a resource key, or an idempotency key or its beginning."""
-        namespaces = namespace_ids(request)
-        if is_id(term):
-            referred = first_found(Task.objects.filter(reference=term, namespace_id__in=namespaces))
-            return [term, *referred, *Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)]
-        receipts = IdempotencyRecord.objects.filter(namespace_id__in=namespaces).exclude(task_id=None)
-        found = first_found(receipts.filter(operation__in=Operation.values, idempotency_key=term), "task_id")
-        for key in ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term):
-            found += first_found(Task.objects.filter(resource=key).order_by("-task_id"))
-        if found or filters.handlers_named(request, term):
-            return found
-        begun = Q(idempotency_key__gte=term, idempotency_key__lt=term + _BEHIND_EVERY_KEY)
-        return first_found(receipts.filter(begun, operation=Operation.TASK_SUBMIT), "task_id")
-
-    def scan_for(self, request: HttpRequest, term: str) -> Q:
-        either = Q(error_code=as_ascii(term)) | Q(handler__in=filters.handlers_named(request, term))
-        return either | Q(error__icontains=term) if operator_of_request(request).may(Right.READ_PAYLOAD) else either
+    def search_modes(self, request: HttpRequest) -> list[SearchMode]:
+        return task_search.search_modes(request)
 
     def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
         """Only one namespace, if the list is filtered by it or by a queue: an index holds its tasks in order."""
@@ -130,12 +111,12 @@ class EventAdmin(OrbitModelAdmin):
 class IdempotencyRecordAdmin(OrbitModelAdmin):
     list_display = ("idempotency_key", "operation", "namespace", "task_id", "created_at")
     list_filter = (filters.MadeFilter,)
-    search_fields = ("=record_id", "=task_id")
+    search_fields = ("=idempotency_key", "=record_id", "=task_id")
     search_help_text = _("An idempotency key or a task id, whole")
     unindexed_search = ("=task_id",)
     hidden_fields = ("digest",)
 
-    def find(self, request: HttpRequest, term: str) -> list[Any]:
-        """By the key first: its index begins with the namespace and the operation."""
-        own = IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request), operation__in=Operation.values)
-        return first_found(own.filter(idempotency_key=term)) or super().find(request, term)
+    def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
+        """The index of keys starts with the namespace and the operation."""
+        by_key = Q(namespace_id__in=namespace_ids(request), operation__in=Operation.values, idempotency_key=term)
+        return [by_key, Q(record_id=term)]

@@ -1,0 +1,72 @@
+"""Reusable cells for admin lists: relative times, and long text that cannot widen a table."""
+
+from collections.abc import Callable
+from datetime import datetime
+from typing import Any
+
+from django.contrib import admin
+from django.utils import timezone
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+
+from tasks_app.instants import US_PER_SECOND, format_rfc3339, from_datetime, process_now_us
+
+EMPTY = "–"
+
+
+def time_column(field: str, label: Any) -> Callable[..., str]:
+    """Returns a `list_display` method that shows `field` as a relative time: `created = time_column(...)`."""
+
+    @admin.display(description=label)
+    def column(model_admin: Any, row: Any) -> str:
+        return relative_time(getattr(row, field), getattr(row, "listed_at_us", None))
+
+    return column
+
+
+def text_column(field: str, label: Any) -> Callable[..., str]:
+    """Returns a `list_display` method that shows `field` on one line of limited width."""
+
+    @admin.display(description=label)
+    def column(model_admin: Any, row: Any) -> str:
+        return clipped(getattr(row, field))
+
+    return column
+
+
+def relative_time(at: datetime | None, now_us: int | None = None) -> str:
+    """Renders "5 min ago" or "in 2 h", with the exact time as a tooltip."""
+    if at is None:
+        return EMPTY
+    words = relative_text(from_datetime(at), process_now_us() if now_us is None else now_us)
+    try:
+        exact = f"{timezone.localtime(at):%Y-%m-%d %H:%M:%S %Z}"
+    except OverflowError:  # The local time is after the year 9999.
+        exact = format_rfc3339(at)
+    return format_html('<time class="orbit-time" datetime="{}" title="{}">{}</time>', format_rfc3339(at), exact, words)
+
+
+def relative_text(at_us: int, now_us: int) -> str:
+    seconds = abs(at_us - now_us) // US_PER_SECOND
+    if seconds < 1:
+        return gettext("just now")
+    pattern = gettext("in %(time)s") if at_us > now_us else gettext("%(time)s ago")
+    return pattern % {"time": _rounded_down(seconds)}
+
+
+def _rounded_down(seconds: int) -> str:
+    if seconds < 60:
+        return gettext("%(count)d s") % {"count": seconds}
+    if seconds < 2 * 3600:
+        return gettext("%(count)d min") % {"count": seconds // 60}
+    if seconds < 2 * 86_400:
+        return gettext("%(count)d h") % {"count": seconds // 3600}
+    return gettext("%(count)d days") % {"count": seconds // 86_400}
+
+
+def clipped(text: object) -> SafeString:
+    """Renders text on one line that ends in an ellipsis if it is too wide. The tooltip has the whole text."""
+    if text is None or text == "":
+        return SafeString(EMPTY)
+    return format_html('<span class="orbit-truncate orbit-clip" title="{0}">{0}</span>', text)

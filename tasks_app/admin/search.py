@@ -1,0 +1,123 @@
+"""Searches admin lists. A search is a condition on all rows, so it never drops matches.
+
+If indexes find at most `INLINE_MAX` rows, the condition is the list of their primary keys. Otherwise the list scans
+for the original condition, and says how far it got (see `paging.py`).
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django.contrib.admin.utils import get_fields_from_path
+from django.core.exceptions import ValidationError
+from django.db.models import Q, QuerySet
+from django.http import HttpRequest
+from django.utils.text import capfirst
+
+from tasks_app.admin.paging import SEARCH_MODE, RangeCondition, scan_of
+from tasks_app.fields import AsciiField, as_ascii
+
+INLINE_MAX: Final = 5_000
+
+
+@dataclass(frozen=True, slots=True)
+class Match:
+    """The rows that a search finds. `in_range` is a cheaper form of `condition` for one range of primary keys."""
+
+    condition: Q
+    is_indexed: bool = False
+    in_range: RangeCondition | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SearchMode:
+    """One way to interpret a search term. `find(request, filtered_rows, term)` returns None if nothing matches."""
+
+    name: str
+    label: Any
+    find: Callable[[HttpRequest, QuerySet[Any], str], Match | None]
+
+
+class SearchMixin:
+    """Uses the first search mode that finds something. The page names that mode and links to the others."""
+
+    model: Any
+    search_fields: Any  # "=name" matches the whole value and "^name" a prefix. Both are case-sensitive.
+    unindexed_search: tuple[str, ...] = ()  # the `search_fields` that have no index
+    indexed_search_label: Any = None  # describes `indexed_conditions`; by default, the names of the indexed fields
+
+    def get_search_results(
+        self, request: HttpRequest, queryset: QuerySet[Any], search_term: str
+    ) -> tuple[QuerySet[Any], bool]:
+        term = search_term.strip()
+        if not term:
+            return queryset, False
+        scan, modes = scan_of(request), self.search_modes(request)
+        requested = [mode for mode in modes if mode.name == request.GET.get(SEARCH_MODE)]
+        scan.search_modes = {mode.name: mode.label for mode in modes}
+        for mode in requested or modes:
+            scan.search_mode = mode.name
+            if match := mode.find(request, queryset, term):
+                scan.is_indexed |= match.is_indexed
+                scan.unsearched, scan.search_in_range = queryset, match.in_range
+                return queryset.filter(match.condition), False
+        scan.is_indexed = True
+        return queryset.none(), False
+
+    def search_modes(self, request: HttpRequest) -> Sequence[SearchMode]:
+        label = self.indexed_search_label or self._field_names(self._indexed_fields())
+        modes = [SearchMode("indexed", label, self._find_indexed)]
+        if self.unindexed_search:
+            modes.append(SearchMode("scan", self._field_names(self.unindexed_search), self._find_unindexed))
+        return modes
+
+    def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
+        """Returns conditions that an index can answer. A row matches if it meets any of them."""
+        return self._conditions(self._indexed_fields(), term)
+
+    def _find_indexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
+        return match_any(self.model, self.indexed_conditions(request, term))
+
+    def _find_unindexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
+        conditions = self._conditions(self.unindexed_search, term)
+        return Match(Q(*conditions, _connector=Q.OR)) if conditions else None
+
+    def _indexed_fields(self) -> list[str]:
+        return [name for name in self.search_fields if name not in self.unindexed_search]
+
+    def _field_names(self, search_fields: Sequence[str]) -> str:
+        fields = (get_fields_from_path(self.model, name[1:])[-1] for name in search_fields)
+        return " / ".join(str(capfirst(field.verbose_name)) for field in fields)
+
+    def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
+        conditions = []
+        for search_field in search_fields:
+            kind, path = search_field[0], search_field[1:]
+            field: Any = get_fields_from_path(self.model, path)[-1]
+            try:
+                value = field.to_python(as_ascii(term) if isinstance(field, AsciiField) else term)
+            except ValidationError:
+                continue  # Letters cannot match a numeric column.
+            conditions.append(Q((f"{path}__startswith" if kind == "^" else path, value)))
+        return conditions
+
+
+def match_any(model: Any, conditions: Sequence[Q]) -> Match | None:
+    """Finds the rows that meet any of the conditions, with one index lookup for each."""
+    keys: list[Any] = []
+    broad: list[Q] = []
+    for condition in conditions:
+        found = few_values(model._default_manager.filter(condition), "pk")
+        if found is None:
+            broad.append(condition)
+        else:
+            keys += found
+    if not keys and not broad:
+        return None
+    return Match(Q(Q(pk__in=keys), *broad, _connector=Q.OR), is_indexed=not broad)
+
+
+def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:
+    """Returns one column of all rows, or None if there are more than `INLINE_MAX`."""
+    values = list(rows.order_by().values_list(column, flat=True)[: INLINE_MAX + 1])
+    return values if len(values) <= INLINE_MAX else None

@@ -18,6 +18,7 @@ from django.utils import timezone
 
 from orbit_sdk import InvalidRequest, OrbitClient, RetryPolicy, Unauthenticated
 from orbit_sdk.contrib.django import outbox
+from orbit_sdk.contrib.django.admin import HELP_TEXTS
 from orbit_sdk.contrib.django.models import OutboxEntry, OutboxState
 from orbit_sdk.contrib.django.outbox import OutboxConflict, decode_request, encode_request
 from orbit_sdk.contrib.django.relay import Relay, RoundResult
@@ -312,13 +313,14 @@ def test_an_operator_sees_what_was_refused_and_sends_it_again(
 
     assert "INVALID_ARGUMENT" in admin_client.get(f"{pages}?state__exact=REFUSED").content.decode()
     page = admin_client.get(f"{pages}{entry.pk}/change/").content.decode()
-    assert "0 to 9" in page and 'value="Send again"' in page
+    assert "0 to 9" in page and 'value="Resend"' in page
+    assert "When the task was enqueued." in page
     admin_client.post(f"{pages}{entry.pk}/change/")
 
     assert states() == {"k": "PENDING"}
-    assert 'value="Send again"' not in admin_client.get(f"{pages}{entry.pk}/change/").content.decode()
+    assert 'value="Resend"' not in admin_client.get(f"{pages}{entry.pk}/change/").content.decode()
     chosen = {"action": "send_again", "_selected_action": [entry.pk]}
-    assert "None of these was refused" in admin_client.post(pages, chosen, follow=True).content.decode()
+    assert "Only refused entries can be resent" in admin_client.post(pages, chosen, follow=True).content.decode()
 
 
 def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(
@@ -328,7 +330,7 @@ def test_the_pages_of_the_outbox_speak_chinese_by_their_own_catalogue(
     (entry,) = write("k", priority=10)
     Relay(command_orbit).run_once()
     catalogue = gettext.translation("django", Path(outbox.__file__).with_name("locale"), ["zh_Hans"])
-    words = {str(getattr(field, name)) for field in entry._meta.fields[1:] for name in ("verbose_name", "help_text")}
+    words = {str(field.verbose_name) for field in entry._meta.fields[1:]} | set(map(str, HELP_TEXTS.values()))
     words |= {str(entry._meta.verbose_name), str(entry._meta.verbose_name_plural), *OutboxState.labels}
 
     assert {word for word in words if catalogue.gettext(word) == word} == set()

@@ -12,13 +12,29 @@ from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.errors import InvalidRequest
 
-# The model is declared in English, which is what migrations see; here its labels are shown in the reader's language.
+# Translate the model's labels. Migrations run with translations disabled, so they do not detect a change.
 OutboxEntry._meta.verbose_name = _("outbox entry")
 OutboxEntry._meta.verbose_name_plural = _("outbox entries")
 for field in OutboxEntry._meta.fields[1:]:  # except `id`, which has no labels
-    field.verbose_name, field.help_text = _(str(field.verbose_name)), _(str(field.help_text))
+    field.verbose_name = _(str(field.verbose_name))
     if field.choices:
         field.choices = [(value, _(str(label))) for value, label in field.choices]
+
+# These replace the model's help texts, which cannot change without a migration in every project.
+HELP_TEXTS = {
+    "state": _("Pending entries are waiting to be sent. Refused entries are sent again only if you resend them."),
+    "error_code": _("The code of the most recent error."),
+    "error_message": _("The message of the most recent error."),
+    "attempts": _("The number of attempts to send this entry that had no final result."),
+    "next_attempt_at": _("The earliest time at which the entry is sent."),
+    "created_at": _("When the task was enqueued."),
+    "updated_at": _("When the state or the number of attempts last changed."),
+    "key": _("The task's idempotency key."),
+    "task_id": _("Set when Orbit accepts the task."),
+    "priority": _("Entries with a higher priority are sent first."),
+    "destination": _("The backend's alias in the TASKS setting. Empty for the main backend."),
+    "request": _("The task submission, as JSON."),
+}
 
 
 @admin.register(OutboxEntry)
@@ -41,6 +57,9 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         """Read from the primary, because `send_again` writes to the database that an entry came from."""
         return super().get_queryset(request).using(outbox.database())
 
+    def get_form(self, request: HttpRequest, obj: Any = None, change: bool = False, **kwargs: Any) -> Any:
+        return super().get_form(request, obj, change, help_texts=HELP_TEXTS, **kwargs)
+
     @admin.display(description=_("task"))
     def task(self, entry: OutboxEntry) -> str:
         try:
@@ -48,20 +67,20 @@ class OutboxEntryAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # not gener
         except InvalidRequest:  # The relay refuses such an entry and stores the reason, which these pages must show.
             return self.get_empty_value_display()
 
-    @admin.action(description=_("Send refused entries again"), permissions=["change"])
+    @admin.action(description=_("Resend selected refused entries"), permissions=["change"])
     def send_again(self, request: HttpRequest, entries: QuerySet[OutboxEntry]) -> None:
         again = sum(outbox.retry(entry) for entry in entries)
         if again:
-            text = ngettext("One refused entry is sent again.", "%(count)s refused entries are sent again.", again)
+            text = ngettext("%(count)s entry will be resent.", "%(count)s entries will be resent.", again)
             self.message_user(request, text % {"count": again}, messages.SUCCESS)
         else:
-            self.message_user(request, gettext("None of these was refused."), messages.WARNING)
+            self.message_user(request, gettext("Only refused entries can be resent."), messages.WARNING)
 
     def save_model(self, request: HttpRequest, obj: OutboxEntry, form: Any, change: bool) -> None:
-        """The only button of the form sends the entry again."""
+        """Saves nothing. Submitting the form resends the entry in `response_change`."""
 
     def log_change(self, request: HttpRequest, obj: OutboxEntry, message: Any) -> Any:
-        return super().log_change(request, obj, gettext("Sent again."))
+        return super().log_change(request, obj, gettext("Queued for resending."))
 
     def response_change(self, request: HttpRequest, obj: OutboxEntry) -> HttpResponse:
         self.send_again(request, self.get_queryset(request).filter(pk=obj.pk))

@@ -61,13 +61,13 @@ class AckResult(models.TextChoices):
 
 
 class Decision(models.TextChoices):
-    """What an operator may decide."""
+    """The ways in which an operator can reconcile an intent."""
 
-    SUBMITTED = "SUBMITTED", _("It was submitted")
-    NOT_SUBMITTED = "NOT_SUBMITTED", _("It was not submitted")
-    LOOKUP = "LOOKUP", _("Ask the upstream")
-    DELETED = "DELETED", _("The files are gone")
-    REASSIGN = "REASSIGN", _("Give it to another storage node")
+    SUBMITTED = "SUBMITTED", _("Mark as submitted")
+    NOT_SUBMITTED = "NOT_SUBMITTED", _("Mark as not submitted")
+    LOOKUP = "LOOKUP", _("Check upstream")
+    DELETED = "DELETED", _("Confirm deletion")
+    REASSIGN = "REASSIGN", _("Reassign storage node")
 
 
 DECISIONS: dict[IntentState, frozenset[Decision]] = {

@@ -1,3 +1,3 @@
-"""Admin pages of the lifecycle: rows to look at, and the page on which an operator reconciles an intent."""
+"""Admin pages for operation intents, downloads and storage nodes."""
 
 from lifecycle_app.admin import intents, pages

@@ -1,4 +1,4 @@
-"""The decisions that an operator may take about an intent: what will happen, and what to check first."""
+"""Admin actions that reconcile an operation intent."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ from tasks_app.domain.operators.rights import Operator
 
 
 class DecisionForm(ReasonForm):
-    """`checked` is what the operator confirms by a tick, where the decision changes something."""
+    """A decision that changes the intent requires the operator to confirm the statement in `check`."""
 
     field_order = ("checked", "reason")
     decision: Decision
@@ -45,12 +45,12 @@ def _action(decision: Decision, effect: Words, *, check: Words = "", is_dangerou
         looked_up = reconcile_as_operator(operator, verdict, upstream=configured_upstream())
         if looked_up is None:
             is_gone = not OperationIntent.objects.filter(pk=intent.pk).exists()
-            return Outcome(_("Decided: %(decision)s.") % {"decision": decision.label}, is_gone=is_gone)
+            return Outcome(_("Action completed: %(decision)s.") % {"decision": decision.label}, is_gone=is_gone)
         if looked_up.is_of_another(intent.operation_id):
-            return Outcome(_("The upstream knows this gid, from another generation."))
+            return Outcome(_("The upstream service has this gid, but from a different operation."))
         if looked_up.found:
-            return Outcome(_("The upstream knows this gid."))
-        return Outcome(_("The upstream does not know this gid."))
+            return Outcome(_("The upstream service has a record of this gid."))
+        return Outcome(_("The upstream service has no record of this gid."))
 
     return AdminAction(
         name=decision.value.lower().replace("_", "-"),
@@ -69,42 +69,44 @@ DECISION_ACTIONS = (
     _action(
         Decision.LOOKUP,
         _(
-            "The upstream is asked, by a read-only request, whether it knows a submission of this gid. The operation "
-            "stays as it is; the answer is kept as evidence."
+            "Sends a read-only request to check whether the upstream service has a submission for this gid. "
+            "The response is saved as evidence, and the operation does not change."
         ),
     ),
     _action(
         Decision.SUBMITTED,
         _(
-            "The operation becomes Submitted and is metered once. It is then given to a storage node. Nothing is sent "
-            "to the upstream."
+            "Marks the operation as submitted, counts it once toward the requester's usage, and assigns it to a "
+            "storage node. Nothing is sent to the upstream service."
         ),
-        check=_("I have made sure that the upstream has accepted this operation."),
+        check=_("I have verified that the upstream service accepted this operation."),
     ),
     _action(
         Decision.NOT_SUBMITTED,
         _(
-            "The operation and its row are forgotten, and nothing is metered. The gid can be created again, which "
-            "submits it to the upstream again. If the upstream does know it, it will be there twice."
+            "Deletes the operation and its download without counting any usage. A client can then submit the gid "
+            "again. If the upstream service did accept this operation, that creates a duplicate."
         ),
-        check=_("I have made sure that the upstream does not know this operation and never will."),
+        check=_(
+            "I have verified that the upstream service has not accepted this operation and cannot accept it later."
+        ),
         is_dangerous=True,
     ),
     _action(
         Decision.DELETED,
         _(
-            "The row and its favourites are removed and a tombstone stays, without waiting for the storage node. Files "
-            "that are still there will not be deleted by Orbit any more."
+            "Deletes the download and its favorites without waiting for the storage node, and keeps a tombstone. "
+            "Orbit will not delete any files that remain on the storage node."
         ),
-        check=_("I have made sure that the files do not exist on the storage node."),
+        check=_("I have verified that the files no longer exist on the storage node."),
         is_dangerous=True,
     ),
     _action(
         Decision.REASSIGN,
         _(
-            "Another connected storage node downloads it from the beginning. Whatever the old node reports about it is "
-            "ignored from now on; its files are not deleted."
+            "Restarts the download on another connected storage node. Orbit ignores further reports about it from "
+            "the current node, and does not delete that node's files."
         ),
-        check=_("I have made sure that the old storage node will not be needed for this gid."),
+        check=_("I have verified that the current storage node is no longer needed for this gid."),
     ),
 )

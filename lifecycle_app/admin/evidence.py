@@ -1,4 +1,4 @@
-"""Renders the evidence of an intent as sentences, and says which decisions it speaks against."""
+"""Formats an intent's evidence for display, and warns about decisions that contradict it."""
 
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -16,23 +16,23 @@ from tasks_app.instants import parse_rfc3339, to_datetime
 Entry = dict[str, Any]
 
 _KINDS: dict[str, Words] = {
-    Kind.SUBMIT: _("the call to the upstream"),
-    Kind.RECOVERED: _("found after its process was gone"),
-    Kind.LOOKUP: _("the upstream was asked"),
-    Kind.REPORT: _("a storage node reported"),
-    Kind.NODE_ERROR: _("a storage node failed"),
+    Kind.SUBMIT: _("Submission to the upstream service"),
+    Kind.RECOVERED: _("Recovered after a node stopped"),
+    Kind.LOOKUP: _("Upstream check"),
+    Kind.REPORT: _("Storage node report"),
+    Kind.NODE_ERROR: _("Storage node error"),
 }
-# In the order in which they are shown; other facts follow under their own names.
+# In display order. Facts that are not listed here follow, labeled with their keys.
 _FACTS: dict[str, Words] = {
     "request": _("Request"),
-    "result": _("What it means"),
-    "found": _("Known to the upstream"),
-    "known_generation": _("Known under operation id"),
-    "fault": _("Why there is no whole answer"),
-    "answer": _("Answer"),
-    "elapsed_ms": _("Time taken"),
+    "result": _("Outcome"),
+    "found": _("Found upstream"),
+    "known_generation": _("Upstream operation ID"),
+    "fault": _("Request error"),
+    "answer": _("Response"),
+    "elapsed_ms": _("Duration"),
     "storage_node": _("Storage node"),
-    "names_operation": _("Names this operation"),
+    "names_operation": _("Includes the operation ID"),
     "progress": _("Progress"),
     "revision": _("Revision"),
     "error": _("Error"),
@@ -41,22 +41,22 @@ _FACTS: dict[str, Words] = {
 }
 _PAYLOAD_FACTS = ("answer", "error")  # the text that the upstream or a storage node sent
 _VALUES: dict[tuple[str, object], Words] = {
-    ("found", True): _("yes"),
-    ("found", False): _("no"),
-    ("names_operation", False): _("no: it may be about an earlier generation"),
-    ("result", "ACCEPTED"): _("the upstream accepted it, and that could not be written down"),
-    ("result", "REFUSED"): _("the upstream refused it, and that could not be written down"),
-    ("result", "UNKNOWN"): _("nobody can know from this whether it took effect"),
-    ("fault", "NOT_CONNECTED"): _("no connection: nothing was sent"),
-    ("fault", "TIMED_OUT"): _("the time was over"),
-    ("fault", "CONNECTION_BROKEN"): _("the connection broke"),
-    ("fault", "NOT_HTTP"): _("what came was not HTTP"),
-    ("fault", "ANSWER_TOO_LONG"): _("the answer was too long"),
+    ("found", True): _("Yes"),
+    ("found", False): _("No"),
+    ("names_operation", False): _("No. The report may refer to an earlier operation for this gid."),
+    ("result", "ACCEPTED"): _("Accepted upstream, but Orbit could not save the result"),
+    ("result", "REFUSED"): _("Rejected upstream, but Orbit could not save the result"),
+    ("result", "UNKNOWN"): _("Unknown: the request may or may not have taken effect"),
+    ("fault", "NOT_CONNECTED"): _("Connection failed; the request was not sent"),
+    ("fault", "TIMED_OUT"): _("Request timed out"),
+    ("fault", "CONNECTION_BROKEN"): _("Connection lost"),
+    ("fault", "NOT_HTTP"): _("Invalid HTTP response"),
+    ("fault", "ANSWER_TOO_LONG"): _("Response too large"),
 }
 
 
 class Line(NamedTuple):
-    """One entry of the evidence. `at` is in UTC, by the second."""
+    """One entry of the evidence. `at` is in UTC, without fractions of a second."""
 
     at: str
     title: Words
@@ -82,22 +82,22 @@ def _value(name: str, value: Any) -> Words:
     if name == "elapsed_ms":
         return f"{value / 1000:.3f} s"
     if name == "progress":
-        return f"{value} %"
+        return f"{value}%"
     return _VALUES.get((name, value), str(value))
 
 
 def caution(decision: Decision, entries: Sequence[Entry]) -> Words | None:
-    """What the latest look-up says against a decision, or that there was none yet."""
+    """Returns a warning if the latest lookup contradicts the decision, or if there has been no lookup."""
     lookups = [entry for entry in entries if entry["kind"] == Kind.LOOKUP]
     if decision not in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
         return None
     if not lookups:
-        return _("Nobody has asked the upstream yet. Ask it before you decide.")
+        return _("The upstream service has not been checked yet. Use “Check upstream” first.")
     found = lookups[-1].get("found")
     if "known_generation" in lookups[-1]:
-        return _("The upstream knows this gid from another generation; about this one it has said nothing.")
+        return _("The last check found this gid under a different operation. It does not show the outcome of this one.")
     if decision is Decision.NOT_SUBMITTED and found:
-        return _("The upstream said, when it was asked last, that it does know this gid.")
+        return _("The last check found this gid in the upstream service.")
     if decision is Decision.SUBMITTED and not found:
-        return _("The upstream said, when it was asked last, that it does not know this gid.")
+        return _("The last check did not find this gid in the upstream service.")
     return None

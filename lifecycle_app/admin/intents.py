@@ -1,10 +1,11 @@
-"""The admin pages of operation intents: what waits for a decision, the evidence, and the decisions."""
+"""Admin pages that list operation intents and show the evidence for reconciling them."""
 
 from typing import Any
 
 from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest
+from django.utils.html import format_html
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
 
@@ -24,18 +25,24 @@ from tasks_app.domain.operators.rights import Operator, Right
 
 dashboard.add_tile("intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent")
 unknown_badge = dashboard.badge_of("intents")
-# The domain's error texts, marked here for translation: the admin looks them up in the catalogue as they stand.
+# Domain error messages, marked for translation. They must match the domain's wording exactly.
 REFUSALS = (
     gettext_noop("no such operation"),
     gettext_noop("no other storage node of the namespace is connected"),
     gettext_noop("no upstream is configured"),
 )
+_TONES = {IntentState.SUBMITTED: "success", IntentState.UNKNOWN: "warning", IntentState.DELETE_PENDING: "warning"}
+
+
+def state_badge(intent: OperationIntent) -> str:
+    state = IntentState(intent.state)
+    return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', _TONES.get(state, "neutral"), state.label)
 
 
 class WaitingFilter(admin.SimpleListFilter):
-    """By default the list shows only what waits for an operator."""
+    """By default, the list shows only intents that need an operator's decision."""
 
-    title = _("waits for a decision")
+    title = _("attention")
     parameter_name = "waiting"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
@@ -43,7 +50,7 @@ class WaitingFilter(admin.SimpleListFilter):
 
     def choices(self, changelist: Any) -> Any:
         unfiltered, *others = super().choices(changelist)
-        return [{**unfiltered, "display": gettext("Waiting for a decision")}, *others]
+        return [{**unfiltered, "display": gettext("Needs attention")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:
         if self.value() == "all" or "state__exact" in request.GET:
@@ -52,13 +59,13 @@ class WaitingFilter(admin.SimpleListFilter):
 
 
 class NodeFilter(admin.SimpleListFilter):
-    """What a storage node has not finished: the page of the node leads here, to give it to another one."""
+    """A storage node's unfinished operations. The node's page links here so that they can be reassigned."""
 
-    title = _("unfinished on the storage node")
+    title = _("storage node (unfinished operations)")
     parameter_name = "node"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        """Offers only the selected node: there may be many."""
+        """Lists only the selected node, because there can be many nodes."""
         own = only_own(request, StorageNode.objects.filter(pk=self.value()), "namespace_id")
         return [(node.pk, node.name) for node in own]
 
@@ -75,11 +82,11 @@ class OperationIntentAdmin(OrbitModelAdmin):
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
+    search_help_text = _("Search by exact gid, operation ID or requester.")
     payload_fields = ("evidence", "tombstone")
     object_actions = DECISION_ACTIONS
-    panel_template = "admin/lifecycle_app/operationintent/evidence.html"
-    evidence_template = "admin/lifecycle_app/operationintent/decide.html"
-    keyset = "operation_id"  # time-ordered: looking at one, or asking the upstream, does not move it
+    panel_template = "admin/lifecycle_app/operationintent/panel.html"
+    keyset = "operation_id"  # ordered by creation time, so a lookup does not move an intent in the list
     is_oldest_first = True
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
@@ -89,11 +96,11 @@ class OperationIntentAdmin(OrbitModelAdmin):
             *("owner_node_id", "owner_incarnation", "created_at", "submitted_at", "updated_at"),
         ]
 
-    @admin.display(description=_("intent"), ordering="state")
+    @admin.display(description=_("state"), ordering="state")
     def shown_state(self, intent: OperationIntent) -> str:
-        return str(IntentState(intent.state).label)
+        return state_badge(intent)
 
-    @admin.display(description=_("display status"))
+    @admin.display(description=_("download status"))
     def shown_status(self, intent: OperationIntent) -> str:
         return "–" if intent.task is None else status_shown(intent.task.status)
 
@@ -113,7 +120,9 @@ class OperationIntentAdmin(OrbitModelAdmin):
         # An operator who decides about the intent needs all of the evidence.
         may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
         return {
+            "heading": gettext("Operation for gid %(gid)s") % {"gid": target.gid},
             "intent": target,
+            "state": state_badge(target),
             "status": self.shown_status(target),
             "node": node_name(target),
             "evidence": [line(entry, may_read_payload=may_read) for entry in entries_of(target.evidence)],

@@ -1,4 +1,4 @@
-"""Read-only admin pages of the lifecycle's other tables."""
+"""Read-only admin pages for downloads, storage nodes, usage and related records."""
 
 from typing import Any
 
@@ -21,7 +21,7 @@ from tasks_app.domain.operators.rights import Operator
 
 
 def status_shown(status: str) -> str:
-    """The text of a display status in the reader's language, from the one mapping."""
+    """Returns the label of a download status in the active language."""
     return TEXTS[status]["zh" if (get_language() or "").startswith("zh") else "en"]
 
 
@@ -31,18 +31,19 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
     list_select_related = ("storage_node",)
     list_filter = ("delivery",)
     search_fields = ("=gid", "=requester")
+    search_help_text = _("Search by exact gid or requester.")
 
-    @admin.display(description=_("display status"), ordering="status")
+    @admin.display(description=_("download status"), ordering="status")
     def shown_status(self, row: models.LifecycleTask) -> str:
         return status_shown(row.status)
 
 
-_AWAY = _("Storage nodes that are away with unfinished rows")
+_AWAY = _("Offline storage nodes with unfinished downloads")
 dashboard.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
 
 
 class AwayFilter(filters.OnlyFilter):
-    title = _("away with unfinished rows")
+    title = _("offline with unfinished downloads")
     parameter_name = "away"
 
     def only(self, queryset: QuerySet[Any]) -> QuerySet[Any]:
@@ -65,6 +66,7 @@ class StorageNodeAdmin(OrbitModelAdmin):
     )
     list_filter = (AwayFilter, "protocol")
     search_fields = ("=name",)
+    search_help_text = _("Search by exact name.")
     panel_template = "admin/lifecycle_app/storagenode/panel.html"
 
     def panel(self, target: models.StorageNode, operator: Operator) -> dict[str, Any]:
@@ -94,24 +96,28 @@ class RecoveryRunAdmin(OrbitModelAdmin):
 class NotificationAdmin(OrbitModelAdmin):
     list_display = ("created_at", "gid", "status", "attempts", "next_attempt_at", "delivered_at")
     search_fields = ("=gid", "=operation_id")
+    search_help_text = _("Search by exact gid or operation ID.")
 
 
 @admin.register(models.UsageEntry)
 class UsageEntryAdmin(OrbitModelAdmin):
     list_display = ("created_at", "requester", "week", "gid", "quantity", "operation_id")
     search_fields = ("=requester", "=operation_id")
+    search_help_text = _("Search by exact requester or operation ID.")
 
 
 @admin.register(models.WeeklyUsage)
 class WeeklyUsageAdmin(OrbitModelAdmin):
     list_display = ("requester", "week", "quantity", "namespace")
     search_fields = ("=requester",)
+    search_help_text = _("Search by exact requester.")
 
 
 @admin.register(models.Favorite)
 class FavoriteAdmin(OrbitModelAdmin):
     list_display = ("gid", "requester", "created_at")
     search_fields = ("=gid", "=requester")
+    search_help_text = _("Search by exact gid or requester.")
 
 
 @admin.register(models.ReportReceipt)
@@ -120,3 +126,4 @@ class ReportReceiptAdmin(OrbitModelAdmin):
     list_display = ("created_at", "storage_node", "report_id", "result")
     list_select_related = ("storage_node",)
     search_fields = ("=report_id",)
+    search_help_text = _("Search by exact report ID.")

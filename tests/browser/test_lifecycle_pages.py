@@ -18,7 +18,9 @@ __all__ = ["site", "upstream_play"]
 pytestmark = pytest.mark.slow
 GID = 4711
 LIST = "admin:lifecycle_app_operationintent_changelist"
-ANSWERED = "text=/Decided: |Nothing was done/"  # the answer to the last click, whichever request was served first
+ANSWERED = (
+    "text=/Action completed: |Nothing was done/"  # the answer to the last click, whichever request was served first
+)
 
 
 def change(row: Any) -> str:
@@ -102,28 +104,28 @@ def test_the_way_from_the_list_to_a_decision(site: Site, log_in: Callable[..., A
     page = log_in("operator")
     page.goto(reverse(LIST))
     page.click(f"a:has-text('{GID}')")
-    page.click("a.orbit-button:has-text('Ask the upstream')")
+    page.click("a.orbit-button:has-text('Check upstream')")
     page.fill("textarea[name=reason]", "before deciding")
-    page.click("button:has-text('Ask the upstream')")
-    page.wait_for_selector("text=The upstream knows this gid.")
-    page.click("a.orbit-button:has-text('It was submitted')")
+    page.click("button:has-text('Check upstream')")
+    page.wait_for_selector("text=The upstream service has a record of this gid.")
+    page.click("a.orbit-button:has-text('Mark as submitted')")
     fill(page)
-    page.click("button:has-text('It was submitted')")
-    page.wait_for_selector("text=Decided: It was submitted.")
+    page.click("button:has-text('Mark as submitted')")
+    page.wait_for_selector("text=Action completed: Mark as submitted.")
     assert (site.state(GID), site.used(), site.play.submits(GID)) == ("SUBMITTED", 1, 1)
     assert page.faults == []
 
 
 def test_a_double_click_decides_once(site: Site, log_in: Callable[..., Any]):
     page = filled_form(site, log_in, Decision.SUBMITTED)
-    page.dblclick("button[type=submit]:has-text('It was submitted')")
+    page.dblclick("button[type=submit]:has-text('Mark as submitted')")
     page.wait_for_selector(ANSWERED)
     assert (site.state(GID), site.used(), len(site.decisions())) == ("SUBMITTED", 1, 1)
 
 
 def test_a_double_click_gives_a_row_away_once(site: Site, log_in: Callable[..., Any]):
     page = filled_form(site, log_in, Decision.REASSIGN)
-    page.dblclick("button[type=submit]:has-text('Give it to another storage node')")
+    page.dblclick("button[type=submit]:has-text('Reassign storage node')")
     page.wait_for_selector(ANSWERED)
     assert (site.row(GID).storage_node.name, len(site.decisions())) == ("second", 1)
 
@@ -137,10 +139,10 @@ def test_a_tab_that_was_left_open_forgets_no_later_generation(site: Site, log_in
     for tab in (page, left_open):
         tab.goto(decide(intent, Decision.NOT_SUBMITTED))
         fill(tab)
-    page.click("button:has-text('It was not submitted')")
-    page.wait_for_selector("text=Decided: It was not submitted.")
+    page.click("button:has-text('Mark as not submitted')")
+    page.wait_for_selector("text=Action completed: Mark as not submitted.")
     later = site.unknown(GID)
-    left_open.click("button:has-text('It was not submitted')")
+    left_open.click("button:has-text('Mark as not submitted')")
     left_open.wait_for_selector("text=Nothing was done.")
     assert site.intent(GID).operation_id == later.operation_id
     assert (site.state(GID), len(site.decisions())) == ("UNKNOWN", 1)
@@ -148,8 +150,8 @@ def test_a_tab_that_was_left_open_forgets_no_later_generation(site: Site, log_in
 
 def test_the_back_button_after_a_decision_leads_to_nothing(site: Site, log_in: Callable[..., Any]):
     page = filled_form(site, log_in, Decision.NOT_SUBMITTED)
-    page.click("button:has-text('It was not submitted')")
-    page.wait_for_selector("text=Decided: It was not submitted.")
+    page.click("button:has-text('Mark as not submitted')")
+    page.wait_for_selector("text=Action completed: Mark as not submitted.")
     later = site.unknown(GID)
     page.go_back()
     page.wait_for_selector("text=It is not there any more")
@@ -159,7 +161,7 @@ def test_the_back_button_after_a_decision_leads_to_nothing(site: Site, log_in: C
 
 def test_reloading_the_answer_of_a_decision_repeats_nothing(site: Site, log_in: Callable[..., Any]):
     page = filled_form(site, log_in, Decision.SUBMITTED)
-    page.click("button[type=submit]:has-text('It was submitted')")
-    page.wait_for_selector("text=Decided")
+    page.click("button[type=submit]:has-text('Mark as submitted')")
+    page.wait_for_selector("text=Action completed")
     page.reload()
     assert (site.used(), len(site.decisions()), site.play.submits(GID)) == (1, 1, 1)

@@ -169,7 +169,7 @@ class TestLooking:
         site.report(site.connect(), progress(GID, intent.operation_id, 4), revision=3)
         page = text(client.get(detail_address(intent)))
         assert "POST /submissions" in page and "503" in page
-        assert "a storage node reported" in page
+        assert "Storage node report" in page
         for decision in Decision:
             assert (decide_address(intent, decision) in page) == (decision in DECISIONS[IntentState.UNKNOWN])
 
@@ -177,7 +177,7 @@ class TestLooking:
         intent = site.unknown(GID, "slow:3000", upstream=dataclasses.replace(site.play.adapter, timeout_ms=1000))
         site.report(site.connect(), progress(GID, intent.operation_id, 4), revision=3)
         for language, (status, *evidence) in {
-            "en": ("Submission unknown", "Reported status", "the time was over", "Complete"),
+            "en": ("Submission unknown", "Reported status", "Request timed out", "Complete"),
             "zh-hans": ("提交未知", "上报的状态", "已超时", "下载完成"),
         }.items():
             client = client_of(operator, language=language)
@@ -242,37 +242,37 @@ class TestDeciding:
     def test_a_lookup_shows_what_the_upstream_said_and_warns_before_forgetting(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_after_effect")
         page = text(client.post(decide_address(intent, Decision.LOOKUP), form_of(intent, checked=None), follow=True))
-        assert "The upstream knows this gid." in page
+        assert "The upstream service has a record of this gid." in page
         assert site.state(GID) == "UNKNOWN"
-        assert "it does know this gid" in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
-        assert "it does know this gid" not in text(client.get(decide_address(intent, Decision.SUBMITTED)))
+        assert "last check found this gid in" in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
+        assert "last check found this gid in" not in text(client.get(decide_address(intent, Decision.SUBMITTED)))
 
     def test_before_anybody_asked_the_upstream_the_page_says_so(self, site: Site, client, intent):
         for decision in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
-            assert "Nobody has asked the upstream yet" in text(client.get(decide_address(intent, decision)))
-        assert "Nobody has asked" not in text(client.get(decide_address(intent, Decision.LOOKUP)))
+            assert "has not been checked yet" in text(client.get(decide_address(intent, decision)))
+        assert "has not been checked" not in text(client.get(decide_address(intent, Decision.LOOKUP)))
 
     def test_a_lookup_that_finds_nothing_warns_before_submitted(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_before_effect")
         site.reconcile(GID, Decision.LOOKUP)
-        assert "does not know this gid" in text(client.get(decide_address(intent, Decision.SUBMITTED)))
-        assert "does not know this gid" not in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
+        assert "did not find this gid" in text(client.get(decide_address(intent, Decision.SUBMITTED)))
+        assert "did not find this gid" not in text(client.get(decide_address(intent, Decision.NOT_SUBMITTED)))
 
     def test_a_lookup_that_finds_another_generation_says_so(self, site: Site, client: Client):
         """The upstream remembers the one that was deleted."""
         site.deleted(GID)
         intent = site.unknown(GID, "drop_before_effect")
         page = text(client.post(decide_address(intent, Decision.LOOKUP), form_of(intent, checked=None), follow=True))
-        assert "from another generation" in page
+        assert "from a different operation" in page
         for decision in (Decision.SUBMITTED, Decision.NOT_SUBMITTED):
-            assert "about this one it has said nothing" in text(client.get(decide_address(intent, decision)))
+            assert "does not show the outcome of this one" in text(client.get(decide_address(intent, decision)))
 
     def test_a_stale_view_is_drawn_again_with_what_changed(self, site: Site, client, intent):
         form = form_of(intent)
         site.reconcile(GID, Decision.SUBMITTED)
         page = text(client.post(decide_address(intent, Decision.NOT_SUBMITTED), form))
         assert "it was “Unknown · " in page and "and is “Submitted · " in page and "Nothing was done." in page
-        assert "does not fit the state" in page
+        assert "current state" in page
         assert site.state(GID) == "SUBMITTED"
 
     def test_a_later_generation_is_not_decided_by_a_view_of_an_earlier_one(self, site: Site, client: Client):

@@ -1,4 +1,4 @@
-"""Names, navigation and theme of the admin site. All of its files come from this node."""
+"""The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself."""
 
 from typing import Any
 
@@ -25,41 +25,47 @@ def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
 _UNKNOWN_BADGE = "tasks_app.admin.dashboard.unknown_badge"
 _DEAD_BADGE = "tasks_app.admin.dashboard.dead_badge"
 _OPERATIONS_BADGE = "lifecycle_app.admin.intents.unknown_badge"
-_NOW = [
-    {"title": _("What needs a person"), "icon": "notifications_active", "link": reverse_lazy("admin:index")},
+_OVERVIEW = [
+    {"title": _("Dashboard"), "icon": "dashboard", "link": reverse_lazy("admin:index")},
+    _page(_("Tasks"), "task", "tasks_app.task"),
+    _page(_("Running tasks"), "play_circle", "tasks_app.task", query="?question=held"),
     _page(_("Unknown outcomes"), "help", "tasks_app.task", query="?attention=UNKNOWN&_oldest=1", badge=_UNKNOWN_BADGE),
-    _item(_("Dead letters"), "mail_off", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
+    _item(_("Dead letters"), "error", "admin:tasks_app_dead_letters", "tasks_app.view_task", badge=_DEAD_BADGE),
+]
+_SCHEDULING = [
+    _page(_("Queues"), "line_weight", "tasks_app.queue"),
     _item(_("Backlog"), "grid_on", "admin:tasks_app_queue_backlog", "tasks_app.view_queue"),
     _item(_("Fairness"), "balance", "admin:tasks_app_fairness", "tasks_app.view_application"),
-    _page(_("Operations"), "cloud_sync", "lifecycle_app.operationintent", badge=_OPERATIONS_BADGE),
-]
-_WORK = [
-    _page(_("Tasks"), "task", "tasks_app.task"),
-    _page(_("Running now"), "play_circle", "tasks_app.task", query="?question=held"),
-    _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
-    _page(_("Events"), "timeline", "tasks_app.event"),
-    _page(_("Queues"), "line_weight", "tasks_app.queue"),
     _page(_("Plans"), "event_repeat", "tasks_app.plan"),
     _page(_("Resource keys"), "lock", "tasks_app.resourcekey"),
 ]
-_MACHINES = [
+_CLUSTER = [
     _page(_("Workers"), "engineering", "workers_app.workersession"),
     _page(_("Nodes"), "dns", "tasks_app.node"),
-    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
 ]
 _TENANTS = [
     _page(_("Applications"), "apartment", "tasks_app.application"),
     _page(_("Namespaces"), "folder", "tasks_app.namespace"),
     _page(_("Credentials"), "key", "tasks_app.credential"),
     _page(_("Webhooks"), "webhook", "tasks_app.webhook"),
+]
+_HISTORY = [
+    _page(_("Audit log"), "policy", "tasks_app.auditentry"),
     _page(_("Bulk operations"), "checklist", "tasks_app.bulkoperation"),
-    _page(_("Audit"), "policy", "tasks_app.auditentry"),
+    _page(_("Attempts"), "directions_run", "tasks_app.attempt"),
+    _page(_("Events"), "timeline", "tasks_app.event"),
+]
+_STORAGE = [
+    _page(_("Operation intents"), "cloud_sync", "lifecycle_app.operationintent", badge=_OPERATIONS_BADGE),
+    _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
 ]
 _MENU = [
-    {"title": _("Now"), "items": _NOW},
-    {"title": _("Work"), "separator": True, "items": _WORK},
-    {"title": _("Machines"), "separator": True, "items": _MACHINES},
-    {"title": _("Tenants"), "separator": True, "items": _TENANTS},
+    {"items": _OVERVIEW},
+    {"title": _("Scheduling"), "items": _SCHEDULING},
+    {"title": _("Cluster"), "items": _CLUSTER},
+    {"title": _("Tenants"), "items": _TENANTS},
+    {"title": _("History"), "items": _HISTORY},
+    {"title": _("Storage"), "items": _STORAGE},
 ]
 
 UNFOLD: dict[str, Any] = {
@@ -68,12 +74,12 @@ UNFOLD: dict[str, Any] = {
     "SITE_SYMBOL": "orbit",
     "SITE_URL": None,
     "SITE_FAVICONS": [{"rel": "icon", "type": "image/svg+xml", "href": lambda request: static("orbit/icon.svg")}],
-    "SHOW_HISTORY": False,  # nothing is edited here, and actions are recorded in Orbit's audit log
+    "SHOW_HISTORY": False,  # changes are recorded in Orbit's audit log, not in Django's
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},
     "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.dashboard",
-    "STYLES": [lambda request: static("orbit/admin.css")],
-    "SCRIPTS": [lambda request: static("orbit/admin.js")],
+    "STYLES": [lambda request: static("orbit/admin.css"), lambda request: static("orbit/charts.css")],
+    "SCRIPTS": [lambda request: static("orbit/admin.js"), lambda request: static("orbit/charts.js")],
     "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},
 }

@@ -20,7 +20,7 @@ class LoginForm(AuthenticationForm):
         required=False,
         max_length=32,
         widget=UnfoldAdminTextInputWidget(attrs={"autocomplete": "one-time-code"}),
-        help_text=_("Only if you have a second factor."),
+        help_text=_("Required only if your account uses two-factor authentication."),
     )
 
     def confirm_login_allowed(self, user: Any) -> None:
@@ -30,9 +30,9 @@ class LoginForm(AuthenticationForm):
             return
         code = self.cleaned_data.get("code", "").replace(" ", "")
         if not code:
-            raise forms.ValidationError(_("This account has a second factor: enter its one-time code."), code="code")
+            raise forms.ValidationError(_("Enter the one-time code from your authenticator app."), code="code")
         if not second_factors.is_right(user, code):
             # A wrong code counts towards the same lockout as a wrong password.
             credentials = {"username": user.get_username()}
             user_login_failed.send(sender=__name__, credentials=credentials, request=self.request)
-            raise forms.ValidationError(_("The one-time code is wrong, or was used before."), code="code")
+            raise forms.ValidationError(_("The one-time code is incorrect or has already been used."), code="code")

@@ -23,8 +23,8 @@ def in_chinese(error: OrbitError) -> str:
 @pytest.mark.parametrize(
     ("language", "full", "twice", "denied"),
     [
-        ("en", "queue unfinished task limit reached", "was already replayed", "You may not do this"),
-        ("zh-hans", "队列的未完成任务已达上限", "此任务已经重放过", "您无权执行此操作"),
+        ("en", "queue unfinished task limit reached", "was already replayed", "Permission denied"),
+        ("zh-hans", "队列的未完成任务已达上限", "此任务已经重放过", "没有权限"),
     ],
 )
 def test_refusals_are_shown_in_the_readers_language(world: World, client_of, language, full, twice, denied):

@@ -51,7 +51,7 @@ def test_guessing_is_slowed_down_for_that_user_and_address_alone(user: User):
 
 def test_without_the_code_the_password_opens_nothing(user: User, written: str):
     answer = log_in()
-    assert answer.status_code == 200 and "second factor: enter" in answer.content.decode()
+    assert answer.status_code == 200 and "Enter the one-time code" in answer.content.decode()
 
 
 def test_a_code_opens_once(user: User, written: str):

@@ -1,20 +1,42 @@
 """The name, navigation and theme of the admin site. Orbit serves all of the site's static files itself."""
 
 from typing import Any
+from urllib.parse import parse_qsl
 
+from django.http import HttpRequest
 from django.templatetags.static import static
-from django.urls import reverse_lazy
+from django.urls import reverse, reverse_lazy
 from django.utils.translation import gettext_lazy as _
 
 
 def _item(title: Any, icon: str, url_name: str, right: str, *, query: str = "", **more: Any) -> dict[str, Any]:
+    def link(request: HttpRequest) -> str:
+        return reverse(url_name) + query
+
     return {
         "title": title,
         "icon": icon,
-        "link": (lambda request: f"{reverse_lazy(url_name)}{query}") if query else reverse_lazy(url_name),
+        "link": link,
+        "active": lambda request: _selected_link(request) == link(request),
         "permission": lambda request: request.user.has_perm(right),
         **more,
     }
+
+
+def _selected_link(request: HttpRequest) -> str | None:
+    """Returns the most specific menu link that matches the request. The theme would select every matching link."""
+    if "orbit.menu_link" not in request.META:
+        links = [item["link"](request) for group in _MENU for item in group["items"] if "active" in item]
+        matching = [link for link in links if _matches(request, link)]
+        request.META["orbit.menu_link"] = max(matching, key=len, default=None)
+    selected: str | None = request.META["orbit.menu_link"]
+    return selected
+
+
+def _matches(request: HttpRequest, link: str) -> bool:
+    path, _separator, query = link.partition("?")
+    filters = [(name, value) for name, value in parse_qsl(query) if not name.startswith("_")]  # not the sort order
+    return request.path.startswith(path) and all(request.GET.get(name) == value for name, value in filters)
 
 
 def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
@@ -59,7 +81,7 @@ _STORAGE = [
     _page(_("Operation intents"), "cloud_sync", "lifecycle_app.operationintent", badge=_OPERATIONS_BADGE),
     _page(_("Storage nodes"), "storage", "lifecycle_app.storagenode"),
 ]
-_MENU = [
+_MENU: list[dict[str, Any]] = [
     {"items": _OVERVIEW},
     {"title": _("Scheduling"), "items": _SCHEDULING},
     {"title": _("Cluster"), "items": _CLUSTER},

@@ -1,6 +1,6 @@
-"""The base class of all admin pages: read-only, and without counting large tables.
+"""The base class of Orbit's model admins. Its pages are read-only and never count the rows of a large table.
 
-Django's add, change and delete views are disabled. Each thing that an operator can do is an `AdminAction`: a separate
+Django's add, change and delete views are disabled. Every change is an `AdminAction`, which has its own
 page that checks the permission, shows the effect, and acts only on POST (see `actions.py`).
 """
 
@@ -19,7 +19,6 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
-from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
@@ -27,6 +26,7 @@ from tasks_app.admin import error_messages
 from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Words, operator_of_request
 from tasks_app.admin.dashboard import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
+from tasks_app.admin.labels import apply_labels
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator
 from tasks_app.admin.search import SearchMixin
 from tasks_app.admin.tenants import only_own
@@ -34,7 +34,7 @@ from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
 
-# Columns whose text names the row's owners, and what must be loaded for that.
+# The `select_related` path for each list column whose text includes the names of related objects.
 _RELATED: Final = {
     "application": "application",
     "namespace": "namespace__application",
@@ -46,7 +46,7 @@ Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
 
 def _as_download(request: HttpRequest, document: Mapping[str, Any]) -> str:
-    """A credentials file as a data URL: the browser saves it without asking the server for the secret again."""
+    """Returns a credentials file as a data URL, so that saving it needs no second request for the secret."""
     text = json.dumps({"url": request.build_absolute_uri("/").rstrip("/"), **document}, ensure_ascii=False, indent=2)
     return f"data:application/json;base64,{base64.b64encode(text.encode()).decode()}"
 
@@ -58,36 +58,35 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     show_facets = admin.ShowFacets.NEVER
     list_fullwidth = True
     actions: tuple[str, ...] | None = None
-    keyset = "pk"  # the unique, time-ordered column that lists are in the order of
+    keyset = "pk"  # the unique, time-ordered field that lists are sorted and paged by
     is_oldest_first = False
-    tenant_path = "namespace_id"  # from a row to its namespace's or application's id; NOBODYS: it has none
-    hidden_fields: tuple[str, ...] = ()  # columns that nobody needs to see, such as digests
-    rare_fields: tuple[str, ...] = ()  # columns that are folded away below the others
-    field_groups: tuple[tuple[Any, tuple[str, ...]], ...] = ()  # titles, and the columns under them
-    payload_fields: tuple[str, ...] = ()  # columns that only the right to read payloads shows
-    payload_members: Mapping[str, str] = {}  # JSON columns, each with a member that needs the same right
+    tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NOBODYS if it has none
+    hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
+    rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
+    payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
+    payload_members: Mapping[str, str] = {}  # JSON fields, each with one member that requires that permission
     change_form_outer_before_template = "orbit/panel.html"
 
     object_actions: ClassVar[Sequence[AdminAction]] = ()
-    panel_template: str | None = None  # shown above the columns of one object
-    evidence_template: str | None = None  # shown beside the form of an action; by default the panel
+    panel_template: str | None = None  # the summary at the top of an object's page
+    evidence_template: str | None = None  # shown next to an action's form; defaults to the panel
 
     def __init__(self, model: type[models.Model], admin_site: admin.AdminSite) -> None:
-        _translate_names(model)
+        apply_labels(model)
         super().__init__(model, admin_site)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Any]:
         return only_own(request, super().get_queryset(request), self.tenant_path)
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Any:
-        """The row, without the `payload_members` that the user may not read. Admin pages never save a row."""
+        """Returns the row without the `payload_members` that the user may not read. Admin pages never save a row."""
         row = super().get_object(request, object_id, from_field)
         if row is not None and self.payload_members and not operator_of_request(request).may(Right.READ_PAYLOAD):
             for column, member in self.payload_members.items():
                 setattr(row, column, with_member_hidden(getattr(row, column), member))
         return row
 
-    # -- Lists: pages by primary key (see `paging.py`)
+    # -- Lists, paged by primary key (see `paging.py`)
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
         return KeysetChangeList
@@ -99,7 +98,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self.list_select_related or [_RELATED[name] for name in self.list_display if name in _RELATED]
 
     def lookup_allowed(self, lookup: str, value: str, request: Any = None) -> bool:
-        """No filter on a column that the user may not see: what it finds would give the values away."""
+        """Rejects filters on fields that the user cannot see, because the results would reveal their values."""
         column = lookup.partition("__")[0]
         if column in self.payload_fields or column in self.payload_members:
             return operator_of_request(request).may(Right.READ_PAYLOAD)
@@ -139,13 +138,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return [field.name for field in self.model._meta.fields if field.name not in hidden]
 
     def get_fieldsets(self, request: HttpRequest, obj: models.Model | None = None) -> Any:
+        """A panel summarizes the object, so the raw fields below it start collapsed."""
         fields = self.get_fields(request, obj)
-        groups = [*self.field_groups, (_("Rarely needed"), self.rare_fields)]
-        placed = {name for _title, names in groups for name in names}
-        found = [(None, {"fields": [name for name in fields if name not in placed]})]
-        found += [(title, {"fields": [name for name in fields if name in names]}) for title, names in groups]
-        found[-1][1]["classes"] = ["collapse"]
-        return [one for one in found if one[1]["fields"]]
+        if self.panel_template:
+            return [(_("All fields"), {"fields": fields, "classes": ["collapse"]})]
+        fieldsets: list[Any] = [(None, {"fields": [name for name in fields if name not in self.rare_fields]})]
+        if rare := [name for name in fields if name in self.rare_fields]:
+            fieldsets.append((_("More fields"), {"fields": rare, "classes": ["collapse"]}))
+        return fieldsets
 
     def has_add_permission(self, request: HttpRequest, *args: Any) -> bool:
         return False
@@ -156,10 +156,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def has_delete_permission(self, request: HttpRequest, obj: models.Model | None = None) -> bool:
         return False
 
-    # -- One object: its panel and the actions that fit it
+    # -- An object's page, with its panel and available actions
 
     def panel(self, target: Any, operator: Operator) -> dict[str, Any]:
-        """What the panel's template needs; pages override it."""
+        """Returns the context for `panel_template`."""
         return {}
 
     def change_view(
@@ -179,14 +179,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             ]
             extra_context = {
                 "target": target,
-                "is_live": True,  # a panel sets it to False for what does not change any more
+                "is_live": True,  # a panel sets this to False if the object can no longer change
                 "action_buttons": buttons,
                 "panel_template": self.panel_template,
                 **self.panel(target, operator),
             }
         return super().change_view(request, object_id, form_url, extra_context)
 
-    # -- Further pages
+    # -- Additional views
 
     def get_urls(self) -> list[URLPattern]:
         name = f"{self.opts.app_label}_{self.opts.model_name}_action"
@@ -204,7 +204,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return self.address("action", target.pk, action.name)
 
     def authorize(self, request: HttpRequest, *rights: Enum) -> None:
-        """Refuses a user who may not view this model, or lacks one of the rights."""
+        """Raises PermissionDenied unless the user can view this model and has all of `rights`."""
         if not self.has_view_permission(request) or not all(map(operator_of_request(request).may, rights)):
             raise PermissionDenied
 
@@ -213,14 +213,14 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return TemplateResponse(request, f"orbit/{template}", {**site, "opts": self.opts, "title": title, **context})
 
     def action_view(self, request: HttpRequest, object_id: str, action: str) -> HttpResponse:
-        """GET shows what would happen and changes nothing. POST acts."""
+        """GET shows the confirmation form, and POST performs the action."""
         chosen = next((one for one in self.object_actions if one.name == action), None)
         if chosen is None:
             raise Http404
         self.authorize(request, chosen.right)
         target = self.get_object(request, object_id)
         if target is None:
-            messages.warning(request, _("It is not there any more."))
+            messages.warning(request, _("This object no longer exists."))
             return redirect(self.address("changelist"))
         if not chosen.is_open_to(operator_of_request(request)):
             raise PermissionDenied
@@ -238,20 +238,23 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         except RightMissing as error:
             raise PermissionDenied from error
         except OrbitError as error:
-            messages.error(request, error_messages.explain(error))
+            if action.fits(target):
+                form.add_domain_error(error)
+            else:  # The page has no form to show the error in.
+                messages.error(request, error_messages.explain(error))
             return self._action_page(request, action, form)
         forget_needs()
         back = self.address("changelist") if outcome.is_gone else self.address("change", target.pk)
         if outcome.secret is not None:
-            # A secret is in this response alone, not in a message or the session. The site's pages are `no-store`.
+            # The secret appears only in this `no-store` response, never in a message or the session.
             file = None if outcome.document is None else _as_download(request, outcome.document)
             return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
         messages.add_message(request, messages.WARNING if outcome.is_bad else messages.SUCCESS, str(outcome.message))
         return redirect(back)
 
     def _stale_page(self, request: HttpRequest, action: AdminAction, form: ActionForm, current: Any) -> HttpResponse:
-        """The object changed since the form was rendered: says how, and keeps what the operator typed."""
-        changed = _("It changed while you were looking: it was “%(seen)s” and is “%(now)s” now. Nothing was done.")
+        """Shows the form again, with the operator's input, if the object changed after the form was rendered."""
+        changed = _("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
         messages.warning(request, changed % {"seen": form.cleaned_data["seen"], "now": action.seen(current)})
         typed = {name: value for name, value in form.cleaned_data.items() if name not in ("seen", "key")}
         return self._action_page(request, action, _fresh_form(action, current, typed))
@@ -260,7 +263,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         target = form.target
         context = {
             "target": target,
-            "object": target,  # for the theme's link back to it
+            "object": target,  # for the theme's breadcrumbs
             "fits": action.fits(target),
             "back": self.address("change", target.pk),
             "evidence_template": self.evidence_template or self.panel_template,
@@ -271,20 +274,3 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
 
 def _fresh_form(action: AdminAction, target: Any, typed: FormData | None = None) -> ActionForm:
     return action.form(initial={**(typed or {}), "seen": action.seen(target)}, target=target)
-
-
-def _translate_names(model: type[models.Model]) -> None:
-    """Makes the names of a model, its columns and its choices translatable. Migrations still see the English ones."""
-    meta = model._meta
-    meta.verbose_name = _lazy(meta.verbose_name)
-    # Django's own plural is the singular and an s, in every language.
-    plural = meta.original_attrs.get("verbose_name_plural") or f"{meta.verbose_name_raw}s".replace("entrys", "entries")
-    meta.verbose_name_plural = _lazy(plural)
-    for field in meta.fields:
-        field.verbose_name = _lazy(field.verbose_name)
-        if field.choices and field.remote_field is None:
-            field.choices = [(value, _lazy(label)) for value, label in field.choices]
-
-
-def _lazy(words: object) -> Any:
-    return words if isinstance(words, Promise) else _(str(words))

@@ -71,7 +71,7 @@ class TestEveryVerb:
         if "reason" in form:
             assert "reason" in client.post(page, {**form, "reason": ""}).context["form"].errors
         if action.seen(target):
-            assert "It changed while you were looking" in text(client.post(page, {**form, "seen": "other · 99"}))
+            assert "because the object changed" in text(client.post(page, {**form, "seen": "other · 99"}))
         assert everything() == before
 
         assert client.post(page, form).status_code in (200, 302)

@@ -18,9 +18,8 @@ __all__ = ["site", "upstream_play"]
 pytestmark = pytest.mark.slow
 GID = 4711
 LIST = "admin:lifecycle_app_operationintent_changelist"
-ANSWERED = (
-    "text=/Action completed: |Nothing was done/"  # the answer to the last click, whichever request was served first
-)
+# The response to the last click, whichever request was served first.
+ANSWERED = "text=/Action completed: |was not performed/"
 
 
 def change(row: Any) -> str:
@@ -143,7 +142,7 @@ def test_a_tab_that_was_left_open_forgets_no_later_generation(site: Site, log_in
     page.wait_for_selector("text=Action completed: Mark as not submitted.")
     later = site.unknown(GID)
     left_open.click("button:has-text('Mark as not submitted')")
-    left_open.wait_for_selector("text=Nothing was done.")
+    left_open.wait_for_selector("text=was not performed")
     assert site.intent(GID).operation_id == later.operation_id
     assert (site.state(GID), len(site.decisions())) == ("UNKNOWN", 1)
 
@@ -154,7 +153,7 @@ def test_the_back_button_after_a_decision_leads_to_nothing(site: Site, log_in: C
     page.wait_for_selector("text=Action completed: Mark as not submitted.")
     later = site.unknown(GID)
     page.go_back()
-    page.wait_for_selector("text=It is not there any more")
+    page.wait_for_selector("text=no longer exists")
     assert site.intent(GID).operation_id == later.operation_id
     assert (site.state(GID), len(site.decisions())) == ("UNKNOWN", 1)
 

@@ -237,7 +237,7 @@ class TestDeciding:
         assert response.status_code == 302 and response["Location"] == reverse(LIST)
         assert not site.has_intent(GID)
         late = client.post(decide_address(intent, Decision.NOT_SUBMITTED), form, follow=True)
-        assert "not there any more" in text(late)
+        assert "no longer exists" in text(late)
 
     def test_a_lookup_shows_what_the_upstream_said_and_warns_before_forgetting(self, site: Site, client: Client):
         intent = site.unknown(GID, "drop_after_effect")
@@ -271,7 +271,7 @@ class TestDeciding:
         form = form_of(intent)
         site.reconcile(GID, Decision.SUBMITTED)
         page = text(client.post(decide_address(intent, Decision.NOT_SUBMITTED), form))
-        assert "it was “Unknown · " in page and "and is “Submitted · " in page and "Nothing was done." in page
+        assert "from “Unknown · " in page and "to “Submitted · " in page and "was not performed" in page
         assert "current state" in page
         assert site.state(GID) == "SUBMITTED"
 
@@ -283,7 +283,7 @@ class TestDeciding:
         second = site.unknown(GID)
         assert first.intent_id == second.intent_id
         page = text(client.post(decide_address(first, Decision.NOT_SUBMITTED), form))
-        assert "Nothing was done" in page
+        assert "was not performed" in page
         assert second.operation_id in page
         assert site.state(GID) == "UNKNOWN"
         client.post(decide_address(second, Decision.NOT_SUBMITTED), form_of(second))

@@ -1,0 +1,51 @@
+"""The parts that all admin pages share: the menu, labels, empty lists and the raw fields of an object."""
+
+import re
+
+from django.core.management import call_command
+
+from tasks_app.models import Event
+from tests.admin.world import World, detail, text, url
+
+TASKS = url("task_changelist")
+
+
+def selected_menu_items(response) -> list[str]:
+    groups = response.context["sidebar_navigation"]
+    return [str(item["title"]) for group in groups for item in group["items"] if item["active"]]
+
+
+def test_exactly_one_menu_item_is_selected(world: World, client_of):
+    client = client_of("admin")
+    expected = {
+        "/admin/": "Dashboard",
+        TASKS: "Tasks",
+        detail(world.failed()): "Tasks",
+        f"{TASKS}?question=held": "Running tasks",
+        f"{TASKS}?attention=UNKNOWN": "Unknown outcomes",
+        url("dead_letters"): "Dead letters",
+        url("queue_changelist"): "Queues",
+        url("queue_backlog"): "Backlog",
+    }
+    for path, title in expected.items():
+        assert selected_menu_items(client.get(path)) == [title], path
+
+
+def test_an_empty_list_blames_filters_only_if_there_are_some(world: World, client_of):
+    client, path = client_of("admin"), url("planfiring_changelist")
+    unfiltered, filtered = text(client.get(path)), text(client.get(path, {"status__exact": "MISSED"}))
+    assert "nothing to show yet" in unfiltered and "Clear search and filters" not in unfiltered
+    assert "Nothing matches" in filtered and "Clear search and filters" in filtered
+
+
+def test_raw_fields_start_collapsed_below_a_panel(world: World, client_of):
+    client, failed = client_of("admin"), world.failed()
+    page = text(client.get(detail(failed)))
+    assert re.search(r"<details>\s*<summary>(?:(?!</summary>).)*All fields", page, re.S)
+    assert "Max backoff (ms)" in page and "Task ID" in page
+    assert "All fields" not in text(client.get(detail(Event.objects.first())))
+
+
+def test_labels_need_no_migration(database: None):
+    assert Event(type="STEP_DONE").get_type_display() == "Step completed"
+    call_command("makemigrations", check=True, dry_run=True, verbosity=0)

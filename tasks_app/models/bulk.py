@@ -8,12 +8,13 @@ from tasks_app.models.constraints import at_least, check, is_member
 
 
 class BulkVerb(models.TextChoices):
-    REPLAY = "REPLAY", "Replay"
-    DISMISS = "DISMISS", "Dismiss"
+    REPLAY = "REPLAY", "Replay tasks"
+    DISMISS = "DISMISS", "Dismiss tasks"
+    CANCEL = "CANCEL", "Cancel tasks"
 
 
 class BulkOperation(models.Model):
-    """`domain/operators/bulk.py` writes it: once when the selection is confirmed, then after each batch."""
+    """A bulk operation, or one part of a large one. Only `domain/operators/bulk.py` writes it."""
 
     bulk_id = IdField(primary_key=True, db_comment="32 hex digits, time-ordered")
     form_key = AsciiField(max_length=64, db_comment="of the confirmation: sent twice, it is one operation")
@@ -28,6 +29,14 @@ class BulkOperation(models.Model):
     refused = models.IntegerField(default=0, db_comment="tasks that refused it")
     created_at = InstantField(db_comment="when the selection was confirmed")
     updated_at = InstantField(db_comment="last batch")
+    children = models.BooleanField(db_default=False, db_comment="CANCEL: whether descendants are canceled too")
+    children_canceled = models.IntegerField(
+        db_default=0, db_comment="CANCEL: descendants that were canceled or asked to stop"
+    )
+    cancel_requested = models.IntegerField(
+        db_default=0, db_comment="CANCEL: how many of done were running and asked to stop"
+    )
+    left_out = models.IntegerField(db_default=0, db_comment="matching tasks beyond the size limit of a selection")
 
     class Meta:
         db_table = "orbit_bulk_operation"

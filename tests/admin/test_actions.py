@@ -44,7 +44,8 @@ class TestTheWalk:
             assert isinstance(page, OrbitModelAdmin), model
             assert not page.list_editable and not page.inlines, model
             # Those lead to a page that asks, and change nothing themselves: see `test_bulk.py`.
-            assert (page.actions or ()) == (("replay_selected", "dismiss_selected") if model is Task else ()), model
+            of_tasks = ("replay_selected", "dismiss_selected", "cancel_selected")
+            assert (page.actions or ()) == (of_tasks if model is Task else ()), model
             for name in ("actions_list", "actions_row", "actions_detail", "actions_submit_line"):
                 assert not getattr(page, name, ()), f"{model}: {name} would act by GET"
             for name in ("has_add_permission", "has_change_permission", "has_delete_permission"):
@@ -199,6 +200,7 @@ def confirm_bulk(who: Operator, world: World, action: BulkVerb = BulkVerb.REPLAY
 ORDERS = {name: order_of(name) for name in CASES} | {
     "confirm bulk replay": confirm_bulk,
     "confirm bulk dismissal": lambda who, world: confirm_bulk(who, world, BulkVerb.DISMISS),
+    "confirm bulk cancellation": lambda who, world: confirm_bulk(who, world, BulkVerb.CANCEL),
     "run bulk": lambda who, world: bulk.run(who, confirm_bulk(BOSS, world), is_over=lambda: False),
 }
 

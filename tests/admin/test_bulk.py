@@ -1,4 +1,4 @@
-"""Bulk operations: what was drawn is what is acted on, once, in steps, with a result for each task."""
+"""Bulk operations act once on the confirmed selection, in steps, with a result for each task."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ from django.core import signing
 from django.db import OperationalError
 from django.test import Client
 
-from tasks_app.admin import dead_letters
+from tasks_app.admin import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument
@@ -21,7 +21,7 @@ def confirm(action: BulkVerb, *seen: Task) -> str:
     return bulk.confirm(BOSS, action, {one.task_id: one.revision for one in seen}, key="k", reason="r")
 
 
-def run(bulk_id: str) -> BulkOperation:
+def run(bulk_id: str) -> bulk.Progress:
     return bulk.run(BOSS, bulk_id, is_over=lambda: False)
 
 
@@ -67,7 +67,7 @@ class TestTheConfirmation:
     def test_what_does_not_fit_is_not_selected(self, world: World, operator):
         world.ready(), world.unknown()
         for action in ("replay", "dismiss"):
-            assert "Nothing that is listed" in text(operator.get(confirmation(action, "")))
+            assert "No matching task can be" in text(operator.get(confirmation(action, "")))
 
     def test_sent_twice_it_is_one_operation_with_one_entry(self, world: World, operator):
         world.failed()
@@ -104,19 +104,23 @@ class TestTheConfirmation:
     def test_a_page_that_is_too_old_is_drawn_again(self, world: World, operator, monkeypatch):
         world.failed()
         form = drawn(operator, confirmation())
-        monkeypatch.setattr(dead_letters, "DRAWN_SECONDS_MAX", -1)
-        assert "The page was too old" in text(operator.post(confirmation(), form))
+        monkeypatch.setattr(bulk_selection, "FORM_SECONDS_MAX", -1)
+        assert "The page had expired" in text(operator.post(confirmation(), form))
         assert not BulkOperation.objects.exists()
-        assert signing.loads(form["drawn"], salt=dead_letters.SALT)[1] == "REPLAY"
+        assert signing.loads(form["drawn"], salt=bulk_selection.SALT)[1] == "REPLAY"
 
     def test_more_than_an_operation_takes_is_said(self, world: World, operator, monkeypatch):
         first, second = world.failed(), world.failed()
         monkeypatch.setattr(bulk, "SELECTED_MAX", 1)
+        monkeypatch.setattr(bulk_selection, "FORM_TASKS_MAX", 1)
         page = text(operator.get(confirmation()))
-        assert "More are listed" in page and first.task_id in page and second.task_id not in page
+        assert "2 tasks are selected" in page and "for the other 1." in page
+        page = text(operator.post(kept(operator, confirmation())))
+        assert "did not fit into this operation: 1." in page
+        assert task(first.task_id).replayed_as and not task(second.task_id).replayed_as
 
     def test_an_unknown_action_is_not_found(self, administrator):
-        assert administrator.get(confirmation("cancel")).status_code == 404
+        assert administrator.get(confirmation("delete")).status_code == 404
 
     def test_a_viewer_gets_neither_the_page_nor_the_button_nor_the_run(self, world: World, viewer, operator):
         world.failed()
@@ -143,10 +147,10 @@ class TestTheRun:
     def test_stopped_half_way_it_continues_later(self, world: World, operator, monkeypatch):
         world.failed(), world.failed(), world.failed()
         address = kept(operator, confirmation())
-        monkeypatch.setattr(dead_letters, "STEP_SECONDS", -1.0)
+        monkeypatch.setattr(bulk_operations, "STEP_SECONDS", -1.0)
         page = text(operator.post(address))
         assert "0 of 3 replayed" in page and "data-orbit-follow" in page and ">Stop<" in page
-        monkeypatch.setattr(dead_letters, "STEP_SECONDS", 60.0)
+        monkeypatch.setattr(bulk_operations, "STEP_SECONDS", 60.0)
         page = text(operator.post(address))
         assert "3 of 3 replayed" in page and "data-orbit-follow" not in page
 
@@ -155,7 +159,7 @@ class TestTheRun:
         address = kept(operator, confirmation())
         change_queue(world.tenant, max_unfinished=1)
         page = text(operator.post(address))
-        assert "1 of 2 replayed" in page and "1 refused" in page and "limit reached" in page
+        assert "1 of 2 replayed" in page and "Skipped (1)" in page and "limit reached" in page
         (row,) = BulkOperation.objects.all()
         assert (row.selected, row.done, row.refused) == (2, 1, 1)
 
@@ -175,14 +179,14 @@ class TestTheRun:
         seen = world.failed()
         bulk_id = confirm(BulkVerb.REPLAY, seen)
 
-        def dies(bulk_id: str, batch: Any) -> Any:
+        def dies(bulk_id: str, *batch: Any) -> Any:
             raise KeyboardInterrupt
 
         with monkeypatch.context() as patched:
             patched.setattr(bulk, "_store", dies)
             with pytest.raises(KeyboardInterrupt):
                 run(bulk_id)
-        assert bulk.get(BOSS, bulk_id).results == "{}" and len(rows_of("orbit_task")) == 2
+        assert bulk.get(BOSS, bulk_id).operation.results == "{}" and len(rows_of("orbit_task")) == 2
         assert bulk.results_of(run(bulk_id)) == {seen.task_id: (True, task(seen.task_id).replayed_as)}
         assert len(rows_of("orbit_task")) == 2
 

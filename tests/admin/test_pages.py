@@ -364,7 +364,7 @@ class TestDeadLetters:
             link = re.search(rf'href="({url("bulk", name)}[^"]*)"', page)
             assert link is not None
             assert seen.task_id in text(operator.get(link[1].replace("&amp;", "&")))
-        assert "Replay many" not in text(viewer.get(url("dead_letters")))
+        assert "Replay all" not in text(viewer.get(url("dead_letters")))
 
 
 class TestFairness:

@@ -58,16 +58,16 @@ def test_a_group_of_dead_letters_is_stopped_and_continues(world: World, log_in, 
         world.failed()
     page = log_in("operator")
     page.click(".orbit-tile:has-text('Dead letters')")
-    page.click("a.orbit-button:has-text('Replay many')")
+    page.click("a.orbit-button:has-text('Replay all')")
     page.fill("textarea[name=reason]", "mended")
-    page.click("button:has-text('Keep this selection')")
+    page.click("button:has-text('Continue')")
     page.wait_for_selector("text=0 of 3 replayed")
-    monkeypatch.setattr("tasks_app.admin.dead_letters.STEP_SECONDS", -1.0)  # nothing fits into a step
-    page.click("button:has-text('Replay them')")
+    monkeypatch.setattr("tasks_app.admin.bulk_operations.STEP_SECONDS", -1.0)  # nothing fits into a step
+    page.click("button:has-text('Replay tasks')")
     page.click("a.orbit-button:has-text('Stop')")
     page.wait_for_selector("text=0 of 3 replayed")
     monkeypatch.undo()
-    page.click("button:has-text('Replay them')")
+    page.click("button:has-text('Replay tasks')")
     page.wait_for_selector("text=3 of 3 replayed")
     assert len(rows_of("orbit_task")) == 6
 
@@ -79,8 +79,8 @@ def test_ticked_dead_letters_are_replayed_and_no_others(world: World, log_in):
     page.select_option("select[name=action]", "replay_selected")
     page.get_by_role("button", name="Run", exact=True).click()
     page.fill("textarea[name=reason]", "mended")
-    page.click("button:has-text('Keep this selection')")
-    page.click("button:has-text('Replay them')")
+    page.click("button:has-text('Continue')")
+    page.click("button:has-text('Replay tasks')")
     page.wait_for_selector("text=1 of 1 replayed")
     assert task(one.task_id).replayed_as and not task(other.task_id).replayed_as
 

@@ -1,52 +1,119 @@
-"""Runs one operation over a fixed selection of tasks, in batches, with a result for each task.
+"""Replays, dismisses or cancels a fixed selection of tasks, in batches, with a result for each task.
 
-The selection is the list that the operator saw. It is confirmed with a key, so that submitting the form twice creates
-one operation and one audit entry. A run resumes where the previous one stopped. Each replay has its own key and each
-dismissal specifies the expected revision, so nothing is done twice if a run crashes before storing a result.
+A selection is confirmed with a key, so that submitting the form twice creates one operation and one audit entry. A run
+resumes where the previous one stopped. Each replay has its own key, each dismissal specifies the expected revision and
+canceling is idempotent, so nothing is done twice if a run crashes before storing a result.
+
+A large selection is stored in several rows, called parts, so that storing a batch never rewrites all results. The first
+part has the form's key and gives the operation its ID. The keys of the other parts add a colon and a number.
 """
 
 import json
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cache
+from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, Final, NamedTuple
+
+from django.db.models import F, Q
 
 from tasks_app import ids
 from tasks_app.databases.transactions import AWAY, Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.operators.rights import Operator, Right, given_reason, require_own_namespace
-from tasks_app.domain.tasks import replays
+from tasks_app.domain.tasks import bulk_cancellation, replays
+from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
 from tasks_app.domain.tenants.credentials import Principal, operator_of
 from tasks_app.errors import IdempotencyConflict, InvalidArgument, OrbitError, Unavailable, first_or_not_found
 from tasks_app.instants import to_datetime
 from tasks_app.models import BulkOperation, BulkVerb, Task
 
-SELECTED_MAX: Final = 5000
-BATCH_MAX: Final = 50  # results are stored at least so often
-RIGHTS: Final = {BulkVerb.REPLAY: Right.REPLAY_MANY, BulkVerb.DISMISS: Right.DISMISS_MANY}
+SELECTED_MAX: Final = 100_000
+PART_MAX: Final = 5000
+BATCH_MAX: Final = 50  # results are stored after at most this many tasks
+PART_SEPARATOR: Final = ":"
+RIGHTS: Final = {
+    BulkVerb.REPLAY: Right.REPLAY_MANY,
+    BulkVerb.DISMISS: Right.DISMISS_MANY,
+    BulkVerb.CANCEL: Right.CANCEL_MANY,
+}
+CANCEL_REQUESTED: Final = "CANCEL_REQUESTED"
+NOT_CANCELABLE: Final = "the task had already finished, or its outcome is unknown"
 
 
 class Result(NamedTuple):
     is_done: bool
-    text: str  # the id of the new task of a replay, or why it was refused; empty after a dismissal
+    text: str  # the reason for a refusal, the ID of a replay's new task, CANCEL_REQUESTED, or empty
+
+
+class _Item(NamedTuple):
+    task_id: str
+    namespace_id: str
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """An operation, with the totals of all its parts."""
+
+    parts: Sequence[BulkOperation]
+
+    @property
+    def operation(self) -> BulkOperation:
+        return self.parts[0]
+
+    @property
+    def selected(self) -> int:
+        return sum(part.selected for part in self.parts)
+
+    @property
+    def done(self) -> int:
+        return sum(part.done for part in self.parts)
+
+    @property
+    def refused(self) -> int:
+        return sum(part.refused for part in self.parts)
+
+    @property
+    def remaining(self) -> int:
+        return self.selected - self.done - self.refused
+
+    @property
+    def cancel_requested(self) -> int:
+        return sum(part.cancel_requested for part in self.parts)
+
+    @property
+    def children_canceled(self) -> int:
+        return sum(part.children_canceled for part in self.parts)
 
 
 def confirm(
-    operator: Operator, verb: BulkVerb, seen: Mapping[str, int], *, key: str, reason: str, priority: int | None = None
+    operator: Operator,
+    verb: BulkVerb,
+    seen: Mapping[str, int],
+    *,
+    key: str,
+    reason: str,
+    priority: int | None = None,
+    children: bool = False,
+    left_out: int = 0,
 ) -> str:
-    """Stores a selection (task id -> revision seen) and changes no task. The same key again gives the same operation.
+    """Stores a selection (task ID -> revision seen) and changes no task. The same key returns the same operation.
 
-    Raises InvalidArgument (nothing or too much selected) and IdempotencyConflict (the key means another operation).
+    `left_out` is the number of further tasks that matched. Raises InvalidArgument if the selection is empty or too
+    large, and IdempotencyConflict if the key belongs to a different operation.
     """
     operator.require(RIGHTS[verb])
-    if not 1 <= len(seen) <= SELECTED_MAX:
+    if len(seen) > SELECTED_MAX:
         raise InvalidArgument.field("selection", f"must be 1 to {SELECTED_MAX} tasks", minimum=1, maximum=SELECTED_MAX)
     namespaces = dict(columns_of(list(seen), "task_id", "namespace_id"))
     _require_own(operator, namespaces.values())
     reason = given_reason(reason)
+    asked = {"verb": verb, "actor": operator.name, "reason": reason, "priority": priority, "children": children}
+    items = [_Item(task_id, namespaces[task_id], seen[task_id]) for task_id in seen if task_id in namespaces]
 
     def run(tx: Tx) -> str:
-        asked = {"verb": verb, "actor": operator.name, "reason": reason, "priority": priority}
         found = BulkOperation.objects.filter(form_key=key).first()
         if found is not None:
             if any(getattr(found, name) != value for name, value in asked.items()):
@@ -54,34 +121,58 @@ def confirm(
                     details=[{"field": "key", "reason": "was already used with different content"}]
                 )
             return found.bulk_id
-        items = [[one, namespaces[one], revision] for one, revision in seen.items() if one in namespaces]
         if not items:
             raise InvalidArgument.field("selection", "none of the tasks exists any more")
-        now = to_datetime(tx.now_us)
-        made = BulkOperation.objects.create(
-            bulk_id=ids.new_id(tx.now_us), form_key=key, selection=json.dumps(items), results="{}",
-            selected=len(items), created_at=now, updated_at=now, **asked,
-        )  # fmt: skip
-        data = {"selected": len(items), "priority": priority}
-        audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", made.bulk_id, reason=reason, data=data)
-        return made.bulk_id
+        bulk_id = _create_parts(tx, key, items, left_out=left_out, **asked)
+        data = {"selected": len(items), "priority": priority, "children": children, "left_out": left_out}
+        audit.write(tx, operator.actor, f"tasks.bulk_{verb.lower()}", "bulk", bulk_id, reason=reason, data=data)
+        return bulk_id
 
     # The same form may be sent twice at once.
     return run_insert_transaction(run, unique="bulk_form_key_unique", on_unknown=lambda: run_transaction(run))
 
 
+def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> str:
+    """Returns the ID of the first part."""
+    now, part_ids = to_datetime(tx.now_us), []
+    for number, start in enumerate(range(0, len(items), PART_MAX)):
+        selection = items[start : start + PART_MAX]
+        part = BulkOperation.objects.create(
+            bulk_id=ids.new_id(tx.now_us),
+            form_key=f"{key}{PART_SEPARATOR}{number:04}" if number else key,
+            selection=json.dumps(selection),
+            results="{}",
+            selected=len(selection),
+            created_at=now,
+            updated_at=now,
+            **columns,
+        )
+        part_ids.append(part.bulk_id)
+    return part_ids[0]
+
+
 def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ...]]:
-    """Reads those of the tasks that still exist, 500 a statement."""
+    """Reads the tasks that still exist, 500 per statement."""
     for start in range(0, len(task_ids), 500):
         yield from Task.objects.filter(task_id__in=task_ids[start : start + 500]).values_list(*columns)
 
 
-def get(operator: Operator, bulk_id: str) -> BulkOperation:
+def get(operator: Operator, bulk_id: str) -> Progress:
     """Raises PermissionDenied without the action's permission, and NotFound if it is missing or another tenant's."""
-    operation = first_or_not_found(BulkOperation.objects.filter(pk=bulk_id), "no such bulk operation")
-    operator.require(RIGHTS[BulkVerb(operation.verb)])
-    _require_own(operator, (namespace_id for _, namespace_id, _ in json.loads(operation.selection)))
-    return operation
+    keys = BulkOperation.objects.filter(pk=bulk_id).values_list("form_key", flat=True)
+    progress = progress_of(first_or_not_found(keys, "no such bulk operation"))
+    operator.require(RIGHTS[BulkVerb(progress.operation.verb)])
+    if operator.application_ids is not None:
+        _require_own(operator, (item.namespace_id for part in progress.parts for item in _items(part)))
+    return progress
+
+
+def progress_of(form_key: str) -> Progress:
+    """Finds an operation by the key of any of its parts. Selections and results are loaded only on access."""
+    key = form_key.partition(PART_SEPARATOR)[0]
+    later_parts = Q(form_key__range=(f"{key}{PART_SEPARATOR}0000", f"{key}{PART_SEPARATOR}9999"))
+    parts = BulkOperation.objects.filter(Q(form_key=key) | later_parts).defer("selection", "results")
+    return Progress(sorted(parts, key=lambda part: part.form_key))
 
 
 def _require_own(operator: Operator, namespace_ids: Iterable[str]) -> None:
@@ -89,56 +180,112 @@ def _require_own(operator: Operator, namespace_ids: Iterable[str]) -> None:
         require_own_namespace(operator, namespace_id, "no such namespace")
 
 
-def results_of(operation: BulkOperation) -> dict[str, Result | None]:
-    """By task id, in the order of the selection; None for a task that was not tried yet."""
-    results = {task_id: Result(*result) for task_id, result in json.loads(operation.results).items()}
-    return {task_id: results.get(task_id) for task_id, _, _ in json.loads(operation.selection)}
+def _items(part: BulkOperation) -> list[_Item]:
+    return [_Item(*item) for item in json.loads(part.selection)]
 
 
-def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> BulkOperation:
+def results_of(
+    progress: Progress, *, only_refused: bool = False, offset: int = 0, limit: int = SELECTED_MAX
+) -> dict[str, Result | None]:
+    """Returns results by task ID, in the order of the selection. A task that has not been tried has None."""
+    page: list[tuple[str, Result | None]] = []
+    for part in progress.parts:
+        size = part.refused if only_refused else part.selected
+        if offset < size and len(page) < limit:
+            results = {task_id: Result(*result) for task_id, result in json.loads(part.results).items()}
+            rows = [(item.task_id, results.get(item.task_id)) for item in _items(part)]
+            if only_refused:
+                rows = [(task_id, result) for task_id, result in rows if result is not None and not result.is_done]
+            page += rows[offset:]
+        offset = max(0, offset - size)
+    return dict(page[:limit])
+
+
+def run(operator: Operator, bulk_id: str, *, is_over: Callable[[], bool]) -> Progress:
     """Applies the action to the remaining tasks, in order, until `is_over`. Raises the same errors as `get`.
 
-    A rejection is stored as the result of its task. If the database is unavailable, the run stops and that task has no
-    result.
+    A rejection is stored as the result of its task. If the database is unavailable, the run stops, and the next run
+    tries that task again.
     """
-    operation = get(operator, bulk_id)
-    tried, principal_of = json.loads(operation.results), cache(operator_of)
-    batch: dict[str, Result] = {}
-    for task_id, namespace_id, revision in json.loads(operation.selection):
+    progress = get(operator, bulk_id)
+    for part, namespace_id, items in _remaining_batches(progress):
+        apply = _cancel if part.verb == BulkVerb.CANCEL else _replay_or_dismiss
+        results, descendants = apply(part, operator_of(namespace_id), items, operator.actor, is_over)
+        if results:
+            _store(part.bulk_id, results, descendants)
+        if len(results) < len(items):
+            break
+    return progress_of(progress.operation.form_key)
+
+
+def _remaining_batches(progress: Progress) -> Iterator[tuple[BulkOperation, str, list[_Item]]]:
+    """Yields (part, namespace ID, items) for the tasks that have no result."""
+    for part in progress.parts:
+        if part.done + part.refused == part.selected:
+            continue
+        tried = json.loads(part.results)
+        remaining = [item for item in _items(part) if item.task_id not in tried]
+        remaining.sort(key=lambda item: item.namespace_id)  # the order within each namespace stays the same
+        for namespace_id, group in groupby(remaining, key=lambda item: item.namespace_id):
+            items = list(group)
+            for start in range(0, len(items), BATCH_MAX):
+                yield part, namespace_id, items[start : start + BATCH_MAX]
+
+
+def _replay_or_dismiss(
+    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
+) -> tuple[dict[str, Result], Counter[str]]:
+    results: dict[str, Result] = {}
+    for task_id, _, revision in items:
         if is_over():
             break
-        if task_id in tried:
-            continue
         try:
-            batch[task_id] = _apply(operation, principal_of(namespace_id), task_id, revision, operator.actor)
+            if part.verb == BulkVerb.DISMISS:
+                replays.dismiss(principal, task_id, revision=revision, reason=part.reason, actor=actor)
+                results[task_id] = Result(True, "")
+            else:
+                key = f"{part.bulk_id}-{task_id}"
+                receipt = replays.replay(principal, task_id, key=key, priority=part.priority, actor=actor)
+                results[task_id] = Result(True, receipt.task_id)
         except (Unavailable, *AWAY):
             break
         except OrbitError as error:
-            batch[task_id] = Result(False, error.message)
-        if len(batch) >= BATCH_MAX:
-            _store(bulk_id, batch)
-            batch = {}
-    if batch:
-        _store(bulk_id, batch)
-    return BulkOperation.objects.get(pk=bulk_id)
+            results[task_id] = Result(False, error.message)
+    return results, Counter()
 
 
-def _apply(operation: BulkOperation, principal: Principal, task_id: str, revision: int, actor: Actor) -> Result:
-    if operation.verb == BulkVerb.DISMISS:
-        replays.dismiss(principal, task_id, revision=revision, reason=operation.reason, actor=actor)
-        return Result(True, "")
-    key = f"{operation.bulk_id}-{task_id}"
-    replayed = replays.replay(principal, task_id, key=key, priority=operation.priority, actor=actor)
-    return Result(True, replayed.task_id)
+def _cancel(
+    part: BulkOperation, principal: Principal, items: Sequence[_Item], actor: Actor, is_over: Callable[[], bool]
+) -> tuple[dict[str, Result], Counter[str]]:
+    """Returns the results, and the number of canceled descendants of each task."""
+    if is_over():
+        return {}, Counter()
+    order = CancelOrder(actor, part.reason, children=part.children)
+    try:
+        done = bulk_cancellation.cancel_tasks(principal, [item.task_id for item in items], order, is_over=is_over)
+    except (Unavailable, *AWAY):
+        return {}, Counter()
+    # Outcome.REFUSED cannot occur, because an operator's principal has no queue scope.
+    successes = {Outcome.CANCELED: Result(True, ""), Outcome.REQUESTED: Result(True, CANCEL_REQUESTED)}
+    skipped = Result(False, NOT_CANCELABLE)
+    return {task_id: successes.get(outcome, skipped) for task_id, outcome in done.outcomes.items()}, done.descendants
 
 
-def _store(bulk_id: str, batch: dict[str, Result]) -> None:
-    """Adds results. The first result of a task stays, so that two runs at once agree."""
+def _store(part_id: str, batch: dict[str, Result], descendants: Counter[str]) -> None:
+    """Adds results. The first result of a task is kept, so that two concurrent runs agree."""
 
     def run(tx: Tx) -> None:
-        row = BulkOperation.objects.filter(pk=bulk_id)
-        results = batch | json.loads(row.select_for_update().get().results)
+        row = BulkOperation.objects.filter(pk=part_id)
+        stored = json.loads(row.select_for_update().values_list("results", flat=True).get())
+        results = batch | stored
         done = sum(is_done for is_done, _text in results.values())
-        row.update(results=json.dumps(results), done=done, refused=len(results) - done, updated_at=tx.now_us)
+        row.update(
+            results=json.dumps(results),
+            done=done,
+            refused=len(results) - done,
+            cancel_requested=sum(text == CANCEL_REQUESTED for _is_done, text in results.values()),
+            children_canceled=F("children_canceled") + sum(descendants[one] for one in batch if one not in stored),
+            updated_at=tx.now_us,
+        )
 
     run_transaction(run, on_unknown=lambda: run_transaction(run))

@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
 from tasks_app.admin import error_messages
-from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Words, operator_of_request
+from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Outcome, Words, operator_of_request
 from tasks_app.admin.dashboard import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
@@ -225,7 +225,9 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         if not chosen.is_open_to(operator_of_request(request)):
             raise PermissionDenied
         form = chosen.form(request.POST, target=target) if request.method == "POST" else _fresh_form(chosen, target)
-        return self._act(request, chosen, form) if form.is_valid() else self._action_page(request, chosen, form)
+        if form.is_valid() and "preview" not in request.POST:
+            return self._act(request, chosen, form)
+        return self._action_page(request, chosen, form)
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
@@ -245,6 +247,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             return self._action_page(request, action, form)
         forget_needs()
         back = self.address("changelist") if outcome.is_gone else self.address("change", target.pk)
+        return self.report(request, action, outcome, outcome.address or back)
+
+    def report(self, request: HttpRequest, action: AdminAction, outcome: Outcome, back: str) -> HttpResponse:
+        """Shows the outcome of an action, and leads to the page `back`."""
         if outcome.secret is not None:
             # The secret appears only in this `no-store` response, never in a message or the session.
             file = None if outcome.document is None else _as_download(request, outcome.document)
@@ -269,7 +275,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             "evidence_template": self.evidence_template or self.panel_template,
             **self.panel(target, operator_of_request(request)),
         }
-        return self.render(request, "action.html", action.title, action=action, form=form, **context)
+        return self.render(request, action.template, action.title, action=action, form=form, **context)
 
 
 def _fresh_form(action: AdminAction, target: Any, typed: FormData | None = None) -> ActionForm:

@@ -3,13 +3,11 @@
 from collections.abc import Sequence
 from typing import Any, ClassVar
 
-from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse
-from django.shortcuts import redirect
 
 from tasks_app.admin.actions import ActionForm, AdminAction, operator_of_request
-from tasks_app.admin.base import OrbitModelAdmin, _as_download
+from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.errors import OrbitError
 from tasks_app.errors import PermissionDenied as RightMissing
 
@@ -63,12 +61,7 @@ class CreatingAdmin(OrbitModelAdmin):
         except OrbitError as error:
             form.add_domain_error(error)
             return self._create_page(request, action, form)
-        back = outcome.address or self.address("changelist")
-        if outcome.secret is not None:
-            file = None if outcome.document is None else _as_download(request, outcome.document)
-            return self.render(request, "secret.html", action.title, outcome=outcome, file=file, back=back)
-        messages.add_message(request, messages.WARNING if outcome.is_bad else messages.SUCCESS, str(outcome.message))
-        return redirect(back)
+        return self.report(request, action, outcome, outcome.address or self.address("changelist"))
 
     def _create_page(self, request: HttpRequest, action: AdminAction, form: CreateForm) -> HttpResponse:
         back = self.address("changelist")

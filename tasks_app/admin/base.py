@@ -172,7 +172,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
                 (
                     action,
                     self.action_address(target, action),
-                    _fresh_form(action, target) if action.is_at_once else None,
+                    self._fresh_form(request, action, target) if action.is_at_once else None,
                 )
                 for action in self.object_actions
                 if action.is_open_to(operator) and action.fits(target)
@@ -224,10 +224,22 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             return redirect(self.address("changelist"))
         if not chosen.is_open_to(operator_of_request(request)):
             raise PermissionDenied
-        form = chosen.form(request.POST, target=target) if request.method == "POST" else _fresh_form(chosen, target)
+        if request.method == "POST":
+            form = self.build_form(request, chosen, data=request.POST, target=target)
+        else:
+            form = self._fresh_form(request, chosen, target)
         if form.is_valid() and "preview" not in request.POST:
             return self._act(request, chosen, form)
         return self._action_page(request, chosen, form)
+
+    def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
+        """Creates the form of an object's action. Override it for a form that depends on the user."""
+        return action.form(**arguments)
+
+    def _fresh_form(
+        self, request: HttpRequest, action: AdminAction, target: Any, typed: FormData | None = None
+    ) -> ActionForm:
+        return self.build_form(request, action, initial={**(typed or {}), "seen": action.seen(target)}, target=target)
 
     def _act(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
@@ -263,7 +275,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         changed = _("The action was not performed, because the object changed from “%(seen)s” to “%(now)s”.")
         messages.warning(request, changed % {"seen": form.cleaned_data["seen"], "now": action.seen(current)})
         typed = {name: value for name, value in form.cleaned_data.items() if name not in ("seen", "key")}
-        return self._action_page(request, action, _fresh_form(action, current, typed))
+        return self._action_page(request, action, self._fresh_form(request, action, current, typed))
 
     def _action_page(self, request: HttpRequest, action: AdminAction, form: ActionForm) -> HttpResponse:
         target = form.target
@@ -276,7 +288,3 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             **self.panel(target, operator_of_request(request)),
         }
         return self.render(request, action.template, action.title, action=action, form=form, **context)
-
-
-def _fresh_form(action: AdminAction, target: Any, typed: FormData | None = None) -> ActionForm:
-    return action.form(initial={**(typed or {}), "seen": action.seen(target)}, target=target)

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.db.models import QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, HttpResponse
 from django.utils.html import format_html
 from django.utils.translation import gettext, gettext_noop
 from django.utils.translation import gettext_lazy as _
@@ -18,7 +18,7 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin import dashboard
+from tasks_app.admin import columns, dashboard
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operators.rights import Operator, Right
@@ -39,6 +39,10 @@ def state_badge(intent: OperationIntent) -> str:
     return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', _TONES.get(state, "neutral"), state.label)
 
 
+def _lists_all(request: HttpRequest) -> bool:
+    return request.GET.get(WaitingFilter.parameter_name) == "all" or "state__exact" in request.GET
+
+
 class WaitingFilter(admin.SimpleListFilter):
     """By default, the list shows only intents that need an operator's decision."""
 
@@ -53,7 +57,7 @@ class WaitingFilter(admin.SimpleListFilter):
         return [{**unfiltered, "display": gettext("Needs attention")}, *others]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[OperationIntent]) -> QuerySet[OperationIntent]:
-        if self.value() == "all" or "state__exact" in request.GET:
+        if _lists_all(request):
             return queryset
         return queryset.filter(state__in=[IntentState.UNKNOWN, IntentState.DELETE_PENDING])
 
@@ -78,7 +82,7 @@ class NodeFilter(admin.SimpleListFilter):
 @admin.register(OperationIntent)
 class OperationIntentAdmin(OrbitModelAdmin):
     _FIRST = ("gid", "shown_state", "shown_status", "name", "requester", "storage_node")
-    list_display = (*_FIRST, "namespace", "created_at")
+    list_display = (*_FIRST, "namespace", "created")
     list_select_related = ("namespace__application", "task", "task__storage_node")
     list_filter = (WaitingFilter, NodeFilter, "state")
     search_fields = ("=gid", "=operation_id", "=task__requester")
@@ -86,8 +90,14 @@ class OperationIntentAdmin(OrbitModelAdmin):
     payload_fields = ("evidence", "tombstone")
     object_actions = DECISION_ACTIONS
     panel_template = "admin/lifecycle_app/operationintent/panel.html"
+    list_before_template = "admin/lifecycle_app/operationintent/tabs.html"
     keyset = "operation_id"  # ordered by creation time, so a lookup does not move an intent in the list
     is_oldest_first = True
+
+    created = columns.time_column("created_at", _("Created"))
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        return super().changelist_view(request, {"lists_all": _lists_all(request), **(extra_context or {})})
 
     def get_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         return [

@@ -13,7 +13,7 @@ from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.statuses import TEXTS
-from tasks_app.admin import credentials, dashboard, filters
+from tasks_app.admin import columns, credentials, dashboard, filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenants import NOBODYS
 from tasks_app.databases.transactions import reading
@@ -60,14 +60,13 @@ credentials.know_users_by(_nodes_with)
 
 @admin.register(models.StorageNode)
 class StorageNodeAdmin(OrbitModelAdmin):
-    list_display = (
-        *("name", "namespace", "protocol", "is_connected", "orbit_node_id"),
-        *("connected_at", "last_seen_at", "disconnected_at"),
-    )
+    list_display = ("name", "namespace", "protocol", "is_connected", "orbit_node_id", "last_seen")
     list_filter = (AwayFilter, "protocol")
     search_fields = ("=name",)
     search_help_text = _("Search by exact name.")
     panel_template = "admin/lifecycle_app/storagenode/panel.html"
+
+    last_seen = columns.time_column("last_seen_at", _("Last seen"))
 
     def panel(self, target: models.StorageNode, operator: Operator) -> dict[str, Any]:
         address = reverse("admin:lifecycle_app_operationintent_changelist")

@@ -19,6 +19,7 @@ from django.http import Http404, HttpRequest, HttpResponse
 from django.shortcuts import redirect
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
+from django.utils.text import capfirst
 from django.utils.translation import gettext_lazy as _
 from unfold.admin import ModelAdmin
 
@@ -65,6 +66,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
     payload_fields: tuple[str, ...] = ()  # fields that require the read_payload permission
     payload_members: Mapping[str, str] = {}  # JSON fields, each with one member that requires that permission
+    change_form_template = "orbit/object.html"
     change_form_outer_before_template = "orbit/panel.html"
 
     object_actions: ClassVar[Sequence[AdminAction]] = ()
@@ -87,6 +89,10 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return row
 
     # -- Lists, paged by primary key (see `paging.py`)
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        titled = {"title": capfirst(self.opts.verbose_name_plural), **(extra_context or {})}
+        return super().changelist_view(request, titled)
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
         return KeysetChangeList

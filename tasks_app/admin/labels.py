@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from django.db import models
 from django.utils.functional import Promise, lazy
+from django.utils.text import capfirst
 from django.utils.translation import get_language, gettext, gettext_noop
 
 # Singular and plural, by model name.
@@ -121,11 +122,18 @@ def apply_labels(model: type[models.Model]) -> None:
     singular, plural = MODELS.get(meta.model_name or "", (None, None))
     meta.verbose_name = _label(meta.verbose_name, singular)
     meta.verbose_name_plural = _label(declared_plural, plural)
+    if model.__str__ is models.Model.__str__:
+        model.__str__ = _object_name  # type: ignore[method-assign, assignment]
     for field in meta.fields:
         field.verbose_name = _label(field.verbose_name, FIELDS.get(field.name))
         if field.choices and field.remote_field is None:
             labels = CHOICES.get((meta.model_name, field.name), {})
             field.choices = [(value, _label(declared, labels.get(value))) for value, declared in field.choices]
+
+
+def _object_name(row: models.Model) -> str:
+    """Replaces Django's default name for an object, such as "AuditEntry object (7)"."""
+    return f"{capfirst(row._meta.verbose_name)} {row.pk}"
 
 
 def _label(declared: object, replacement: str | None) -> Any:

@@ -43,7 +43,9 @@ def test_raw_fields_start_collapsed_below_a_panel(world: World, client_of):
     page = text(client.get(detail(failed)))
     assert re.search(r"<details>\s*<summary>(?:(?!</summary>).)*All fields", page, re.S)
     assert "Max backoff (ms)" in page and "Task ID" in page
-    assert "All fields" not in text(client.get(detail(Event.objects.first())))
+    event = Event.objects.earliest("pk")
+    page = text(client.get(detail(event)))
+    assert "All fields" not in page and f"<title>Event {event.pk} |" in " ".join(page.split()).replace("> ", ">")
 
 
 def test_labels_need_no_migration(database: None):

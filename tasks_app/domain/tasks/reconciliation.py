@@ -135,7 +135,7 @@ def correct_step(
         require_revision(row, revision)
         book = steps.open_books(tx, [row], [name])[task_id]
         step = book.steps.get(name)
-        if step is None or step.decided_by is None:
+        if step is None or step.state != StepState.DONE or step.decided_by is None:
             raise FailedPrecondition("only a step result that an operator entered can be corrected")
         if (step.result, step.decided_by) == (result, actor.name):
             return row

@@ -25,10 +25,10 @@ from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks.batches import NOT_ATTEMPTED, ItemResult
 from tasks_app.domain.tasks.cancellation import cancel_locked
+from tasks_app.domain.tasks.inheritance import NO_EDITS, Edits, copy_to_replay, mark_of_replay
 from tasks_app.domain.tasks.reads import TaskView
 from tasks_app.domain.tasks.registry import handler_refs
 from tasks_app.domain.tasks.rows import TaskRow, lock, lock_own, require_revision, wrong_state
-from tasks_app.domain.tasks.steps import mark_of_done, take_over
 from tasks_app.domain.tasks.submission import Receipt, Submission, accept, find_receipt
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants import queues
@@ -53,17 +53,27 @@ def replay(
     priority: int | None = None,
     delay_ms: int | None = None,
     steps: bool = True,
+    edits: Edits = NO_EDITS,
+    reason: str | None = None,
     traceparent: str | None = None,
     actor: Actor | None = None,
     operation: Operation = Operation.TASK_REPLAY,
 ) -> Receipt:
-    """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its priority and completed steps.
+    """Resubmits a FAILED, EXPIRED or CANCELED task. By default it keeps its payload, priority, steps and signals.
 
     Raises the errors of a submission, NotFound, FailedPrecondition (wrong state) and AlreadyExists (already replayed
     with another key; `details` identifies the new task).
     """
-    content = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
-    digest = _digest(_ONE_FORM, content if steps else {**content, "steps": False})
+    if edits.signal is not None and not steps:
+        raise errors.InvalidArgument.field("signal", "cannot be corrected in a replay that discards all steps")
+    content: dict[str, Any] = {"task_id": source_id, "priority": priority, "delay_ms": delay_ms or None}
+    if not steps:
+        content["steps"] = False
+    if edits != NO_EDITS:
+        content["edits"] = asdict(edits)
+    digest = _digest(_ONE_FORM, content)
+    author = actor or principal.actor
+    changes = edits.for_audit() | ({} if steps else {"steps_discarded": "all"})
 
     def earlier_receipt(otherwise: OrbitError) -> Receipt:
         receipt = find_receipt(principal, operation=operation, action=Action.TASKS_REPLAY, key=key, digest=digest)
@@ -75,11 +85,18 @@ def replay(
     source = own.select_related("handler", "resource").first()
     if source is None:
         return earlier_receipt(otherwise=errors.NotFound("no such task"))  # it may have been pruned since
-    request = _request_again(source, priority, delay_ms)
-    mark, handler_ref = mark_of_done(source_id) if steps else Steps.NONE, None
+    request = _request_again(source, priority, delay_ms, edits.payload)
+    mark = mark_of_replay(source_id, edits) if steps else Steps.NONE
+    handler_ref = None
     if mark is Steps.RECORDED:
         handler = (request.handler, request.handler_version)
         handler_ref = handler_refs(principal.namespace_id, [handler], with_steps=True)[handler]
+
+    def inherit(tx: Tx, task: TaskView) -> None:
+        if mark:
+            copy_to_replay(tx, source_id, task.task_id, mark, edits, author)
+        _inherit_parent(tx, source_id, task.task_id)
+
     submission = Submission(
         key=key,
         request=request,
@@ -89,8 +106,8 @@ def replay(
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
         traceparent=traceparent,
-        before_rows=lambda tx, task: _mark_replayed(tx, principal, source_id, task, actor or principal.actor),
-        after_rows=lambda tx, task: _inherit(tx, source_id, task.task_id, mark),
+        before_rows=lambda tx, task: _mark_replayed(tx, principal, source_id, task, author, reason, changes),
+        after_rows=inherit,
         handler_ref=handler_ref,
     )
     try:
@@ -99,7 +116,7 @@ def replay(
         return earlier_receipt(otherwise=error)  # the same key may have replayed it while we waited for the row
 
 
-def _request_again(task: Task, priority: int | None, delay_ms: int | None) -> SubmitRequest:
+def _request_again(task: Task, priority: int | None, delay_ms: int | None, payload: str | None) -> SubmitRequest:
     retry = NEVER
     if task.retry_mode == RetryMode.SAFE:
         attempts = min(task.max_attempts, RETRY_ATTEMPTS_MAX)  # an operator's RETRY may have raised it past the limit
@@ -110,7 +127,7 @@ def _request_again(task: Task, priority: int | None, delay_ms: int | None) -> Su
         handler=task.handler.handler,
         handler_version=task.handler.handler_version,
         payload_version=task.payload_version,
-        payload=task.payload,
+        payload=task.payload if payload is None else payload,
         priority=task.priority if priority is None else priority,
         delay_ms=delay_ms,
         expires_in_ms=None if lasts is None else lasts // timedelta(milliseconds=1),
@@ -124,7 +141,15 @@ def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
     return lock(tx, [task_id, *Child.objects.filter(child_id=task_id).values_list("parent_id", flat=True)])
 
 
-def _mark_replayed(tx: Tx, principal: Principal, source_id: str, task: TaskView, actor: Actor) -> None:
+def _mark_replayed(
+    tx: Tx,
+    principal: Principal,
+    source_id: str,
+    task: TaskView,
+    actor: Actor,
+    reason: str | None,
+    changes: dict[str, Any],
+) -> None:
     family = _lock_with_parent(tx, source_id)
     row = family.get(source_id)
     if row is None:
@@ -142,14 +167,12 @@ def _mark_replayed(tx: Tx, principal: Principal, source_id: str, task: TaskView,
     ledger = Ledger(tx)
     data = {"replayed_as": task.task_id}
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
-    ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, data=data)
+    ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | changes)
     ledger.flush()
 
 
-def _inherit(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
-    """Gives a replay the steps of the original task, and its parent if the parent is unfinished."""
-    if mark:
-        take_over(tx, source_id, task_id, mark)
+def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:
+    """Makes a replay a child of the original task's parent, if the parent is unfinished."""
     for parent in _lock_with_parent(tx, source_id).values():
         if parent.task_id != source_id and parent.state not in ENDS:
             Task.objects.filter(task_id=task_id).update(parent_task_id=parent.task_id)
@@ -171,7 +194,8 @@ def undo(principal: Principal, source_id: str, *, actor: Actor) -> None:
         if source is None or new is None or source.namespace_id != principal.namespace_id:
             raise errors.FailedPrecondition("the task was not replayed")
         principal.require_queue(source.queue_id)
-        if source.replayed_as != new.task_id or new.state not in NOT_STARTED:
+        # A task that waits between attempts has started. Replaying the original again would repeat its steps.
+        if source.replayed_as != new.task_id or new.state not in NOT_STARTED or new.attempts:
             message = "the new task has started: cancel it instead"
             raise errors.FailedPrecondition.about("task_id", "has started", message, task_id=new.task_id)
         if Child.objects.filter(child_id=new.task_id).exists():

@@ -24,7 +24,7 @@ from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal
 from tasks_app.instants import format_rfc3339
 from tasks_app.limits import FRAME_BYTES_MAX, KIB, NAME_LENGTH_MAX, STEP_RESULTS_BYTES_MAX, STEPS_MAX
-from tasks_app.models import Step, Task
+from tasks_app.models import Step
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, RecordedStep, Result, StepEvent, StepItem
 from tasks_app.states import EventType, Steps, StepState
@@ -35,7 +35,8 @@ _ENTRY_BYTES = 64  # overhead of a step in a message, excluding its name and res
 _ENTRY_BYTES_MAX = _ENTRY_BYTES + 4 * NAME_LENGTH_MAX  # with the longest name
 _ESCAPES_SQL = "LENGTH(name) - LENGTH(REPLACE(REPLACE(name, CHAR(34), ''), CHAR(92), ''))"  # quotes and backslashes
 ENTRY_BYTES_SQL = f"size + LENGTH(HEX(name)) / 2 + {_ESCAPES_SQL} + {_ENTRY_BYTES}"  # of a step in a message
-_FINISHED = (StepState.DONE, StepState.SIGNAL)
+FINISHED = (StepState.DONE, StepState.SIGNAL)
+FRAME_FULL = f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including their names"
 
 
 class StepRefused(Exception):
@@ -136,7 +137,7 @@ class Book:
     def put(self, name: str, state: StepState, result: str | None) -> _Step:
         """Adds or changes a step. Raises StepRefused at a limit."""
         step, now_us = self.steps.get(name), self.tx.now_us
-        size = 0 if result is None or result == "null" else len(result.encode())
+        size = result_bytes(result)
         is_new = step is None or step.state == StepState.UNDONE
         if state in (StepState.OPEN, StepState.DONE):
             self._require_budget(size, is_new=is_new)
@@ -153,7 +154,7 @@ class Book:
         if state is StepState.OPEN:
             step.begun_at = now_us
         step.state, step.size, step.result, step.attempt = state.value, size, result, self.row.attempts
-        step.done_at = now_us if state in _FINISHED else None
+        step.done_at = now_us if state in FINISHED else None
         self.changed.add(name)
         return step
 
@@ -171,14 +172,14 @@ class Book:
             sql = f"SELECT COALESCE(SUM({ENTRY_BYTES_SQL}), 0) FROM orbit_step WHERE task_id = %s"
             ((taken,),) = self.tx.rows(sql, [self.row.task_id])
             if int(taken) + added_bytes + self._unwritten_bytes() > STEPS_BYTES_MAX:
-                message = (
-                    f"a task's steps and signals must not exceed {STEPS_BYTES_MAX} bytes in total, including "
-                    "their names"
-                )
-                raise StepRefused(LIMIT, message)
+                raise StepRefused(LIMIT, FRAME_FULL)
 
     def _unwritten_bytes(self) -> int:
         return sum(entry_bytes(name, self.steps[name].size) for name in self.changed)
+
+
+def result_bytes(result: str | None) -> int:
+    return 0 if result is None or result == "null" else len(result.encode())
 
 
 def entry_bytes(name: str, size: int) -> int:
@@ -217,10 +218,10 @@ def write(ledger: Ledger, books: Iterable[Book]) -> dict[str, dict[str, Any]]:
     changed = [book for book in books if book.changed]
     if rows := [attrgetter(*_COLUMNS)(book.steps[name]) for book in changed for name in sorted(book.changed)]:
         ledger.also(*insert_statement("orbit_step", _COLUMNS, rows, verb="REPLACE INTO"))
-    return {book.row.task_id: _task_changes(ledger.tx, book.row, _mark(+book.counts)) for book in changed}
+    return {book.row.task_id: _task_changes(ledger.tx, book.row, mark_of(+book.counts)) for book in changed}
 
 
-def _mark(states: Container[str]) -> Steps:
+def mark_of(states: Container[str]) -> Steps:
     """The `steps` column of a task that has steps in these states."""
     if StepState.OPEN in states:
         return Steps.OPEN
@@ -257,17 +258,8 @@ def _twin_handler(tx: Tx, handler_ref: int, *, with_steps: bool) -> int:
 
 
 def mark_of_done(task_id: str) -> Steps:
-    """The `steps` column of a replay that takes over the finished steps of this task."""
-    return _mark(set(Step.objects.filter(task_id=task_id, state__in=_FINISHED).values_list("state", flat=True)))
-
-
-def take_over(tx: Tx, source_id: str, task_id: str, mark: Steps) -> None:
-    """Copies the finished steps of a task to its replay."""
-    copies = list(Step.objects.filter(task_id=source_id, state__in=_FINISHED).order_by("number"))
-    for step in copies:
-        step.step_id, step.task_id, step.attempt = ids.new_id(tx.now_us), task_id, 0
-    Step.objects.bulk_create(copies)
-    Task.objects.filter(task_id=task_id).update(steps=mark)
+    """The `steps` column of a replay that inherits all finished steps of this task."""
+    return mark_of(set(Step.objects.filter(task_id=task_id, state__in=FINISHED).values_list("state", flat=True)))
 
 
 # -- reading

@@ -10,12 +10,12 @@ from tests.tasks_app import factories as f
 
 
 @pytest.mark.parametrize(("handler", "expected"), [(FLOW_HANDLER, TaskState.CANCELED), ("h", TaskState.READY)])
-def test_only_the_children_of_a_flow_are_canceled(world: World, operator: Client, handler: str, expected: TaskState):
+def test_only_a_flow_always_cancels_its_children(world: World, operator: Client, handler: str, expected: TaskState):
     f.submit(world.tenant, handler=handler)
     parent = f.run_one(world.tenant, handlers=[handler])
     child = f.submit_child(world.tenant, parent)
     f.wait(parent, children=True)
 
-    assert send(operator, "task.cancel", task(f.id_of(parent))).status_code == 302
+    assert send(operator, "task.cancel", task(f.id_of(parent)), children="keep").status_code == 302
 
     assert (f.state(parent), f.state(child)) == (TaskState.CANCELED, expected)

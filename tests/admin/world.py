@@ -84,6 +84,18 @@ class World:
         finish(offer, Report.FAILED)
         return task(offer.task.task_id)
 
+    def wrongly_signaled(self) -> Task:
+        offer = self.started()
+        factories.signal(self.tenant, offer, "approved", '{"bye": "ann"}')
+        finish(offer, Report.FAILED)
+        return task(offer.task.task_id)
+
+    def failed_with_a_queued_child(self) -> Task:
+        offer = self.started()
+        factories.submit_child(self.tenant, offer)
+        finish(offer, Report.FAILED)
+        return task(offer.task.task_id)
+
     def failed_safely(self) -> Task:
         """It failed for good although it may be repeated."""
         return self.failed(retry=RetryPolicy(RetryMode.SAFE, 1, 0, 0, 1))
@@ -180,6 +192,14 @@ CASES: dict[str, Case] = {
     "task.undo-retry": Case(World.retried, "task.cancel", OPERATORS, {}),
     "task.cancel": Case(World.ready, "task.cancel", OPERATORS, WHY),
     "task.replay": Case(World.failed, "task.replayed", OPERATORS, {"priority": "3"}),
+    "task.edit-and-replay": Case(World.failed, "task.replayed", OPERATORS, {"payload": "[1]", **WHY}),
+    "task.correct-signal": Case(
+        World.wrongly_signaled,
+        "task.replayed",
+        OPERATORS,
+        {"signal": "approved", "correction": "replace", "payload": '{"by": "ann"}', **WHY},
+    ),
+    "task.cancel-children": Case(World.failed_with_a_queued_child, "task.cancel", OPERATORS, WHY),
     "task.dismiss": Case(World.failed, "task.dismiss", OPERATORS, WHY),
     "queue.pause": Case(World.queue, "queue.pause", OPERATORS, WHY),
     "queue.resume": Case(World.paused_queue, "queue.resume", OPERATORS, {}),

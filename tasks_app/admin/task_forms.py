@@ -1,0 +1,83 @@
+"""Form fields and arguments that several task actions share."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from django import forms
+from django.utils.translation import gettext as _
+from unfold.widgets import UnfoldAdminTextareaWidget
+
+from tasks_app.admin import fields
+from tasks_app.admin.actions import FormData, Words
+from tasks_app.domain.operators.rights import Operator
+from tasks_app.errors import InvalidArgument
+from tasks_app.limits import JSON_DEPTH_MAX
+from tasks_app.models import Namespace, Step, Task
+from tasks_app.rules.submission_request import priority_range
+from tasks_app.states import Policy, Steps, StepState, TaskState
+from tasks_app.wire.strict_json import parse_document
+
+NAMES_LISTED_MAX: Final = 5
+
+
+class BoundedJson(fields.Json):
+    """JSON within the limits of the HTTP API, where the value is nested `level` levels deep in a request."""
+
+    def __init__(self, *, bytes_max: int, level: int = 1, rows: int = 3, **kwargs: Any) -> None:
+        attrs = {"rows": rows, "spellcheck": "false", "class": "orbit-mono"}
+        super().__init__(widget=UnfoldAdminTextareaWidget(attrs=attrs), **kwargs)
+        self._bytes_max, self._depth_max = bytes_max, JSON_DEPTH_MAX - level
+
+    def clean(self, value: Any) -> str | None:
+        text = super().clean(value)
+        if text is None:
+            return None
+        text = text.replace("\r\n", "\n")  # Browsers send line breaks as CRLF. In JSON, they occur only between values.
+        size = len(text.encode())
+        if size > self._bytes_max:
+            message = _("This value has %(size)s bytes. The limit is %(limit)s.")
+            raise forms.ValidationError(message % {"size": size, "limit": self._bytes_max})
+        try:
+            parse_document(text, depth_max=self._depth_max)
+        except InvalidArgument as error:
+            message = _("This value must not be nested deeper than %(limit)s levels.")
+            raise forms.ValidationError(message % {"limit": self._depth_max}) from error
+        return text
+
+
+def check_priority(priority: int | None, namespace: Namespace) -> None:
+    lowest, highest = priority_range(Policy(namespace.policy))
+    if priority is not None and not lowest <= priority <= highest:
+        message = _("Enter a number from %(lowest)s to %(highest)s.") % {"lowest": lowest, "highest": highest}
+        raise forms.ValidationError({"priority": message})
+
+
+def listed(names: Sequence[str]) -> str:
+    """Joins the first names, and counts the rest."""
+    first = ", ".join(f"“{name}”" for name in names[:NAMES_LISTED_MAX])
+    more = len(names) - NAMES_LISTED_MAX
+    return first if more <= 0 else _("%(names)s and %(count)s more") % {"names": first, "count": more}
+
+
+def sentences(*parts: Words | None) -> str:
+    return " ".join(str(part) for part in parts if part)
+
+
+def seen_state(task: Task) -> str:
+    """The state that the operator saw. An action is refused if it has changed since."""
+    return f"{task.state} · {task.revision}"
+
+
+def guarded(operator: Operator, data: FormData) -> dict[str, Any]:
+    """Returns the `actor` argument of a domain function, and the `revision` that it checks on the locked row."""
+    return {"revision": int(data["seen"].rpartition(" ")[2]), "actor": operator.actor}
+
+
+def is_dead_letter(task: Task) -> bool:
+    return task.state == TaskState.FAILED and task.replayed_as is None and task.dismissed_at is None
+
+
+def open_step(task: Task) -> str | None:
+    if task.steps != Steps.OPEN:
+        return None
+    return Step.objects.filter(task_id=task.task_id, state=StepState.OPEN).values_list("name", flat=True).first()

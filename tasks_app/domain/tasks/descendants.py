@@ -1,0 +1,43 @@
+"""Counts the unfinished descendants of a task, with a limit on the work, so that a page can show the number."""
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import reading
+from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.states import TaskState
+
+EXAMINED_MAX: Final = 10_000
+QUERIES_MAX: Final = 100
+_PARENTS_PER_QUERY: Final = 500
+
+
+class Unfinished(NamedTuple):
+    cancelable: int
+    unknown: int  # These cannot be canceled.
+    is_complete: bool  # False if the counts are lower bounds
+
+
+def count_unfinished(task_id: str) -> Unfinished:
+    """Counts children, their children and so on, including those below a finished task. Newer ones come first."""
+    states: Counter[str] = Counter()
+    parents, queries = [task_id], 0
+    with reading() as tx:
+        while parents and queries < QUERIES_MAX and states.total() <= EXAMINED_MAX:
+            batch, parents = parents[:_PARENTS_PER_QUERY], parents[_PARENTS_PER_QUERY:]
+            # The left join counts links to pruned tasks too, so that the limit is noticed.
+            rows = tx.rows(
+                "SELECT t.state, (SELECT g.parent_id FROM orbit_child g WHERE g.parent_id = c.child_id LIMIT 1),"
+                f" COUNT(*) FROM (SELECT child_id FROM orbit_child WHERE parent_id IN ({dialect.placeholders(batch)})"
+                " ORDER BY parent_id DESC, child_id DESC LIMIT %s) c"
+                " LEFT JOIN orbit_task t ON t.task_id = c.child_id GROUP BY 1, 2",
+                [*batch, EXAMINED_MAX + 1 - states.total()],
+            )
+            queries += 1
+            for state, child_with_children, count in rows:
+                states[state] += int(count)
+                if child_with_children is not None:
+                    parents.append(child_with_children)
+    is_complete = not parents and states.total() <= EXAMINED_MAX
+    return Unfinished(sum(states[state.value] for state in CANCELABLE), states[TaskState.UNKNOWN.value], is_complete)

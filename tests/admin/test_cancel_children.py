@@ -1,0 +1,73 @@
+"""Canceling a parent on the admin site says what happens to its unfinished descendants."""
+
+from typing import Any, NamedTuple
+
+import pytest
+from django.test import Client
+
+from tasks_app.domain.tasks import descendants
+from tasks_app.models import Task
+from tasks_app.states import TaskState
+from tests.admin.world import World, address, detail, send, task, text
+from tests.tasks_app import factories as f
+
+
+class Family(NamedTuple):
+    parent: Task
+    unknown: Any
+    queued: list[str]  # a child, and a grandchild below a child that has succeeded
+
+
+@pytest.fixture
+def family(world: World) -> Family:
+    tenant, parent = world.tenant, world.started()
+    f.submit_child(tenant, parent)
+    f.lose(unknown := f.run_one(tenant))
+    f.submit_child(tenant, parent)
+    finished = f.run_one(tenant)
+    queued = [f.submit_child(tenant, parent), f.submit_child(tenant, finished)]
+    f.finish(finished)
+    f.wait(parent, children=True)
+    return Family(task(f.id_of(parent)), unknown, queued)
+
+
+def states(family: Family) -> list[TaskState]:
+    return [f.state(one) for one in (family.parent.pk, family.unknown, *family.queued)]
+
+
+def test_the_operator_must_choose_what_happens_to_the_children(family: Family, operator: Client):
+    with f.nothing_changes():
+        response = send(operator, "task.cancel", family.parent)
+
+    assert set(response.context["form"].errors) == {"children"}
+    assert "3 unfinished child tasks" in text(response) and "1 child task has an unknown outcome" in text(response)
+
+
+def test_descendants_are_canceled_with_the_parent(family: Family, operator: Client):
+    send(operator, "task.cancel", family.parent, children="cancel")
+
+    assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]
+    page = text(operator.get(detail(family.parent)))
+    assert "2 child tasks were canceled" in page and "1 child task has an unknown outcome" in page
+    assert address("task.cancel-children", family.parent) not in page
+
+
+def test_children_that_were_left_running_can_be_canceled_later(family: Family, operator: Client):
+    send(operator, "task.cancel", family.parent, children="keep")
+    assert states(family) == ["CANCELED", "UNKNOWN", "READY", "READY"]
+    page = text(operator.get(detail(family.parent)))
+    assert "3 unfinished child tasks" in page and address("task.cancel-children", family.parent) in page
+
+    send(operator, "task.cancel-children", family.parent)
+
+    assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]
+
+
+@pytest.mark.parametrize("limit", ["EXAMINED_MAX", "QUERIES_MAX"])
+def test_a_count_that_stops_early_says_so_and_all_are_canceled(family: Family, operator: Client, monkeypatch, limit):
+    monkeypatch.setattr(descendants, limit, 1)
+    assert "too many descendants to count" in text(operator.get(address("task.cancel", family.parent)))
+
+    send(operator, "task.cancel", family.parent, children="cancel")
+
+    assert states(family) == ["CANCELED", "UNKNOWN", "CANCELED", "CANCELED"]

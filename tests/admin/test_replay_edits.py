@@ -1,0 +1,226 @@
+"""Replaying a task on the admin site with another payload, a corrected signal or fewer recorded steps."""
+
+import json
+from typing import Any
+
+import pytest
+from django.test import Client
+
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tasks import replays, steps
+from tasks_app.domain.tasks.inheritance import Edits, SignalCorrection
+from tasks_app.errors import FailedPrecondition, IdempotencyConflict
+from tasks_app.limits import PAYLOAD_BYTES_MAX, SIGNAL_PAYLOAD_BYTES_MAX
+from tasks_app.models import AuditEntry, Step, Task
+from tasks_app.rules.attempt_items import StepEvent
+from tasks_app.rules.endings import Report
+from tasks_app.states import Steps
+from tests.admin.world import World, address, detail, form_of, send, task, text
+from tests.support.in_turn import in_turn
+from tests.tasks_app import factories as f
+
+DEADLINE = '{"until": "2020-01-01T00:00:00.000000-00:01"}'
+CHILDREN = json.dumps({"parent": "a" * 32, "children": ""})
+
+
+def once(offer: Any, name: str) -> None:
+    f.step(offer, name, StepEvent.BEGUN)
+    f.step(offer, name, result='"done"')
+
+
+@pytest.fixture
+def order(world: World) -> Task:
+    """A failed workflow with each kind of record, before and after its signal."""
+    offer = world.started(payload='{"order": 1}')
+    f.step(offer, "price", result="120")
+    once(offer, "charge")
+    f.step(offer, "approved", result=DEADLINE)
+    f.signal(world.tenant, offer, "approved", '{"bye": "ann"}')
+    f.step(offer, "label", result='"for nobody"')
+    f.step(offer, "gather 1", result=CHILDREN)
+    f.step(offer, "gather 1:ended", result="[]")
+    once(offer, "mail")
+    f.finish(offer, Report.FAILED)
+    return task(f.id_of(offer))
+
+
+def records(task_id: str) -> dict[str, str | None]:
+    return dict(Step.objects.filter(task_id=task_id).order_by("number").values_list("name", "result"))
+
+
+def replay_of(source: Task) -> Task:
+    return task(task(source.pk).replayed_as or "")
+
+
+def errors(response: Any) -> set[str]:
+    assert response.status_code == 200
+    return set(response.context["form"].errors)
+
+
+def audit_data(source: Task) -> dict[str, Any]:
+    data = json.loads(AuditEntry.objects.get(object_id=source.pk, action="task.replayed").data or "")
+    del data["replayed_as"]
+    return data
+
+
+class TestCorrectSignal:
+    @pytest.mark.parametrize(("choice", "discarded"), [("keep", {"approved"}), ("repeatable", {"approved", "label"})])
+    def test_the_replay_gets_the_new_payload_and_the_original_keeps_the_old(self, order, operator, choice, discarded):
+        before = records(order.pk)
+
+        send(operator, "task.correct-signal", order, payload='{"by": 1.10}', steps=choice)
+
+        expected = {name: result for name, result in before.items() if name not in discarded}
+        expected["signal:approved"] = '{"by": 1.10}'
+        assert list(records(replay_of(order).pk).items()) == list(expected.items())
+        assert records(order.pk) == before
+        assert Step.objects.get(task=replay_of(order), name="signal:approved").decided_by == operator.user.username
+
+    def test_waiting_again_discards_the_signal_and_its_deadline(self, order: Task, operator: Client):
+        send(operator, "task.correct-signal", order, correction="wait", payload="{", steps="keep")
+
+        assert records(order.pk).keys() - records(replay_of(order).pk).keys() == {"approved", "signal:approved"}
+        assert audit_data(order) == {"signal_removed": "approved"}
+
+    def test_a_wait_that_timed_out_can_be_answered(self, world: World, operator: Client):
+        offer = world.started()
+        f.step(offer, "approved", result=DEADLINE)
+        f.step(offer, "approved:over")
+        f.finish(offer, Report.FAILED)
+        source = task(f.id_of(offer))
+        assert "approved (the wait timed out)" in text(operator.get(address("task.correct-signal", source)))
+
+        send(operator, "task.correct-signal", source, payload="true")
+
+        assert records(replay_of(source).pk) == {"signal:approved": "true"}
+        assert replay_of(source).steps == Steps.SIGNALS
+
+    def test_a_once_only_step_with_the_name_of_the_signal_is_kept(self, world: World, operator: Client):
+        offer = world.started()
+        f.step(offer, "approved", StepEvent.BEGUN)
+        f.step(offer, "approved", result=DEADLINE)
+        f.signal(world.tenant, offer, "approved")
+        f.finish(offer, Report.FAILED)
+        source = task(f.id_of(offer))
+
+        send(operator, "task.correct-signal", source, correction="wait")
+
+        assert records(replay_of(source).pk) == {"approved": DEADLINE}
+
+    @in_turn(
+        ("entered", "field"),
+        [
+            ({"payload": ""}, "payload"),
+            ({"payload": '{"bye": "ann"}'}, "payload"),
+            ({"payload": json.dumps("x" * SIGNAL_PAYLOAD_BYTES_MAX)}, "payload"),
+            ({"payload": "[" * 64 + "]" * 64}, "payload"),
+            ({"signal": "😀"}, "signal"),
+            ({"steps": ""}, "steps"),
+            ({"steps": "none"}, "steps"),
+        ],
+    )
+    def test_bad_input_is_reported_at_its_field(self, order: Task, operator: Client, entered, field):
+        response = send(operator, "task.correct-signal", order, **{"steps": "keep", **entered})
+
+        assert errors(response) == {field}
+        assert task(order.pk).replayed_as is None
+
+    def test_a_signal_that_would_not_fit_into_a_message_changes_nothing(self, world: World, order: Task, monkeypatch):
+        monkeypatch.setattr(steps, "STEPS_BYTES_MAX", 2000)
+        edits = Edits(signal=SignalCorrection("approved", json.dumps("x" * 2000)))
+
+        with f.nothing_changes(), pytest.raises(FailedPrecondition, match="must not exceed"):
+            replays.replay(world.tenant.principal, order.pk, key="k", edits=edits)
+
+    def test_it_is_not_offered_without_a_signal(self, world: World, operator: Client):
+        source = world.misinformed()
+        assert address("task.correct-signal", source) not in text(operator.get(detail(source)))
+
+
+class TestEditAndReplay:
+    def test_the_replay_has_the_new_payload_and_the_audit_log_does_not(self, world: World, operator: Client):
+        source = world.failed(payload='{"to": "ann@example.con"}')
+        assert (
+            "ann@example.con"
+            in operator.get(address("task.edit-and-replay", source)).context["form"]["payload"].value()
+        )
+
+        response = send(operator, "task.edit-and-replay", source, payload='{\r\n"to": "ann@example.com", "n": 1.10}')
+
+        assert response["Location"] == detail(replay_of(source))
+        assert replay_of(source).payload == '{\n"to": "ann@example.com", "n": 1.10}'
+        assert task(source.pk).payload == source.payload
+        assert audit_data(source) == {"payload_edited": True}
+
+    def test_the_operator_must_choose_what_happens_to_recorded_steps(self, order: Task, operator: Client):
+        response = send(operator, "task.edit-and-replay", order)
+
+        assert errors(response) == {"steps"}
+        assert "“price”, “label”." in text(response) and "“charge”, “mail”." in text(response)
+
+    def test_repeating_repeatable_steps_keeps_once_only_steps_children_and_signals(self, order, operator):
+        send(operator, "task.edit-and-replay", order, steps="repeatable")
+
+        assert records(order.pk).keys() - records(replay_of(order).pk).keys() == {"price", "label"}
+
+    def test_a_payload_over_the_limit_is_refused(self, world: World, operator: Client):
+        response = send(operator, "task.edit-and-replay", world.failed(), payload=json.dumps("x" * PAYLOAD_BYTES_MAX))
+        assert errors(response) == {"payload"}
+
+    def test_a_key_cannot_be_reused_with_other_edits(self, world: World):
+        source = world.failed()
+        replays.replay(world.tenant.principal, source.pk, key="k", edits=Edits(payload="1"))
+
+        assert replays.replay(world.tenant.principal, source.pk, key="k", edits=Edits(payload="1")).deduplicated
+        with pytest.raises(IdempotencyConflict):
+            replays.replay(world.tenant.principal, source.pk, key="k", edits=Edits(payload="2"))
+
+
+@in_turn("name", ["task.correct-signal", "task.edit-and-replay"])
+def test_editing_needs_the_rights_to_replay_and_to_read_payloads(order: Task, operator: Client, client_of, name: str):
+    form = {**form_of(operator, name, order), "steps": "keep"}
+    for only in ("replay_task", "read_payload"):
+        client = client_of(rights=("view_task", "reconcile_task", "submit_task", only))
+        assert client.get(address(name, order)).status_code == 403
+        assert client.post(address(name, order), form).status_code == 403
+
+
+def test_starting_over_needs_a_confirmation_if_it_repeats_a_once_only_step(order: Task, operator: Client):
+    assert errors(send(operator, "task.replay", order, steps="none")) == {"checked"}
+
+    send(operator, "task.replay", order, steps="none", checked="on")
+
+    assert records(replay_of(order).pk) == {}
+    assert audit_data(order) == {"steps_discarded": "all"}
+
+
+def test_each_replay_form_warns_about_an_interrupted_step(world: World, operator: Client):
+    source = world.half_done()
+    send(operator, "task.decide", source, decision="FAILED", result="")
+
+    for name in ("task.replay", "task.edit-and-replay", "task.correct-signal"):
+        assert "“charge the card” was interrupted" in operator.get(address(name, source)).context["form"].caution
+
+
+def test_a_replay_that_has_run_and_is_waiting_cannot_be_undone(world: World, operator: Client):
+    """Otherwise the original could be replayed again, without the once-only steps that the first replay completed."""
+    source = world.failed()
+    send(operator, "task.replay", source)
+    offer = f.run_one(world.tenant)
+    once(offer, "charge")
+    f.wait(offer, "approved")
+
+    assert address("task.undo-retry", source) not in text(operator.get(detail(source)))
+    with pytest.raises(FailedPrecondition, match="has started"):
+        replays.undo(world.tenant.principal, source.pk, actor=SYSTEM)
+
+
+def test_sending_a_signal_has_the_size_limit_of_the_api_and_reports_a_wrong_name(world: World, operator: Client):
+    waiting = world.waiting()
+    assert errors(send(operator, "task.signal", waiting, payload=json.dumps("x" * SIGNAL_PAYLOAD_BYTES_MAX))) == {
+        "payload"
+    }
+
+    operator.post(address("task.signal", waiting), {**form_of(operator, "task.signal", waiting), "name": "aproved"})
+
+    assert "still waiting for “approved”" in text(operator.get(detail(waiting)))

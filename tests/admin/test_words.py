@@ -1,122 +1,151 @@
-"""Every own word of the operators' site stands in Simplified Chinese too; the theme's words that it shows as well."""
+"""The Simplified Chinese catalogs translate every message of the admin site, and contain nothing else."""
 
 import ast
 import gettext
 import re
+from functools import cache
 from pathlib import Path
 
 import pytest
-from django.db.models import Model
+import unfold
+from django.db import models
 from django.test import Client
 from django.urls import reverse
 from django.utils import translation
 
+from tasks_app import errors
 from tests.admin.world import World, pages
 
 ROOT = Path(__file__).resolve().parents[2]
-CODE = (
-    *("tasks_app/admin", "workers_app/admin.py", "lifecycle_app/admin"),
-    *("orbit_project/operators_site/layout.py", "orbit_project/operators_site/login_form.py"),
-)
+CODE = ("tasks_app/admin", "workers_app", "lifecycle_app", "orbit_project/operators_site")
 TEMPLATES = ("templates", "lifecycle_app/templates")
-MARKERS = {"_", "gettext", "gettext_lazy", "gettext_noop"}
-SAME = {"", "Orbit"}
-_TRANSLATE = re.compile(r'{%\s*(?:translate|trans)\s+"([^"]+)"')
-_BLOCK = re.compile(r"{%\s*blocktrans(?:late)?\b([^%]*)%}(.*?){%\s*endblocktrans(?:late)?\s*%}", re.S)
+SERVER_CATALOGS = ("locale", "lifecycle_app/locale")
+CATALOGS = (*SERVER_CATALOGS, "sdk/orbit_sdk/contrib/django/locale")
+MARKERS = {"_", "gettext", "gettext_lazy", "gettext_noop", "ngettext", "ngettext_lazy", "pgettext", "pgettext_lazy"}
+CONTEXT_SEPARATOR = "\x04"
 THEME = ("Light", "Dark", "System", "Filters", "Apply Filters", "Reset filters", "Type to search", "Next", "Previous")
+_STRING = r"""u?(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")"""
+_CALL = re.compile(rf"\b(?:[np]?gettext|_)\({_STRING}(?:, {_STRING})*")
 
 
-def own_words(model: type[Model]) -> set[str]:
-    """Every English word of a model that the admin site hands to the catalogue."""
+def model_labels(model: type[models.Model]) -> set[str]:
+    """The labels of a model, its fields and their choices, in the active language."""
     meta = model._meta
-    words = {str(meta.verbose_name), str(meta.verbose_name_plural)}
+    labels = {str(meta.verbose_name), str(meta.verbose_name_plural)}
     for field in meta.fields:
-        words.add(str(field.verbose_name))
+        labels.add(str(field.verbose_name))
         if field.remote_field is None:
-            words |= {str(label) for value, label in (field.choices or ())}
-    return words
+            labels |= {str(label) for value, label in (field.choices or ())}
+    return labels
 
 
-def words_of_code(path: Path) -> set[str]:
-    calls = [node for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.Call)]
-    marked = [call.args[0] for call in calls if call.args and getattr(call.func, "id", None) in MARKERS]
-    return {one.value for one in marked if isinstance(one, ast.Constant)}
-
-
-def words_of_template(path: Path) -> set[str]:
-    text = path.read_text(encoding="utf-8")
-    found = set(_TRANSLATE.findall(text))
-    for _, body in _BLOCK.findall(text):
-        first = body.split("{% plural %}")[0].replace("%", "%%")
-        found.add(re.sub(r"{{\s*(\w+)\s*}}", r"%(\1)s", first))
+def messages_in_code(source: str) -> set[str]:
+    found = set()
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call) and (marker := getattr(node.func, "id", "")) in MARKERS:
+            key = node.args[:2] if marker.startswith("pgettext") else node.args[:1]
+            if all(isinstance(part, ast.Constant) for part in key):
+                found.add(CONTEXT_SEPARATOR.join(part.value for part in key))
     return found
 
 
-def files(places: tuple[str, ...], suffix: str) -> list[Path]:
-    found = [path for place in places for path in ((ROOT / place).rglob(f"*{suffix}"))]
-    found += [ROOT / place for place in places if place.endswith(suffix)]
+def messages_in_template(source: str) -> set[str]:
+    calls = _CALL.findall(translation.templatize(source))
+    return messages_in_code("\n".join(f"{call})" for call in calls))
+
+
+def sources(folders: tuple[str | Path, ...], suffix: str) -> list[str]:
+    found = [path.read_text(encoding="utf-8") for folder in folders for path in (ROOT / folder).rglob(f"*{suffix}")]
     assert found
     return found
 
 
-def own() -> set[str]:
-    words = {word for path in files(CODE, ".py") for word in words_of_code(path)}
-    words |= {word for path in files(TEMPLATES, ".html") for word in words_of_template(path)}
-    for page in pages():
-        words |= own_words(page.model)
-    return words - SAME
+@cache
+def own_messages() -> frozenset[str]:
+    found = {message for source in sources(CODE, ".py") if "gettext" in source for message in messages_in_code(source)}
+    found |= {message for source in sources(TEMPLATES, ".html") for message in messages_in_template(source)}
+    found |= {label for page in pages() for label in model_labels(page.model)}
+    return frozenset(found - {""})
 
 
-def untranslated(words: set[str]) -> set[str]:
+def unused(messages: set[str]) -> set[str]:
+    """Returns the messages that neither Orbit nor the theme can look up."""
+    default_errors = {kind.default_message for kind in vars(errors).values() if hasattr(kind, "default_message")}
+    enums = [*models.TextChoices.__subclasses__(), *models.IntegerChoices.__subclasses__()]
+    choices = {str(label) for enum in enums for label in enum.labels}
+    theme_folder = (Path(unfold.__file__).parent,)
+    theme = "".join(sources(theme_folder, ".html") + sources(theme_folder, ".py"))
+    remaining = messages - own_messages() - default_errors - choices
+    return {one for one in remaining if not re.search(rf"""(trans|translate|_\() ?["']{re.escape(one)}["']""", theme)}
+
+
+def compiled(folder: str) -> dict[str, str]:
+    """The translations in a .mo file. A message with a plural form is listed under its singular."""
+    with (ROOT / folder / "zh_Hans/LC_MESSAGES/django.mo").open("rb") as file:
+        catalog = gettext.GNUTranslations(file)._catalog
+    return {key[0] if isinstance(key, tuple) else key: value for key, value in catalog.items() if key}
+
+
+def written(folder: str) -> dict[str, str]:
+    """The translations in a .po file, in the same form as `compiled`."""
+    text = (ROOT / folder / "zh_Hans/LC_MESSAGES/django.po").read_text(encoding="utf-8")
+    found = {}
+    for entry in text.replace('"\n"', "").split("\n\n"):
+        parts = {name: ast.literal_eval(value) for name, value in re.findall(r'^(msg\S+) (".*")$', entry, re.M)}
+        if parts.get("msgid"):
+            key = CONTEXT_SEPARATOR.join(parts[name] for name in ("msgctxt", "msgid") if name in parts)
+            found[key] = parts.get("msgstr") or parts["msgstr[0]"]
+    return found
+
+
+def untranslated(messages: frozenset[str] | set[str]) -> set[str]:
+    """A message is translated if one of Orbit's catalogs or Django's has it."""
+    missing = set(messages).difference(*map(compiled, SERVER_CATALOGS))
     with translation.override("zh-hans"):
-        return {word for word in words if translation.gettext(word) == translation.ngettext(word, word, 1) == word}
+        return {message for message in missing if translation.gettext(message) == message}
 
 
-def test_every_own_word_is_translated():
-    words = own()
-    assert len(words) > 300
-    assert not untranslated(words)
+def test_every_message_is_translated():
+    assert len(own_messages()) > 300
+    assert not untranslated(own_messages())
 
 
-def test_models_and_their_columns_are_shown_in_the_readers_language():
+@pytest.mark.parametrize("folder", SERVER_CATALOGS)
+def test_every_translation_is_used(folder: str):
+    assert unused({"Dashboard", "Apply Filters", "No page says this"}) == {"No page says this"}
+    assert not unused(set(written(folder)))
+
+
+def test_models_and_their_fields_are_shown_in_the_active_language():
     for page in pages():
-        english = own_words(page.model)
+        english = model_labels(page.model)
         with translation.override("zh-hans"):
-            assert not english & own_words(page.model), page.model
+            assert not english & model_labels(page.model), page.model
 
 
-def test_what_the_theme_says_is_translated():
+def test_the_messages_of_the_theme_are_translated():
     assert not untranslated(set(THEME))
 
 
-@pytest.mark.parametrize(("place", "many"), [("locale", 300), ("sdk/orbit_sdk/contrib/django/locale", 30)])
-def test_the_compiled_catalogue_is_that_of_the_text(place: str, many: int):
-    """The .mo is committed: a fresh machine has no compiler for it."""
-    folder = ROOT / place / "zh_Hans/LC_MESSAGES"
-    with (folder / "django.mo").open("rb") as compiled:
-        catalogue = gettext.GNUTranslations(compiled)
-    text = (folder / "django.po").read_text(encoding="utf-8")
-    pairs = re.findall(r'^msgid "(.+)"\nmsgstr "(.+)"$', text, re.M)
-    assert len(pairs) > many
-    assert {source for source, wanted in pairs if catalogue.gettext(_plain(source)) != _plain(wanted)} == set()
+@pytest.mark.parametrize("folder", CATALOGS)
+def test_the_compiled_catalog_is_up_to_date(folder: str):
+    """The .mo files are committed, so that installing Orbit does not require gettext."""
+    assert len(written(folder)) > 30
+    assert compiled(folder) == written(folder)
 
 
-def _plain(text: str) -> str:
-    return text.replace('\\"', '"').replace("\\\\", "\\")
+@pytest.mark.parametrize("folder", CATALOGS)
+def test_placeholders_are_the_same_in_both_languages(folder: str):
+    placeholder = re.compile(r"%\(\w+\)[sd]")
+    for source, chinese in compiled(folder).items():
+        assert set(placeholder.findall(source)) == set(placeholder.findall(chinese)), source
+        has_lone_percent_sign = "%" in placeholder.sub("", chinese).replace("%%", "")
+        assert not (placeholder.search(source) and has_lone_percent_sign), f"double the percent sign in {chinese}"
 
 
-def test_placeholders_are_the_same_in_both_languages():
-    text = (ROOT / "locale/zh_Hans/LC_MESSAGES/django.po").read_text(encoding="utf-8")
-    for source, wanted in re.findall(r'^msgid "(.+)"\nmsgstr "(.+)"$', text, re.M):
-        assert sorted(re.findall(r"%\(\w+\)s", source)) == sorted(re.findall(r"%\(\w+\)s", wanted)), source
-        assert "%(" not in source or "%" not in re.sub(r"%\(\w+\)s|%%", "", wanted), "a percent sign must be doubled"
-
-
-@pytest.mark.parametrize(
-    ("language", "word"), [("en", "What needs a person now"), ("zh-hans", "现在需要人工处理的事项")]
-)
-def test_the_start_page_speaks_the_readers_language(world: World, client_of, language: str, word: str):
-    assert word in client_of("viewer", language=language).get(reverse("admin:index")).content.decode()
+@pytest.mark.parametrize(("language", "title"), [("en", "Dashboard"), ("zh-hans", "仪表盘")])
+def test_the_dashboard_is_in_the_language_of_the_user(world: World, client_of, language: str, title: str):
+    assert title in client_of("viewer", language=language).get(reverse("admin:index")).content.decode()
 
 
 def test_the_language_is_chosen_by_post(database: None):

@@ -27,6 +27,10 @@ SENTENCES: Final = (
     gettext_noop("only an UNKNOWN task can be reconciled; this one is %(state)s"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("the task was already replayed"),
+    gettext_noop("an application with this name already exists"),
+    gettext_noop("a namespace with this name already exists"),
+    gettext_noop("a queue with this name already exists"),
+    gettext_noop("the namespace has %(count)s queues and the limit is %(most)s; use an existing queue"),
     gettext_noop("the task was replayed, so it is no longer a dead letter"),
     gettext_noop("the credential was already replaced by credential %(credential)s"),
     gettext_noop(

@@ -2,11 +2,13 @@
 
 import json
 import re
+from collections.abc import Iterable
 from typing import Any, Final
 
 from django import forms
 from django.db.models import QuerySet
 from django.http import HttpRequest
+from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
@@ -84,6 +86,12 @@ class Json(forms.CharField):
             raise forms.ValidationError(hint % {"text": json.dumps(text, ensure_ascii=False)}) from error
 
 
+def described(choices: Iterable[tuple[str, Any, Any]]) -> list[tuple[str, str]]:
+    """Turns (value, name, description) into choices for radio buttons. Call it per request, for the language."""
+    label = '<span class="orbit-choice-name">{}</span> <span class="orbit-muted">{}</span>'
+    return [(value, format_html(label, name, description)) for value, name, description in choices]
+
+
 def reason(*, rows: int) -> forms.CharField:
     return forms.CharField(
         label=_("Reason"),
@@ -99,26 +107,26 @@ def queues_of(namespace_id: str) -> Checkboxes:
     return Checkboxes(label=_("Queues"), choices=list(queues), required=False, help_text=help_text)
 
 
-def application(request: HttpRequest) -> forms.Field:
+def application(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's applications, cleaned to the row."""
     rows = only_own(request, Application.objects.order_by("name"), "application_id")
     return _one_of(_("Application"), rows)
 
 
-def namespace(request: HttpRequest) -> forms.Field:
+def namespace(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's namespaces, cleaned to the row."""
     rows = Namespace.objects.select_related("application").order_by("application__name", "name")
     return _one_of(_("Namespace"), only_own(request, rows, "application_id"))
 
 
-def queue(request: HttpRequest) -> forms.Field:
+def queue(request: HttpRequest) -> "RowChoice":
     """A choice among the operator's queues, cleaned to the row."""
     rows = Queue.objects.select_related("namespace__application")
     rows = rows.order_by("namespace__application__name", "namespace__name", "name")
     return _one_of(_("Queue"), only_own(request, rows, "application_id"))
 
 
-class _RowChoice(forms.ModelChoiceField):  # type: ignore[type-arg]
+class RowChoice(forms.ModelChoiceField):
     widget = widgets.UnfoldAdminSelectWidget
 
     def to_python(self, value: Any) -> Any:
@@ -128,7 +136,7 @@ class _RowChoice(forms.ModelChoiceField):  # type: ignore[type-arg]
         return super().to_python(value)
 
 
-def _one_of(label: Any, rows: QuerySet[Any]) -> forms.Field:
+def _one_of(label: Any, rows: QuerySet[Any]) -> "RowChoice":
     """If there is only one row, it is preselected."""
     first_ids = list(rows.values_list("pk", flat=True)[:2])
-    return _RowChoice(rows, label=label, initial=first_ids[0] if len(first_ids) == 1 else None)
+    return RowChoice(rows, label=label, initial=first_ids[0] if len(first_ids) == 1 else None)

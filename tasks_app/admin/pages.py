@@ -1,4 +1,4 @@
-"""Read-only admin pages of the remaining tables."""
+"""The read-only admin pages of the smaller tables."""
 
 from typing import Any
 
@@ -16,14 +16,7 @@ from tasks_app.domain.operators.rights import Operator
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
-NAMESPACE_ACTIONS = AdminActions()  # the pages of credentials and webhooks add theirs
-
-
-@admin.register(models.Namespace)
-class NamespaceAdmin(OrbitModelAdmin):
-    list_display = ("name", "application", "environment", "policy", "resource_limit", "created_at")
-    search_fields = ("=name", "=namespace_id")
-    object_actions = NAMESPACE_ACTIONS
+NAMESPACE_ACTIONS = AdminActions()  # filled by the modules of namespaces, credentials and webhooks
 
 
 @admin.register(models.CredentialQueue)
@@ -40,7 +33,7 @@ class HandlerAdmin(OrbitModelAdmin):
 
 
 class HeldFilter(filters.OnlyFilter):
-    title = _("held")
+    title = _("in use")
     parameter_name = "is_held"
     condition = Q(held__gt=0)
 
@@ -54,7 +47,8 @@ class ResourceKeyAdmin(OrbitModelAdmin):
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
         holders = models.Task.objects.filter(resource=target, state__in=sorted(HOLDS_RESOURCE_KEY)).order_by("task_id")
-        return {"holders": holders.select_related("queue__namespace__application", "handler")[:HOLDERS_SHOWN_MAX]}
+        shown = holders.select_related("queue", "handler")[:HOLDERS_SHOWN_MAX]
+        return {"holders": list(shown), "holder_count": holders.count()}
 
 
 @admin.register(models.EventHead)
@@ -90,7 +84,7 @@ class NodeAdmin(OrbitModelAdmin):
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
         return filters.looked_at(super().get_queryset(request))
 
-    @admin.display(description=_("last sign"))
+    @admin.display(description=_("Last heartbeat"))
     def last_sign(self, node: Any) -> str:
         is_expected = node.state != models.NodeState.STOPPED
         return filters.last_sign(node.heartbeat_at, node.looked_at_us, is_expected=is_expected)

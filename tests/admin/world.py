@@ -207,6 +207,7 @@ CASES: dict[str, Case] = {
     "application.quotas": Case(World.application, "application.set", ADMINS, {"max_running": "9"}),
     "application.pause-queues": Case(World.application, "queue.pause", OPERATORS, WHY),
     "application.resume-queues": Case(World.paused_application, "queue.resume", OPERATORS, {}),
+    "namespace.limits": Case(World.namespace, "namespace.set", ADMINS, {"resource_limit": "2"}),
     "namespace.issue-credential": Case(
         World.namespace, "credential.issue", ADMINS, {"actions": ["tasks:read", "tasks:submit"]}
     ),

@@ -134,11 +134,12 @@ def test_a_failure_that_may_be_repeated_is_retried_with_one_click_and_taken_back
 def test_a_double_click_issues_one_credential_which_is_saved_as_a_file(world: World, log_in, site_url: str):
     page = log_in("admin", address("namespace.issue-credential", world.namespace()))
     page.fill("input[name=name]", "shop, production")
+    page.check("input[name=preset][value=custom]")
     page.check("input[name=actions][value='tasks:read']")
     before = Credential.objects.count()
-    page.dblclick("button:has-text('Issue a credential')")
+    page.dblclick("button:has-text('Create credential')")
     with page.expect_download() as download:
-        page.click("a:has-text('Save as a credentials file')")
+        page.click("a:has-text('Download credentials file')")
     saved = json.loads(download.value.path().read_text())
     assert saved["url"] == site_url and saved["token"] == page.text_content("#orbit-token")
     assert Credential.objects.get(credential_id=saved["credential_id"]).name == "shop, production"

@@ -17,7 +17,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tenants import credentials
-from tasks_app.domain.tenants.applications import set_application_quotas
+from tasks_app.domain.tenants.applications import APPLICATION_QUOTAS, set_application_quotas
 from tasks_app.domain.tenants.credentials import IssuedCredential, Principal
 from tasks_app.ids import is_id
 from tasks_app.limits import REASON_LENGTH_MAX
@@ -130,7 +130,7 @@ def change_quotas(operator: Operator, seen: Application, quotas: Mapping[str, An
 
     def run(tx: Tx) -> None:
         now = Application.objects.select_for_update().get(pk=seen.pk)
-        if (now.max_unfinished, now.max_running) != (seen.max_unfinished, seen.max_running):
+        if any(getattr(now, name) != getattr(seen, name) for name in APPLICATION_QUOTAS):
             raise errors.RevisionConflict
         set_application_quotas(tx, seen.pk, quotas, actor=operator.actor)
 

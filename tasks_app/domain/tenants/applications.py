@@ -14,6 +14,7 @@ from tasks_app.domain.limits.quotas import StartBudget, columns_of
 from tasks_app.errors import InvalidArgument, NotFound, first_or_not_found, require_range
 from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Application, EventHead, Namespace, Queue, ResourceKey
+from tasks_app.rules.submission_request import priority_range
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.states import Policy
 from tasks_app.wire.printable import printable_fault
@@ -78,6 +79,12 @@ def ensure_namespace(tx: Tx, application_id: str, name: str, settings: Namespace
     data = {"name": name, "policy": settings.policy.value}
     audit.write(tx, actor, "namespace.create", "namespace", namespace_id, namespace_id=namespace_id, data=data)
     return namespace_id
+
+
+def require_default_priority(policy: Policy, priority: int | None) -> None:
+    """The default applies to tasks that are submitted without a priority. In an AGED namespace, it is always 0."""
+    lowest, highest = (0, 0) if policy is Policy.AGED else priority_range(policy)
+    require_range("default_priority", priority, lowest, highest)
 
 
 def set_application_quotas(tx: Tx, application_id: str, quotas: Mapping[str, Any], *, actor: Actor) -> None:

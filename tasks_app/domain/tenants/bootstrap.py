@@ -23,7 +23,6 @@ from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.errors import FailedPrecondition, InvalidArgument, require_range
 from tasks_app.limits import RESOURCE_LIMIT_MAX
 from tasks_app.models import Application, Namespace
-from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy
 
 T = TypeVar("T")
@@ -98,9 +97,7 @@ def _namespace(tx: Tx, order: BootstrapOrder, application_id: str, actor: Actor)
     require_range("resource_limit", given.get("resource_limit"), 1, RESOURCE_LIMIT_MAX)
     existing = Namespace.objects.filter(application_id=application_id, name=order.namespace).first()
     policy = Policy(given.get("policy", Policy.AGED if existing is None else existing.policy))
-    # The default is for submits without a priority; in an AGED namespace those always have 0.
-    lowest, highest = (0, 0) if policy is Policy.AGED else priority_range(policy)
-    require_range("default_priority", given.get("default_priority"), lowest, highest)
+    applications.require_default_priority(policy, given.get("default_priority"))
     settings = NamespaceSettings(**{**given, "policy": policy})
     namespace_id = applications.ensure_namespace(tx, application_id, order.namespace, settings, actor=actor)
     return Namespace.objects.get(namespace_id=namespace_id)

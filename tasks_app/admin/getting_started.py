@@ -1,0 +1,161 @@
+"""The steps on the dashboard that lead from an empty installation to its first task."""
+
+import json
+from dataclasses import dataclass, replace
+from typing import Final
+
+from django.db.models import Model, Q, QuerySet
+from django.http import HttpRequest
+from django.urls import reverse
+from django.utils.http import urlencode
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.actions import Words, operator_of_request
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.reports.attention import only_of
+from tasks_app.models import Application, Credential, EventHead, Namespace, Queue, Task
+from tasks_app.states import Action, TaskState
+
+NEW_INSTALLATION_MAX: Final = 100  # an installation with more queues or unfinished tasks is in use
+EXAMPLE_HANDLER: Final = "hello"
+
+_PAST_WAITING: Final = [state for state in TaskState.values if state not in (TaskState.READY, TaskState.SCHEDULED)]
+_WORKER_PROGRAM: Final = """\
+from orbit_sdk import Worker
+
+worker = Worker.from_env(queues=[{queue}])
+
+@worker.handler("{handler}")
+def hello(ctx, payload):
+    return {{"received": payload}}
+
+worker.run()"""
+_WORKER_COMMAND: Final = """\
+pip install /path/to/orbit/sdk
+ORBIT_CREDENTIALS_FILE=orbit.credentials.json python worker.py"""
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    title: Words
+    text: Words
+    is_done: bool
+    is_possible: bool  # the objects that it needs exist
+    address: str | None = None  # None if the step has no form, or the operator lacks the permission
+    code: tuple[str, ...] = ()
+    is_next: bool = False
+
+
+def steps(request: HttpRequest) -> list[Step]:
+    """Returns the steps for the user's tenants, or none if a task has already started or ended."""
+    operator = operator_of_request(request)
+    if not request.user.has_perm("tasks_app.view_queue") or not is_new(operator):
+        return []
+    found = _steps_of(operator)
+    upcoming = next((step for step in found if not step.is_done), None)
+    return [replace(step, is_next=step is upcoming) for step in found]
+
+
+def _steps_of(operator: Operator) -> list[Step]:
+    own = operator.application_ids
+    application = only_of(Application.objects.order_by("-pk"), "application_id", own).first()
+    namespace = only_of(Namespace.objects.order_by("-pk"), "application_id", own).first()
+    queue = _queues_of(operator).order_by("-unfinished", "-pk").first()
+    credentials = _worker_credentials(queue)
+    has_credential = credentials.exists()
+
+    def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
+        if not operator.may(right) or (right is Right.CREATE_TENANTS and own is not None):
+            return None
+        values = {name: getattr(value, "pk", value) for name, value in initial.items() if value is not None}
+        return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(values)}"
+
+    return [
+        Step(
+            _("Add application"),
+            _("The project or customer that the tasks belong to."),
+            is_done=application is not None,
+            is_possible=True,
+            address=form(Right.CREATE_TENANTS, "application", "add"),
+        ),
+        Step(
+            _("Add namespace"),
+            _("A separate set of queues and tasks, such as one environment."),
+            is_done=namespace is not None,
+            is_possible=application is not None,
+            address=form(Right.CREATE_TENANTS, "namespace", "add", application=application),
+        ),
+        Step(
+            _("Add queue"),
+            _("It holds tasks until a worker runs them."),
+            is_done=queue is not None,
+            is_possible=namespace is not None,
+            address=form(Right.CREATE_QUEUE, "queue", "add", namespace=namespace, name="default"),
+        ),
+        Step(
+            _("Create credential"),
+            _("The token that a worker connects with. Download it as a credentials file."),
+            is_done=has_credential,
+            is_possible=queue is not None,
+            address=form(
+                Right.MANAGE_CREDENTIALS, "credential", "add", namespace=queue and queue.namespace_id, preset="worker"
+            ),
+        ),
+        Step(
+            _("Start a worker"),
+            _("Save this program as worker.py next to the credentials file, then run the commands below it."),
+            is_done=credentials.exclude(last_used_at=None).exists(),
+            is_possible=has_credential,
+            code=() if queue is None else (_worker_program(queue), _WORKER_COMMAND),
+        ),
+        Step(
+            _("Submit task"),
+            _("The task waits in the queue until a worker with its handler runs it."),
+            is_done=queue is not None and queue.unfinished > 0,
+            is_possible=queue is not None,
+            address=form(Right.SUBMIT_TASK, "task", "submit", queue=queue, handler=EXAMPLE_HANDLER),
+        ),
+    ]
+
+
+def next_page(operator: Operator, model: type[Model], new_id: str) -> str:
+    """The page to show after an object was added: the remaining steps if there are any, or else the object."""
+    if is_new(operator):
+        return reverse("admin:index")
+    return reverse(f"admin:tasks_app_{model._meta.model_name}_change", args=[new_id])
+
+
+def is_new(operator: Operator) -> bool:
+    """Whether no task of the operator's tenants has started or ended yet."""
+    found = _queues_of(operator).values_list("queue_id", "namespace_id", "unfinished")[: NEW_INSTALLATION_MAX + 1]
+    unfinished = {queue_id: count for queue_id, _namespace_id, count in found}
+    total = sum(unfinished.values())
+    if max(len(unfinished), total) > NEW_INSTALLATION_MAX:
+        return False
+    if Task.objects.filter(queue_id__in=list(unfinished), state__in=_PAST_WAITING).exists():
+        return False
+    # Retention may have deleted every task, but the event feed keeps its position.
+    namespace_ids = {namespace_id for _queue_id, namespace_id, _count in found}
+    return total > 0 or not EventHead.objects.filter(namespace_id__in=namespace_ids, position__gt=0).exists()
+
+
+def _queues_of(operator: Operator) -> QuerySet[Queue]:
+    return only_of(Queue.objects.all(), "application_id", operator.application_ids)
+
+
+def _worker_credentials(queue: Queue | None) -> QuerySet[Credential]:
+    """The valid credentials with which a worker can take tasks from the queue."""
+    if queue is None:
+        return Credential.objects.none()
+    return Credential.objects.filter(
+        Q(expires_at=None) | Q(expires_at__gt=database_now_us()),
+        Q(all_queues=True) | Q(queue_scope__queue=queue),
+        namespace_id=queue.namespace_id,
+        revoked_at=None,
+        actions__contains=Action.WORKERS_CONSUME,
+    )
+
+
+def _worker_program(queue: Queue) -> str:
+    return _WORKER_PROGRAM.format(queue=json.dumps(queue.name, ensure_ascii=False), handler=EXAMPLE_HANDLER)

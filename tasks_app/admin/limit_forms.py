@@ -1,0 +1,107 @@
+"""The form fields and texts for the limits that queues and applications have in common."""
+
+from typing import Any, Final
+
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin import fields
+from tasks_app.admin.actions import ActionForm, FormData, Words
+from tasks_app.models import Application, Queue
+
+StartRate = tuple[int, int]  # starts, per_ms
+
+SECOND_MS: Final = 1000
+# Largest first: the length in milliseconds, the name in the form, and the text for a start rate.
+_UNITS: Final = (
+    (86_400_000, _("days"), _("%(starts)s per %(period)s d")),
+    (3_600_000, _("hours"), _("%(starts)s per %(period)s h")),
+    (60_000, _("minutes"), _("%(starts)s per %(period)s min")),
+    (SECOND_MS, _("seconds"), _("%(starts)s per %(period)s s")),
+    (1, _("milliseconds"), _("%(starts)s per %(period)s ms")),
+)
+FIELD_NAMES: Final = ("max_running", "max_unfinished", "starts", "period", "period_unit")
+
+
+def optional_limit(label: Words, help_text: Words, *, highest: int = limits.QUOTA_MAX, lowest: int = 0) -> Any:
+    field = fields.Integer(label=label, required=False, min_value=lowest, max_value=highest, help_text=help_text)
+    field.widget.attrs["placeholder"] = _("No limit")
+    return field
+
+
+class LimitsForm(ActionForm):
+    """Edits the limits of `self.target`, if there is one. The cleaned data includes `start_rate`."""
+
+    side_by_side = (("starts", "period", "period_unit"),)
+
+    max_running = optional_limit(
+        _("Concurrency limit"), _("How many tasks can run at the same time, across all workers.")
+    )
+    max_unfinished = optional_limit(
+        _("Unfinished task limit"), _("At this many waiting and running tasks, new tasks are rejected.")
+    )
+    starts = optional_limit(_("Start rate (tasks)"), "", highest=limits.START_RATE_STARTS_MAX, lowest=1)
+    period = fields.Integer(label=_("Per"), required=False, min_value=1, initial=1)
+    period_unit = fields.Select(
+        label=_("Unit"), required=False, choices=[(ms, name) for ms, name, _text in _UNITS[::-1]], initial=SECOND_MS
+    )
+
+    def prepare(self) -> None:
+        if self.target is None:
+            return
+        current = {"max_running": self.target.max_running, "max_unfinished": self.target.max_unfinished}
+        if self.target.start_rate is not None:
+            starts, per_ms = self.target.start_rate
+            unit_ms = _largest_unit(per_ms)[0]
+            current |= {"starts": starts, "period": per_ms // unit_ms, "period_unit": unit_ms}
+        self.initial = {**current, **self.initial}
+
+    def clean(self) -> None:
+        data = self.cleaned_data
+        data["start_rate"] = None
+        if data.get("starts") is None or self.has_error("period") or self.has_error("period_unit"):
+            return
+        if data["period"] is None or not data["period_unit"]:
+            self.add_error("period", _("A start rate needs a period."))
+            return
+        per_ms = data["period"] * int(data["period_unit"])
+        if per_ms > limits.START_RATE_PER_MS_MAX:
+            days = limits.START_RATE_PER_MS_MAX // _UNITS[0][0]
+            self.add_error("period", _("The period can be at most %(days)s days.") % {"days": days})
+            return
+        data["start_rate"] = (data["starts"], per_ms)
+
+
+def limits_of(data: FormData) -> dict[str, Any]:
+    """The limits in the cleaned data of a `LimitsForm`, named as the domain names them."""
+    return {name: data[name] for name in ("max_unfinished", "max_running", "start_rate")}
+
+
+def start_rate_text(rate: StartRate | None) -> str:
+    if rate is None:
+        return str(_("No limit"))
+    starts, per_ms = rate
+    unit_ms, _name, text = _largest_unit(per_ms)
+    return str(text % {"starts": f"{starts:,}", "period": per_ms // unit_ms})
+
+
+def usage_text(used: int, limit: int | None) -> str:
+    """Such as "3 / 10", or "3" if there is no limit."""
+    return f"{used:,}" if limit is None else f"{used:,} / {limit:,}"
+
+
+def limit_text(limit: int | None) -> str:
+    return str(_("No limit")) if limit is None else f"{limit:,}"
+
+
+def limit_rows(row: Application | Queue) -> list[tuple[Words, str]]:
+    """Labels and values for the page of a queue or an application."""
+    return [
+        (_("Concurrency limit"), limit_text(row.max_running)),
+        (_("Unfinished task limit"), limit_text(row.max_unfinished)),
+        (_("Start rate"), start_rate_text(row.start_rate)),
+    ]
+
+
+def _largest_unit(per_ms: int) -> tuple[int, Any, Any]:
+    return next(unit for unit in _UNITS if per_ms % unit[0] == 0)

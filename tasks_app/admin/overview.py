@@ -1,179 +1,186 @@
-"""The live overview of the first page: how much work comes, runs and fails, with charts and a comparison by tenant."""
+"""The dashboard's figures: totals, charts, and a breakdown by application, queue or handler."""
 
-from collections.abc import Sequence
-from itertools import zip_longest
+from dataclasses import dataclass, replace
 from typing import Any, Final
 from urllib.parse import urlencode
 
-from django.db.models import QuerySet
+from django.core.paginator import Paginator
+from django.db.models import QuerySet, Sum
 from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin.actions import Words
+from tasks_app.admin.charts import COLUMNS, COUNTS, NO_VALUE, cells, charts, wait_text
 from tasks_app.admin.tenants import application_ids, only_own
-from tasks_app.domain.reports import throughput
-from tasks_app.domain.reports.throughput import Figures, Line, Overview
-from tasks_app.instants import US_PER_MS, duration_text, to_datetime
+from tasks_app.domain.reports import attention, throughput
+from tasks_app.domain.reports.throughput import Figures, Line
+from tasks_app.ids import is_id
 from tasks_app.models import Application, Queue
 from tasks_app.states import EventType
 
-WIDTH: Final = 300
-HEIGHT: Final = 60
-LINES_MAX: Final = 12
-CALM_WAIT_MS: Final = 10_000  # shorter waits, and changes among them, are no trouble
+ROWS_PER_PAGE: Final = 12
 GROUPS: Final = {"application": _("Application"), "queue": _("Queue"), "handler": _("Handler")}
-PERIODS: Final = {"hour": _("Last hour"), "day": _("Last day"), "week": _("Last week")}
-RATES: Final = {
-    "accepted": _("Accepted"),
-    "started": _("Started"),
-    "succeeded": _("Succeeded"),
-    "failed": _("Failed"),
-    "retry_scheduled": _("Retried"),
-}
+PERIODS: Final = {"hour": _("Last hour"), "day": _("Last 24 hours"), "week": _("Last 7 days")}
+
+
+@dataclass(frozen=True)
+class Selection:
+    """What the query string selects. `scope` is one of the user's applications or queues; None means all."""
+
+    period: throughput.Period
+    by: str
+    scope: Application | Queue | None
+
+    @property
+    def application_id(self) -> str | None:
+        return self.scope.pk if isinstance(self.scope, Application) else None
+
+    @property
+    def queue_id(self) -> str | None:
+        return self.scope.pk if isinstance(self.scope, Queue) else None
+
+    def address(self, **changes: str | int | None) -> str:
+        scope = {"application": self.application_id, "queue": self.queue_id}
+        query = {"period": self.period.name, "by": self.by, **scope, **changes}
+        return "?" + urlencode({name: value for name, value in query.items() if value is not None})
+
+
+@dataclass(frozen=True)
+class Stat:
+    label: Words
+    value: str
+    note: Words
+    address: str = ""
 
 
 def overview(request: HttpRequest) -> dict[str, Any]:
-    """The context of `orbit/overview.html` for the query string: `period`, `by`, and one `application` or `queue`."""
-    asked = request.GET
-    period = next((one for one in throughput.PERIODS if one.name == asked.get("period")), throughput.PERIODS[0])
-    by = asked["by"] if asked.get("by") in GROUPS else "application"
-    chosen = {name: value for name in ("application", "queue") if (value := asked.get(name))}
+    """Returns the context for the query parameters `period`, `by`, `page`, and `application` or `queue`."""
+    selection = _selection(request)
     found = throughput.overview(
-        period,
-        by=by,
+        selection.period,
+        by=selection.by,
         tenants=application_ids(request),
-        application_id=chosen.get("application"),
-        queue_id=chosen.get("queue"),
+        application_id=selection.application_id,
+        queue_id=selection.queue_id,
     )
+    wants_scope = bool(request.GET.get("queue") or request.GET.get("application"))
+    return {
+        "periods": [
+            (title, selection.address(period=name), name == selection.period.name) for name, title in PERIODS.items()
+        ],
+        "scope": str(selection.scope or ""),
+        "scope_is_missing": wants_scope and selection.scope is None,
+        "all_address": replace(selection, by="application", scope=None).address(),
+        "stats": [*_current_stats(request, selection), *_period_stats(selection, found.total)],
+        "charts": charts(found),
+        "breakdown": _breakdown(selection, found.lines, request.GET.get("page")),
+    }
 
-    def address(**changes: str) -> str:
-        return "?" + urlencode({"period": period.name, "by": by, **chosen, **changes})
+
+def _selection(request: HttpRequest) -> Selection:
+    query = request.GET
+    period = next((one for one in throughput.PERIODS if one.name == query.get("period")), throughput.PERIODS[0])
+    by = query["by"] if query.get("by") in GROUPS else "application"
+    rows: QuerySet[Any] = Queue.objects.all() if query.get("queue") else Application.objects.all()
+    scope_id = query.get("queue") or query.get("application")
+    # MariaDB refuses to compare an id column with non-ASCII text, so only well-formed ids are looked up.
+    scope = only_own(request, rows.filter(pk=scope_id), "application_id").first() if is_id(scope_id) else None
+    return Selection(period, by, scope)
+
+
+def _current_stats(request: HttpRequest, selection: Selection) -> list[Stat]:
+    """Sums the queues' counters, so that no task has to be read."""
+    queues = only_own(request, Queue.objects.all(), "application_id")
+    if selection.application_id:
+        queues = queues.filter(application_id=selection.application_id)
+    if selection.queue_id:
+        queues = queues.filter(pk=selection.queue_id)
+    totals = queues.aggregate(all_running=Sum("running", default=0), all_unfinished=Sum("unfinished", default=0))
+    # The task list has no application filter, and would show more tasks than this figure counts.
+    running_address = "" if selection.application_id else _tasks_address(selection, question="held")
+    return [
+        Stat(_("Running"), f"{totals['all_running']:,}", _("Right now"), running_address),
+        Stat(_("Unfinished"), f"{totals['all_unfinished']:,}", _("Including scheduled")),
+    ]
+
+
+def _period_stats(selection: Selection, total: Line) -> list[Stat]:
+    def count(event: EventType, note: Words) -> Stat:
+        return Stat(COUNTS[event], f"{total.now.count_of(event):,}", note)
+
+    def compared(event: EventType) -> Stat:
+        change = _change(total, event)
+        return count(event, _("%(change)s vs. last week") % {"change": change} if change else period)
+
+    period = PERIODS[selection.period.name]
+    rate = failure_rate(total.now)
+    median = _("Median: %(wait)s") % {"wait": wait_text(total.now.waited_ms(50))}
+    return [
+        compared(EventType.ACCEPTED),
+        compared(EventType.SUCCEEDED),
+        count(EventType.FAILED, _("%(rate)s failure rate") % {"rate": rate} if rate else period),
+        Stat(_("Queue wait (p95)"), wait_text(total.now.waited_ms(95)), median),
+    ]
+
+
+def failure_rate(figures: Figures) -> str:
+    """Returns the failed tasks' share of those that succeeded or failed, or "" if there are none."""
+    failed = figures.count_of(EventType.FAILED)
+    finished = failed + figures.count_of(EventType.SUCCEEDED)
+    if not finished:
+        return ""
+    return "< 0.1%" if 0 < failed / finished < 0.001 else f"{failed / finished:.1%}"
+
+
+def _change(line: Line, event: EventType) -> str:
+    """Compares with the same period a week earlier, or returns "". That period is in whole hours, so use rates."""
+    if line.before is None or not line.before.count_of(event):
+        return ""
+    ratio = line.now.per_minute[event.lower()] / line.before.per_minute[event.lower()]
+    if ratio >= 10:
+        return f"{ratio:,.0f}×"
+    percent = round(100 * (ratio - 1))
+    return f"{percent:+}%" if percent else "±0%"
+
+
+def _breakdown(selection: Selection, lines: list[Line], page_number: str | None) -> dict[str, Any]:
+    page = Paginator(lines, ROWS_PER_PAGE).get_page(page_number)
+    full_names = {}
+    if selection.by == "queue":  # queues of different namespaces often have the same name
+        queues = attention.loads_of(Queue.objects.filter(pk__in=[line.identity for line in page]))
+        full_names = {queue.queue_id: queue.name for queue in queues}
+    columns = (*COLUMNS, _("Failure rate"), _("Submitted vs. last week"))
 
     def row(line: Line) -> dict[str, Any]:
-        """Its link leads from an application to its queues, on to their handlers, and on to their tasks."""
-        if by == "application":
-            link = address(by="queue", application=line.identity)
-        elif by == "queue":
-            link = address(by="handler", queue=line.identity)
-        else:
-            link = f"{reverse('admin:tasks_app_task_changelist')}?{urlencode({'handler_name': line.identity})}"
-        titles = [*RATES.values(), _("Half waited up to"), _("95 of 100 waited up to")]
-        week_before = [] if line.before is None else _cells(line.before)
-        return {"name": line.name, "address": link, "cells": list(zip_longest(titles, _cells(line.now), week_before))}
+        values = [*cells(line.now), failure_rate(line.now) or NO_VALUE, _change(line, EventType.ACCEPTED) or NO_VALUE]
+        return {
+            "name": full_names.get(line.identity, line.name),
+            "address": _drill_down_address(selection, line),
+            "cells": list(zip(columns, values, strict=True)),
+        }
 
     return {
-        "periods": [(title, address(period=name), name == period.name) for name, title in PERIODS.items()],
-        "groups": [(title, address(by=name), name == by) for name, title in GROUPS.items()],
-        "group_title": GROUPS[by],
-        "only": _name_of(request, chosen),
-        "all_address": "?" + urlencode({"period": period.name}),
-        "charts": charts(found),
-        "titles": RATES.values(),
-        "rows": [(to_datetime(at), *_cells(figures)) for at, figures in reversed(found.points)],
-        "lines": [row(line) for line in found.lines[:LINES_MAX]],
-        "more_lines": max(0, len(found.lines) - LINES_MAX),
-        "is_empty": not any(found.total.now.numbers),
-        "latest": found.latest,
+        "groups": [(title, selection.address(by=name), name == selection.by) for name, title in GROUPS.items()],
+        "group_title": GROUPS[selection.by],
+        "columns": columns,
+        "rows": [row(line) for line in page],
+        "page": page,
+        "previous": selection.address(page=page.number - 1) if page.has_previous() else "",
+        "next": selection.address(page=page.number + 1) if page.has_next() else "",
     }
 
 
-def trend(now: Figures, before: Figures, unknown: tuple[int, int] = (0, 0)) -> dict[str, Any]:
-    """Whether things are getting better, with the figures. `unknown`: new unknown outcomes, now and before.
-
-    Only a change beyond chance counts: one after none does, thirteen after ten does not.
-    """
-    failed = (now.count_of(EventType.FAILED), before.count_of(EventType.FAILED))
-    bad, bad_before = (sum(pair) for pair in zip(failed, unknown, strict=True))
-    is_sure = bad != bad_before and (bad - bad_before) ** 2 >= bad + bad_before
-    waited, waited_before = (one.waited_ms(95) for one in (now, before))
-    accepted = now.count_of(EventType.ACCEPTED)
-    is_stuck = accepted > 0 and now.count_of(EventType.STARTED) == 0
-    is_slower = waited is not None and waited > 2 * max(CALM_WAIT_MS, waited_before or 0)
-    is_quicker = waited is not None and (waited_before or 0) > 2 * max(CALM_WAIT_MS, waited)
-    if is_stuck or is_slower or (is_sure and bad > bad_before):
-        words = _("No, it gets worse")
-    elif is_sure or is_quicker:
-        words = _("Yes")
-    else:
-        words = _("About the same")
-    failures = _("Failed in %(minutes)s minutes: %(now)s, in those before: %(before)s.")
-    figures = [failures % {"minutes": round(now.minutes), "now": failed[0], "before": failed[1]}]
-    if any(unknown):
-        became_unknown = _("Outcomes that became unknown: %(now)s, before: %(before)s.")
-        figures.append(became_unknown % {"now": unknown[0], "before": unknown[1]})
-    waits = {"now": wait_text(waited), "before": wait_text(waited_before)}
-    if is_stuck:
-        figures.append(_("Accepted: %(now)s, and none was started.") % {"now": accepted})
-    elif waited is not None and waited_before is not None:
-        figures.append(_("95 of 100 waited up to %(now)s, before: %(before)s.") % waits)
-    elif waited is not None:
-        figures.append(_("95 of 100 waited up to %(now)s.") % waits)
-    return {"words": words, "figures": figures}
+def _drill_down_address(selection: Selection, line: Line) -> str:
+    """An application links to its queues, a queue to its handlers, and a handler to its tasks."""
+    if selection.by == "application":
+        return selection.address(by="queue", application=line.identity, queue=None)
+    if selection.by == "queue":
+        return selection.address(by="handler", application=None, queue=line.identity)
+    return _tasks_address(selection, handler_name=line.identity)
 
 
-def charts(found: Overview) -> list[dict[str, Any]]:
-    """What `orbit/charts.html` draws: one chart for each rate, one for waits."""
-    return [*(_rate_chart(name, title, found) for name, title in RATES.items()), _wait_chart(found)]
-
-
-def rate_text(per_minute: float) -> str:
-    if per_minute >= 10 or per_minute == 0:
-        return f"{per_minute:.0f}"
-    if per_minute >= 1:
-        return f"{per_minute:.1f}"
-    return f"{per_minute:.2f}" if per_minute >= 0.01 else "< 0.01"
-
-
-def wait_text(waited_ms: int | None) -> str:
-    return "–" if waited_ms is None else duration_text(waited_ms * US_PER_MS)
-
-
-def curve(values: Sequence[float], highest: float) -> str:
-    """The points of an SVG polyline from left to right, scaled to `highest`."""
-    step = WIDTH / max(1, len(values) - 1)
-    return " ".join(f"{place * step:.1f},{_y(value, highest)}" for place, value in enumerate(values))
-
-
-def _y(value: float, highest: float) -> str:
-    return f"{HEIGHT - (HEIGHT - 2) * value / highest if highest else HEIGHT:.1f}"
-
-
-def _rate_chart(name: str, title: Any, found: Overview) -> dict[str, Any]:
-    values = [figures.per_minute[name] for _at, figures in found.points]
-    before = None if found.total.before is None else found.total.before.per_minute[name]
-    highest = max(*values, before or 0.0)
-    return {
-        "title": title,
-        "now": rate_text(found.total.now.per_minute[name]),
-        "unit": _("a minute"),
-        "before": None if before is None else rate_text(before),
-        "curves": [(name, curve(values, highest))],
-        "before_at": None if before is None or not highest else _y(before, highest),
-        "highest": rate_text(highest),
-    }
-
-
-def _wait_chart(found: Overview) -> dict[str, Any]:
-    half, most = ([figures.waited_ms(percent) or 0 for _at, figures in found.points] for percent in (50, 95))
-    now, before = found.total.now, found.total.before
-    return {
-        "title": _("Waited: half, 95 of 100"),
-        "now": f"{wait_text(now.waited_ms(50))}, {wait_text(now.waited_ms(95))}",
-        "before": None if before is None else f"{wait_text(before.waited_ms(50))}, {wait_text(before.waited_ms(95))}",
-        "curves": [("waited", curve(half, max(most))), ("waited-most", curve(most, max(most)))],
-        "highest": wait_text(max(most)),
-    }
-
-
-def _cells(figures: Figures) -> list[str]:
-    rates = figures.per_minute
-    return [*(rate_text(rates[name]) for name in RATES), *(wait_text(figures.waited_ms(part)) for part in (50, 95))]
-
-
-def _name_of(request: HttpRequest, chosen: dict[str, str]) -> str:
-    """The name of the chosen queue or application; empty for one of another tenant."""
-    if "queue" in chosen:
-        rows: QuerySet[Any] = Queue.objects.filter(pk=chosen["queue"])
-    else:
-        rows = Application.objects.filter(pk=chosen.get("application"))
-    return str(only_own(request, rows, "application_id").first() or "")
+def _tasks_address(selection: Selection, **filters: str) -> str:
+    if selection.queue_id:
+        filters["queue__queue_id__exact"] = selection.queue_id
+    return f"{reverse('admin:tasks_app_task_changelist')}?{urlencode(filters)}"

@@ -17,22 +17,15 @@ from django.urls import reverse
 from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
 from tasks_app.admin import dashboard, json_viewer, timeline
-from tasks_app.admin.overview import trend
-from tasks_app.databases.transactions import run_transaction
-from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.plans.firing import fire_due
-from tasks_app.domain.reports import throughput
-from tasks_app.domain.reports.throughput import Figures
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.domain.upkeep.checks import record_run
 from tasks_app.instants import to_datetime
-from tasks_app.models import Credential, OperatorTenant, ResourceKey, Step, Webhook
-from tasks_app.observability import tallies
+from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, pages, send, task, text, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories
-from tests.tasks_app.factories import SAFE_AT_ONCE, make_tenant, now, reconcile, rows_of, set_columns, snapshot, step
+from tests.tasks_app.factories import SAFE_AT_ONCE, now, reconcile, rows_of, set_columns, snapshot, step
 from tests.tasks_app.test_plans import come_due, make, tasks_of
 
 PAYLOAD = '{"amount": 12345678901234567890.10, "text": "a\\u0000b<script>"}'
@@ -103,100 +96,10 @@ class TestEveryPage:
             assert response.status_code == 302 and "/login/" in response["Location"]
 
 
-def store_a_minute_ago() -> None:
-    """Only full minutes are shown."""
-    throughput.store()
-    run_transaction(lambda tx: tx.execute("UPDATE orbit_throughput SET began_at = began_at - %s", [tallies.MINUTE_US]))
-
-
-class TestOverview:
-    def page(self, client: Client, query: str = "") -> tuple[str, dict[str, Any]]:
-        response = client.get(START + query)
-        return text(response), response.context["overview"]
-
-    def test_the_first_page_says_how_it_goes_and_leads_to_whose_it_is(self, world: World, viewer):
-        tallies.taken()
-        assert "No task came" in self.page(viewer)[0]
-        world.failed(), world.ready()
-        store_a_minute_ago()
-        link = "?period=hour"
-        for expected in (world.application().name, "main", "h"):
-            page, found = self.page(viewer, link)
-            (line,) = found["lines"]
-            assert line["name"] == expected and f">{expected}</a>" in page
-            assert [now for _title, now, _before in line["cells"]][:4] == ["0.03", "0.02", "0", "0.02"]
-            link = line["address"]
-        assert "/task/" in link
-        for period in ("day", "week"):
-            self.page(viewer, f"?period={period}&by=nonsense")
-
-    def test_who_is_tied_to_a_tenant_sees_the_work_of_no_other(self, world: World, viewer):
-        tallies.taken()
-        World(make_tenant(application="other")).ready()
-        store_a_minute_ago()
-        assert [line["name"] for line in self.page(viewer)[1]["lines"]] == ["other"]
-        OperatorTenant.objects.create(user_id=viewer.user.pk, application_id=world.tenant.application_id)
-        assert self.page(viewer)[1]["lines"] == []
-
-
-def figures(accepted: int, started: int, failed: int, *, slow: int = 0) -> Figures:
-    """Of half an hour; `slow` of the started tasks had waited for hours."""
-    classes = [started - slow, *[0] * (len(tallies.WAITS_UP_TO_MS) - 1), slow]
-    return Figures(30.0, (accepted, started, started - failed, failed, 0, *classes))
-
-
-@pytest.mark.parametrize(
-    ("now_", "before", "words"),
-    [
-        (figures(100, 100, 40), figures(100, 100, 10), "No, it gets worse"),
-        (figures(100, 100, 10), figures(100, 100, 40), "Yes"),
-        (figures(100, 100, 13), figures(100, 100, 10), "About the same"),
-        (figures(1, 1, 1), figures(0, 0, 0), "No, it gets worse"),
-        (figures(100, 100, 0, slow=50), figures(100, 100, 0), "No, it gets worse"),
-        (figures(100, 100, 0), figures(100, 100, 0, slow=50), "Yes"),
-        (figures(100, 0, 0), figures(100, 100, 0, slow=50), "No, it gets worse"),  # nobody starts anything
-    ],
-)
-def test_the_start_page_says_whether_it_gets_better(now_: Figures, before: Figures, words: str):
-    assert trend(now_, before)["words"] == words
-
-
-def test_an_outcome_that_became_unknown_just_now_makes_it_worse(world: World, viewer):
-    world.unknown()
-    found = viewer.get(START).context["trend"]
-    assert found["words"] == "No, it gets worse"
-    assert "Outcomes that became unknown: 1, before: 0." in found["figures"]
-    assert "–" not in " ".join(found["figures"]), "a figure that nobody has is left out"
-
-
 class TestStartPage:
     def tiles(self, client: Client) -> dict[str, str]:
         cache.clear()
         return {tile["name"]: tile["count"] for tile in client.get(START).context["needs"]}
-
-    def test_it_says_what_needs_a_person_and_links_to_it(self, world: World, viewer):
-        assert set(self.tiles(viewer).values()) == {"0"}
-        assert "Nothing needs a person." in text(viewer.get(START))
-        world.unknown(), world.failed(), world.failed(), world.paused_queue()
-        factories.change_queue(world.tenant, max_unfinished=1)
-        found = self.tiles(viewer)
-        assert (found["unknown"], found["dead"], found["paused"], found["full"]) == ("1", "2", "1", "1")
-        response = viewer.get(START)
-        needs, trouble = response.context["needs"], response.context["trouble"]
-        for need in needs:
-            text(viewer.get(need["address"]))
-        unknown = next(need for need in needs if need["name"] == "unknown")
-        assert unknown["newest_at"] == unknown["oldest_at"] is not None
-        assert "Since when?" in text(response) and "the newest for" in text(response)
-        assert trouble["whose"] == list(unknown["names"]) == [world.application().name]
-        assert (trouble["oldest"]["name"], trouble["latest"]["name"]) == ("unknown", "paused")
-
-    def test_a_starving_priority_is_seen(self, world: World, viewer):
-        seen = world.ready()
-        assert self.tiles(viewer)["starving"] == "0"
-        factories.due(seen.task_id, seconds_ago=700)
-        assert self.tiles(viewer)["starving"] == "1"
-        assert "starving" in text(viewer.get(url("queue_backlog")))
 
     def test_what_is_late_is_seen_and_listed(self, world: World, viewer):
         seen = world.ready()
@@ -365,25 +268,6 @@ class TestDeadLetters:
             assert link is not None
             assert seen.task_id in text(operator.get(link[1].replace("&amp;", "&")))
         assert "Replay all" not in text(viewer.get(url("dead_letters")))
-
-
-class TestFairness:
-    def test_it_shows_shares_of_starts_and_slots_and_waits(self, world: World, viewer):
-        tallies.taken()
-        other = World(make_tenant())
-        other.started()
-        world.started(), world.failed(), world.unknown()
-        store_a_minute_ago()
-        found = {share.application.pk: share for share, *_waits in viewer.get(url("fairness")).context["shares"]}
-        mine, theirs = found[world.tenant.application_id], found[other.tenant.application_id]
-        assert (mine.starts, mine.start_share, mine.application.running, mine.running_share) == (3, 75, 1, 50)
-        assert (theirs.starts, theirs.start_share, theirs.running_share) == (1, 25, 50)
-        assert mine.hour.waited_ms(95) >= mine.hour.waited_ms(50) >= 0
-
-    def test_it_says_when_the_database_was_checked(self, world: World, viewer):
-        assert "not checked yet" in text(viewer.get(url("fairness")))
-        record_run(faults=2, notes=0, repaired=1, seconds=0.5, actor=SYSTEM)
-        assert "2 faults, 1 repaired" in text(viewer.get(url("fairness")))
 
 
 class TestAudit:

@@ -81,7 +81,7 @@ def test_tiles_groups_and_matrix_count_only_ones_own(world: World, other: World,
 def test_the_overview_names_no_queue_or_application_of_others(world: World, other: World, viewer):
     client = tied(viewer, world)
     for name, row_of in (("queue", World.queue), ("application", World.application)):
-        named = [client.get(START, {name: row_of(one).pk}).context["overview"]["only"] for one in (world, other)]
+        named = [client.get(START, {name: row_of(one).pk}).context["overview"]["scope"] for one in (world, other)]
         assert named == [str(row_of(world)), ""]
 
 

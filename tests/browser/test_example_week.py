@@ -48,14 +48,13 @@ def page(browser: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
 
 
 def test_the_first_page_says_what_is_wrong_and_leads_to_pages_that_are_whole_and_quick(page: Any):
-    answers = dict(text.split("\n")[:2] for text in page.locator(".orbit-verdict > div").all_inner_texts())
-    assert answers["Is anything wrong?"] == "Yes"
-    assert re.search("day|week", answers["Since when?"])
-    assert re.fullmatch(r"\w+, \w+, \w+", answers["Which application?"])
-    assert answers["Is it getting better?"] in ("Yes", "About the same", "No, it gets worse")
+    dead_letters = page.inner_text(".orbit-tile:has-text('Dead letters')")
+    assert re.search(r"Oldest \d+ days ago, newest", dead_letters)
+    assert re.search(r"\w+, \w+\s+\+\d+ more", dead_letters), "the affected applications are named"
+    assert page.inner_text(".orbit-trend .orbit-badge") in ("Improving", "Stable", "Getting worse")
 
     links = page.eval_on_selector_all("a[href]:not(details a)", "links => links.map(link => link.getAttribute('href'))")
-    found = {link for link in links if re.match(r"/admin/(\w+/\w+/|$)|\?", link)}
+    found = {link.partition("#")[0] for link in links if re.match(r"/admin/(\w+/\w+/|$)|\?", link)}
     found |= {f"/admin/tasks_app/task/?q={words}" for words in SEARCHES}
     assert len(found) > 30
     if SITE is None:  # only time tells one application's page from another's, or one search from another

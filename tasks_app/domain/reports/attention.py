@@ -17,13 +17,13 @@ from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.fields import as_ascii
-from tasks_app.instants import US_PER_MS, US_PER_SECOND, duration_text, from_datetime
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
 
 COUNTED_MAX: Final = 1000
 FOUND_MAX: Final = 1000
-AGED_MAX: Final = 100  # rows of a namespace that are read to find the oldest
-GROUPED_MAX: Final = 5000  # dead letters that are looked at to group them
+AGED_MAX: Final = 100  # rows read per namespace to find the oldest and newest
+GROUPED_MAX: Final = 5000  # dead letters read per namespace for grouping
 SILENT_NODE_SECONDS: Final = 30
 LATE_SECONDS: Final = 15
 FAILING_WEBHOOK_SECONDS: Final = 300  # a receiver that is only restarting needs no operator
@@ -162,10 +162,6 @@ class Tier(NamedQueue):
     oldest_seconds: float
     is_starving: bool
 
-    @property
-    def waited(self) -> str:
-        return duration_text(int(self.oldest_seconds) * US_PER_SECOND)
-
 
 def loads_of(queues: QuerySet[Queue]) -> list[QueueLoad]:
     return [QueueLoad(*row) for row in queues.values_list("queue_id", *FULL_NAME, "unfinished", "running", "paused")]
@@ -198,7 +194,7 @@ def starving(tenants: Tenants = None) -> Need:
     return Need(len(waits), seconds_ago(waits[0][0]) if waits else None, names)
 
 
-# -- for lists: plain SQL, because with ORDER BY and LIMIT the optimiser may choose the wrong index
+# -- for lists: plain SQL, because with ORDER BY and LIMIT the optimizer may choose the wrong index
 
 
 def done_by_people(term: str) -> list[str]:

@@ -11,7 +11,7 @@ from tasks_app.states import EventType
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """Shares are percent of all applications together. `hour` holds the figures of the last hour."""
+    """Shares are percentages of the total of all applications. `hour` holds the last hour's figures."""
 
     application: Application
     running_share: int
@@ -21,7 +21,7 @@ class Share:
 
 
 def shares(tenants: Tenants = None) -> list[Share]:
-    """The shares of the tenants, the one that runs most first."""
+    """Returns the tenants' shares, ordered by running tasks, most first."""
     applications = list(Application.objects.all())
     hour = throughput.overview(PERIODS[0], by="application")
     figures = {line.identity: line.now for line in hour.lines}

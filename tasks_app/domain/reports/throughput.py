@@ -1,8 +1,8 @@
 """Stores and reads how many tasks were accepted, started and ended, and how long they waited, over time.
 
-Every process counts in memory (`tallies.py`) and adds its numbers to the rows of the present minute, ten minutes and
-hour a few times a minute. Short spans are kept for hours, long ones for two weeks, so that a week can be compared with
-the one before it.
+Every process counts in memory (`tallies.py`). A few times a minute, it adds its counts to the rows for the current
+minute, ten minutes and hour. Short spans are kept for hours. Hourly spans are kept for two weeks, so that a week can be
+compared with the previous one.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _GROUPS: Final = {  # identity, name, and the join that gives them
 
 
 def store() -> None:
-    """Adds what this process has counted to the table; for a periodic loop."""
+    """Adds this process's counts to the table. Called periodically."""
     counted = iter(tallies.taken().items())
     while some := dict(islice(counted, ROWS_PER_UNIT)):
         try:
@@ -72,7 +72,7 @@ def add(tx: Tx, counted: Tallies, *, now_us: int | None = None) -> None:
             sums = rows.setdefault((span, began_at, queue_id, handler_ref), [0] * len(numbers))
             for place, number in enumerate(numbers):
                 sums[place] += number
-    # In the order of the key: nodes that add to the same rows cannot deadlock.
+    # Rows are written in key order, so that nodes that update the same rows cannot deadlock.
     values = [(*key, *rows[key]) for key in sorted(rows)]
     for start in range(0, len(values), ROWS_PER_UNIT):
         some = values[start : start + ROWS_PER_UNIT]
@@ -133,7 +133,7 @@ class Overview:
 
     @property
     def latest(self) -> tuple[Figures, Figures]:
-        """The last hour and the one before it; of a period of one hour, its halves."""
+        """Returns the last hour and the hour before it, or the two halves of a one-hour period."""
         spans = min(len(self.points) // 2, 3600 // self.period.span_seconds)
         start = Figures(spans * self.period.span_seconds / 60)
         rows = [figures.numbers for _at, figures in self.points[-2 * spans :]]
@@ -143,7 +143,7 @@ class Overview:
 def overview(
     period: Period, *, by: str, tenants: Tenants = None, application_id: str | None = None, queue_id: str | None = None
 ) -> Overview:
-    """The last full spans of a period, all together and by `application`, `queue` or `handler`, busiest first."""
+    """Returns a period's completed spans, in total and by `application`, `queue` or `handler` (busiest first)."""
     chosen = "" if tenants is None else f" AND q.application_id IN ({dialect.placeholders(tenants)})"
     params = sorted(tenants or ())
     for column, value in (("q.application_id", application_id), ("q.queue_id", queue_id)):
@@ -159,7 +159,7 @@ def overview(
     with reading() as tx:
         end = tx.now_us - tx.now_us % span_us
         begin = end - period.seconds * US_PER_SECOND
-        # Only whole hours are kept of a week ago: take those that overlap the period.
+        # Only hourly spans remain from a week ago, so use those that overlap the period.
         week_ago = [at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end)]
         week_ago = [week_ago[0] - week_ago[0] % hour_us, week_ago[1] + -week_ago[1] % hour_us]
         spans = [period.span_seconds, begin, end, *params]

@@ -39,7 +39,7 @@
       grid: { color: colors.grid, drawTicks: false },
       border: { display: false },
       ticks: { color: colors.text, padding: 8 },
-      afterFit: (scale) => { scale.width = Math.max(scale.width, 56); }, // aligns the time axes of adjacent charts
+      afterFit: (scale) => { scale.width = Math.max(scale.width, 60); }, // aligns the time axes of adjacent charts
     };
     if (!logTicks) {
       return { ...axis, stacked: true, min: 0, suggestedMax: 4, ticks: { ...axis.ticks, precision: 0, maxTicksLimit: 6 } };
@@ -59,15 +59,16 @@
     const { name, label, type, values, texts } = series;
     const common = { name, label, type, texts, hidden, data: values, borderColor: color, backgroundColor: color };
     if (type === "bar") return { ...common, stack: "bars", order: 1, categoryPercentage: 1, barPercentage: 0.8 };
-    // A value between two gaps has no line, so it needs a dot.
+    // A dashed line bridges intervals without a value. A value between two such gaps gets a dot.
     const isIsolated = (index) => (values[index - 1] ?? null) === null && (values[index + 1] ?? null) === null;
     return {
       ...common,
       stack: name,
       borderWidth: 1.5,
       borderJoinStyle: "round",
-      cubicInterpolationMode: "monotone",
-      pointRadius: ({ dataIndex }) => (isIsolated(dataIndex) ? 1.5 : 0),
+      spanGaps: true,
+      segment: { borderDash: ({ p0, p1 }) => (p0.skip || p1.skip ? [2, 4] : undefined) },
+      pointRadius: ({ dataIndex }) => (isIsolated(dataIndex) ? 2 : 0),
       pointHoverRadius: 3.5,
     };
   }
@@ -77,6 +78,7 @@
     return {
       position: "nearest",
       backgroundColor: colors.tooltip,
+      titleFont: { weight: 600 },
       padding: 10,
       caretPadding: 8,
       bodySpacing: 4,

@@ -1,0 +1,123 @@
+"""Builds the throughput and queue wait charts. `orbit/charts.html` and `charts.js` display them."""
+
+import json
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.actions import Words
+from tasks_app.domain.reports.throughput import Figures, Overview
+from tasks_app.instants import US_PER_MS, US_PER_SECOND, to_datetime
+from tasks_app.observability.tallies import WAITS_UP_TO_MS
+from tasks_app.states import EventType
+
+NO_VALUE: Final = "–"
+COUNTS: Final = {
+    EventType.ACCEPTED: _("Submitted"),
+    EventType.STARTED: _("Started"),
+    EventType.SUCCEEDED: _("Succeeded"),
+    EventType.FAILED: _("Failed"),
+    EventType.RETRY_SCHEDULED: _("Retried"),
+}
+WAITS: Final = {50: _("Wait p50"), 95: _("Wait p95")}
+COLUMNS: Final = (*COUNTS.values(), *WAITS.values())
+
+_THROUGHPUT_SERIES: Final = (
+    ("accepted", "line", EventType.ACCEPTED),
+    ("succeeded", "bar", EventType.SUCCEEDED),
+    ("retried", "bar", EventType.RETRY_SCHEDULED),
+    ("failed", "bar", EventType.FAILED),
+)
+_UNITS: Final = {60: _("Tasks per minute"), 600: _("Tasks per 10 minutes"), 3600: _("Tasks per hour")}
+_WAIT_TICKS: Final = (
+    (10, "10 ms"),
+    (100, "100 ms"),
+    (1_000, "1 s"),
+    (10_000, "10 s"),
+    (60_000, "1 min"),
+    (600_000, "10 min"),
+    (10_800_000, "3 h"),
+)
+_WAIT_TICKS_MIN: Final = 3
+
+
+@dataclass(frozen=True)
+class Series:
+    """One value per interval; None is a gap. `name` selects the color, and `texts` replace the values in tooltips."""
+
+    name: str
+    label: str
+    type: str
+    values: list[int | None]
+    texts: list[str] | None = None
+
+
+def charts(found: Overview) -> dict[str, Any]:
+    """Returns the `charts` variable of `orbit/charts.html`: both charts, and the same data as table rows."""
+    last_start, _figures = found.points[-1]
+    return {
+        "graphs": [_throughput_chart(found), _wait_chart(found)],
+        "columns": COLUMNS,
+        "rows": [(f"{to_datetime(at):%m-%d %H:%M}", cells(figures)) for at, figures in reversed(found.points)],
+        "until": to_datetime(last_start + found.period.span_seconds * US_PER_SECOND),
+        "is_empty": not any(found.total.now.numbers),
+    }
+
+
+def cells(figures: Figures) -> list[str]:
+    """Formats the figures in the order of `COLUMNS`."""
+    counts = [f"{figures.count_of(event):,}" for event in COUNTS]
+    return [*counts, *(wait_text(figures.waited_ms(percent)) for percent in WAITS)]
+
+
+def wait_text(waited_ms: int | None) -> str:
+    """Formats a percentile. The histogram's last bucket has no upper bound, so its value is only a minimum."""
+    if waited_ms is None:
+        return NO_VALUE
+    return "> 2.7 h" if waited_ms >= WAITS_UP_TO_MS[-1] else short_duration(waited_ms)
+
+
+def short_duration(ms: float) -> str:
+    """Formats a duration with one unit, as on the chart's axis: `35 ms`, `3.4 s`, `12.0 min`, `1.5 h` or `2.1 d`."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000)):
+        if ms >= unit_ms:
+            return f"{ms / unit_ms:.1f} {unit}"
+    return f"{ms:.0f} ms"
+
+
+def _throughput_chart(found: Overview) -> dict[str, Any]:
+    series = [
+        Series(name, str(COUNTS[event]), kind, [figures.count_of(event) for _at, figures in found.points])
+        for name, kind, event in _THROUGHPUT_SERIES
+    ]
+    return _chart("throughput", _("Throughput"), _UNITS[found.period.span_seconds], found, series)
+
+
+def _wait_chart(found: Overview) -> dict[str, Any]:
+    series = []
+    for percent, label in ((50, _("Median (p50)")), (95, _("95th percentile (p95)"))):
+        values = [figures.waited_ms(percent) for _at, figures in found.points]
+        series.append(Series(f"p{percent}", str(label), "line", values, [wait_text(value) for value in values]))
+    ticks = _ticks_around([value for one in series for value in one.values if value is not None])
+    return _chart("wait", _("Queue wait"), _("Time from due to started, estimated"), found, series, logTicks=ticks)
+
+
+def _ticks_around(waits: list[int]) -> tuple[tuple[int, str], ...]:
+    """Returns the part of the scale that contains all the waits."""
+    shortest, longest = min(waits, default=0), max(waits, default=0)
+    first = max(0, sum(value < shortest for value, _label in _WAIT_TICKS) - 1)
+    end = max(_WAIT_TICKS_MIN, 1 + sum(value < longest for value, _label in _WAIT_TICKS))
+    return _WAIT_TICKS[min(first, end - _WAIT_TICKS_MIN) : end]
+
+
+def _chart(
+    name: str, title: Words, subtitle: Words, found: Overview, series: list[Series], **options: Any
+) -> dict[str, Any]:
+    data = {
+        "times": [at // US_PER_MS for at, _figures in found.points],
+        "intervalMs": found.period.span_seconds * 1000,
+        "series": [asdict(one) for one in series],
+        **options,
+    }
+    return {"name": name, "title": title, "subtitle": subtitle, "series": series, "json": json.dumps(data)}

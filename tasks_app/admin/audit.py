@@ -1,33 +1,25 @@
 """Admin pages of the audit log, with search and export as CSV or JSON Lines."""
 
-import csv
-import json
 from collections.abc import Iterator
-from datetime import datetime
-from types import SimpleNamespace
+from itertools import chain
 from typing import Any, Final
 
 from django.contrib import admin
 from django.core.exceptions import PermissionDenied
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, StreamingHttpResponse
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
-from tasks_app.admin import filters
+from tasks_app.admin import export, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
-from tasks_app.admin.control_characters import escape_controls
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.domain.operators.rights import Right
-from tasks_app.domain.reports import attention
 from tasks_app.models import ActorKind, AuditEntry
 
 EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fields)
-_CONTENT_TYPES: Final = {"csv": "text/csv; charset=utf-8", "jsonl": "application/x-ndjson"}
-_PAGE: Final = 500
-_SPREADSHEET_FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 class ActorKindFilter(admin.SimpleListFilter):
@@ -54,12 +46,14 @@ class AuditEntryAdmin(OrbitModelAdmin):
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
     search_help_text = _("The id of what was acted on, a user or credential, an action or a request id, whole")
     unindexed_search = ("=actor", "=action", "=request_id")
+    indexed_search_label = _("Object ID, or changes by users and commands")
     payload_members = {"data": "answer"}  # the response of the lifecycle upstream
     list_before_template = "orbit/audit_export.html"
 
-    def find(self, request: HttpRequest, term: str) -> list[Any]:
-        """Entries of users and commands come first, however old they are."""
-        return attention.done_by_people(term) or super().find(request, term)
+    def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
+        """Entries of users and commands have their own index, so a search finds them however old they are."""
+        by_people = Q(actor_kind__in=[ActorKind.USER, ActorKind.COMMAND]) & (Q(actor=term) | Q(action=term))
+        return [*super().indexed_conditions(request, term), by_people]
 
     def routes(self) -> list[Route]:
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]
@@ -69,35 +63,9 @@ class AuditEntryAdmin(OrbitModelAdmin):
         operator = operator_of_request(request)
         if not operator.may(Right.EXPORT_AUDIT):
             raise PermissionDenied
-        if form not in _CONTENT_TYPES:
+        if form not in export.CONTENT_TYPES:
             raise Http404
-        rows = _rows(self.listed(request))
+        rows: Iterator[export.Row] = chain.from_iterable(self.matching(request, *EXPORTED_COLUMNS))
         if not operator.may(Right.READ_PAYLOAD):
             rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)
-        lines = _csv_lines(rows) if form == "csv" else map(_json_line, rows)
-        headers = {"Content-Disposition": f'attachment; filename="orbit-audit.{form}"'}
-        return StreamingHttpResponse(lines, content_type=_CONTENT_TYPES[form], headers=headers)
-
-
-def _rows(listed: QuerySet[AuditEntry]) -> Iterator[dict[str, Any]]:
-    last = ""
-    while rows := list(listed.filter(audit_id__gt=last).order_by("audit_id").values(*EXPORTED_COLUMNS)[:_PAGE]):
-        yield from rows
-        last = rows[-1]["audit_id"]
-
-
-def _csv_lines(rows: Iterator[dict[str, Any]]) -> Iterator[str]:
-    writer = csv.writer(SimpleNamespace(write=lambda line: line))  # `writerow` returns what `write` returns
-    yield writer.writerow(EXPORTED_COLUMNS)
-    for row in rows:
-        yield writer.writerow([_safe_cell(row[name]) for name in EXPORTED_COLUMNS])
-
-
-def _safe_cell(value: Any) -> str:
-    """Text that a spreadsheet would run as a formula is marked as text: reasons come from people and programs."""
-    text = "" if value is None else value.isoformat() if hasattr(value, "isoformat") else str(value)
-    return f"'{text}" if text.startswith(_SPREADSHEET_FORMULA) else text
-
-
-def _json_line(row: dict[str, Any]) -> str:
-    return escape_controls(json.dumps(row, ensure_ascii=False, default=datetime.isoformat)) + "\n"
+        return export.download(rows, EXPORTED_COLUMNS, name="orbit-audit", file_format=form)

@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
+from django.urls import reverse
 from django.utils import timezone
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -70,3 +71,19 @@ def clipped(text: object) -> SafeString:
     if text is None or text == "":
         return SafeString(EMPTY)
     return format_html('<span class="orbit-truncate orbit-clip" title="{0}">{0}</span>', text)
+
+
+def two_lines(first: str | None, second: str | None) -> SafeString:
+    """Renders a clipped value with a smaller, optional line below it."""
+    lines = format_html('<span class="orbit-line-main">{}</span>', clipped(first))
+    if second:
+        lines += format_html('<span class="orbit-line-more">{}</span>', clipped(second))
+    return format_html('<span class="orbit-lines">{}</span>', lines)
+
+
+def task_link(task_id: str | None, handler: str | None) -> str:
+    """Links to a task. `handler` is None if the task has been deleted."""
+    if task_id is None or handler is None:
+        return clipped(task_id)
+    address = reverse("admin:tasks_app_task_change", args=[task_id])
+    return format_html('<a class="orbit-task-link" href="{}">{}</a>', address, two_lines(handler, task_id))

@@ -10,9 +10,12 @@ from typing import Any, Final
 
 from django.contrib.admin.options import IncorrectLookupParameters
 from django.contrib.admin.utils import NotRelationField, get_fields_from_path
+from django.contrib.admin.views.main import ERROR_FLAG
 from django.core.exceptions import FieldDoesNotExist, ValidationError
 from django.db.models import CharField, Q, QuerySet, TextField
 from django.http import HttpRequest
+from django.utils.functional import cached_property
+from django.utils.text import capfirst
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
@@ -68,6 +71,7 @@ class KeysetChangeList(ChangeList):
     first_address: str | None = None
     next_address: str | None = None
     previous_address: str | None = None
+    continue_address: str | None = None
     looked: int | None = None
 
     def get_filters_params(self, params: Any = None) -> Any:
@@ -114,6 +118,24 @@ class KeysetChangeList(ChangeList):
             for name, label in modes.items()
         ]
 
+    @property
+    def search_label(self) -> Any:
+        return self.scan.search_modes.get(self.scan.search_mode or "")
+
+    @cached_property
+    def active_filters(self) -> list[tuple[Any, Any, str]]:
+        """The title and value of each filter in the URL, and the query string without it."""
+        specs = {name: spec for spec in self.filter_specs for name in spec.expected_parameters()}
+        active = []
+        for name, values in self.get_filters_params().items():
+            spec = specs.get(name)
+            if spec is None or any(value.strip() for value in values):
+                title = spec.title if spec else _lookup_title(self.model, name)
+                labels = _choice_labels(spec)
+                shown = ", ".join(str(labels.get(value, value)) for value in values)
+                active.append((capfirst(title), shown, self.get_query_string({name: None})))
+        return active
+
     def get_ordering(self, request: HttpRequest, queryset: QuerySet[Any]) -> list[str]:
         key = self.model_admin.keyset
         return [key if self.is_oldest_first else f"-{key}"]
@@ -124,6 +146,8 @@ class KeysetChangeList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         size, key = self.list_per_page, self.model_admin.keyset
         before, after = self._key(request, BEFORE), self._key(request, AFTER)
+        self.had_invalid_filter = ERROR_FLAG in request.GET  # Django has redirected to the unfiltered list.
+        _forget_parameters(request, AFTER, BEFORE, ERROR_FLAG)
         backwards = before is not None
         cursor = before if backwards else after
         found, edge = self._window(request, cursor, ascending=self.is_oldest_first != backwards)
@@ -153,16 +177,18 @@ class KeysetChangeList(ChangeList):
         self.page_num = 1
         self.paginator = self.model_admin.get_paginator(request, rows, size)
 
-    def batches(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
+    def batches(
+        self, request: HttpRequest, *columns: str, where: Q | None = None, size: int | None = None
+    ) -> Iterator[list[dict[str, Any]]]:
         """Yields `columns` and the key of every matching row, oldest first. Each query reads a bounded range."""
-        key, cursor = self.model_admin.keyset, None
+        key, size, cursor = self.model_admin.keyset, size or BATCH_ROWS, None
         while True:
             found, edge = self._window(request, cursor, ascending=True)
             found = found.filter(where or Q()).prefetch_related(None).values(*dict.fromkeys((key, *columns)))
             rest = found
-            while rows := list(rest[:BATCH_ROWS]):
+            while rows := list(rest[:size]):
                 rest = found.filter(**{f"{key}__gt": rows[-1][key]})
-                is_last = len(rows) < BATCH_ROWS
+                is_last = len(rows) < size
                 yield rows
                 if is_last:
                     break
@@ -203,17 +229,41 @@ class KeysetChangeList(ChangeList):
         return value
 
 
-def _is_supported(model: Any, lookup: str, values: list[Any]) -> bool:
-    """Rejects lookups in a URL that the database could refuse, such as regular expressions and parts of dates."""
+def _forget_parameters(request: HttpRequest, *names: str) -> None:
+    """The theme copies the query string into the filter form. With a cursor, a new filter would skip earlier rows."""
+    query = request.GET.copy()
+    for name in names:
+        query.pop(name, None)
+    request.GET = query  # type: ignore[assignment]
+
+
+def _choice_labels(spec: Any) -> dict[str, Any]:
+    choices = getattr(getattr(spec, "field", None), "flatchoices", None) or getattr(spec, "lookup_choices", ())
+    return {str(choice[0]): choice[1] for choice in choices if isinstance(choice, tuple | list)}
+
+
+def _lookup_title(model: Any, lookup: str) -> str:
+    column, operator = _parse_lookup(model, lookup)
+    title = str(getattr(column, "verbose_name", lookup))
+    return title if operator in ("exact", "in") else f"{title} ({operator})"
+
+
+def _parse_lookup(model: Any, lookup: str) -> tuple[Any | None, str]:
+    """Splits a lookup into its field and its operator. The field is None if either is unknown."""
     path, _separator, operator = lookup.rpartition("__")
     if operator not in _COMPARISONS | _TEXT_LOOKUPS:
         path, operator = lookup, "exact"
     try:
-        column = model._meta.pk if path == "pk" else get_fields_from_path(model, path)[-1]
+        return model._meta.pk if path == "pk" else get_fields_from_path(model, path)[-1], operator
     except (FieldDoesNotExist, NotRelationField):
-        return False
+        return None, operator
+
+
+def _is_supported(model: Any, lookup: str, values: list[Any]) -> bool:
+    """Rejects lookups in a URL that the database could refuse, such as regular expressions and parts of dates."""
+    column, operator = _parse_lookup(model, lookup)
     if operator in _COMPARISONS:
-        return True
+        return column is not None
     if isinstance(column, AsciiField):
         return all(value.isascii() for value in values)
     return isinstance(column, CharField | TextField)

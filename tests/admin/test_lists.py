@@ -75,6 +75,7 @@ class TestPages:
         further = listed(viewer, "?urgency=0")
         assert len(ids_of(page)) == 3 and page.next_address is None
         assert ids_of(further) == ids_of(page)[::-1]
+        assert 'name="_after"' not in viewer.get(f"{TASKS}?_after={ids_of(page)[0]}").text
         assert "_after" not in listed(viewer, f"?_after={ids_of(page)[0]}").get_query_string({"urgency": "1"})
 
     def test_a_key_that_is_none_is_no_page(self, world: World, viewer):
@@ -89,7 +90,7 @@ class TestPages:
         page, steps = listed(viewer, "?urgency=7"), 1
         assert ids_of(page) == [] and page.looked == 4
         searched = text(viewer.get(TASKS + "?q=nothing"))
-        assert "Looked through 4 rows" in searched and "choose Dead letters, a queue or a namespace" in searched
+        assert "This page searched 4 rows. There may be more matches." in searched
         while not ids_of(page):
             page, steps = listed(viewer, page.next_address), steps + 1
         assert ids_of(page) == [rare] and steps == 3 and page.next_address is None
@@ -130,7 +131,7 @@ class TestQuestions:
             "code=nothing": [],
             "handler_name=another": [fresh],
             "made=15m": everything,
-            "made=nonsense": everything,
+            "made=nonsense": [],
             f"queue__queue_id__exact={other.queue_id}": [foreign],
             f"namespace__namespace_id__exact={other.namespace_id}": [foreign],
         }
@@ -193,7 +194,7 @@ def test_silent_nodes_are_found_and_said_to_be_silent(viewer):
         at = to_datetime(now() - age_us)
         Node.objects.create(**{**rows, **state}, node_id=node_id, incarnation=new_id(now()), heartbeat_at=at)
     assert found(viewer, "?silent=1", "node") == ["silent"]
-    assert viewer.get(url("node_changelist")).content.decode().count("silent for") == 1
+    assert viewer.get(url("node_changelist")).content.decode().count("(unresponsive)") == 1
 
 
 def test_queues_at_their_limit_are_found(world: World, viewer):

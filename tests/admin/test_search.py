@@ -1,0 +1,215 @@
+"""Searches and filters of the admin lists find every match, or say how far they got."""
+
+import json
+import re
+from collections.abc import Iterator
+from datetime import timedelta
+from html import unescape
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+from django.contrib import admin
+from django.test import Client, RequestFactory
+from django.utils import translation
+
+from tasks_app.admin import columns, paging, search, task_search
+from tasks_app.admin.tasks import TaskAdmin
+from tasks_app.ids import id_floor
+from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
+from tasks_app.models import IdempotencyRecord, Task
+from tests.admin.test_lists import found, ids_of, listed
+from tests.admin.world import TASKS, World, text, url
+from tests.tasks_app.factories import make_tenant, now, submit
+
+DAY_US = 86_400_000_000
+
+
+@pytest.fixture(autouse=True)
+def delete_copies(world: World) -> Iterator[None]:
+    """Copies have no events, so they must be gone before the consistency check that follows each test."""
+    yield
+    for model in (Task, IdempotencyRecord):
+        model.objects.filter(task_id__endswith="0" * 16).delete()
+
+
+def copies(task: Task, keys: list[str], *, first_at_us: int) -> list[str]:
+    """Stores a copy of the task for each idempotency key, one millisecond apart."""
+    stored = {field.attname: getattr(task, field.attname) for field in Task._meta.fields if not field.generated}
+    tasks, records = [], []
+    for number, key in enumerate(keys):
+        at_us = first_at_us + number * 1000
+        shared = {"task_id": id_floor(at_us), "namespace_id": task.namespace_id, "created_at": at_us}
+        tasks.append(Task(**stored | shared))
+        receipt = {"operation": "task.submit", "idempotency_key": key, "digest": bytes(32), "queue_id": task.queue_id}
+        records.append(IdempotencyRecord(record_id=id_floor(at_us), **shared, **receipt))
+    Task.objects.bulk_create(tasks)
+    IdempotencyRecord.objects.bulk_create(records)
+    return [one.task_id for one in tasks]
+
+
+def on_all_pages(client: Client, query: str, model: str = "task") -> list[str]:
+    page = listed(client, query, model)
+    task_ids = ids_of(page)
+    while page.next_address:
+        page = listed(client, page.next_address, model)
+        task_ids += ids_of(page)
+    return task_ids
+
+
+def matching(client: Any, query: str) -> list[str]:
+    request = RequestFactory().get(TASKS + query)
+    request.user = client.user
+    pages: Any = admin.site.get_model_admin(Task)
+    return [row["task_id"] for batch in pages.matching(request, "task_id") for row in batch]
+
+
+@pytest.mark.parametrize("inline_max", [search.INLINE_MAX, 20])
+def test_a_key_prefix_finds_dead_letters_behind_hundreds_of_other_matches(
+    world: World, viewer, monkeypatch, inline_max
+):
+    monkeypatch.setattr(search, "INLINE_MAX", inline_max)
+    monkeypatch.setattr(paging, "LOOKED_MAX", 30)
+    failed, ready = world.failed(key="other"), world.ready()
+    copies(ready, [f"order-{number}" for number in range(210)], first_at_us=now() - 2 * DAY_US)
+    dead = copies(failed, [f"order-x{number}" for number in range(8)], first_at_us=now() - DAY_US)
+
+    page = listed(viewer, "?q=order-&attention=DEAD&_oldest=1")
+
+    assert ids_of(page) == dead and page.looked is None
+    assert matching(viewer, "?q=order-&attention=DEAD") == dead
+
+
+@pytest.mark.parametrize("query", ["?q=order-", "?q=order-&state__exact=READY", "?q=account"])
+def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, viewer, monkeypatch, query: str):
+    monkeypatch.setattr(search, "INLINE_MAX", 3)
+    monkeypatch.setattr(paging, "LOOKED_MAX", 7)
+    monkeypatch.setattr(paging, "BATCH_ROWS", 2)
+    monkeypatch.setattr(TaskAdmin, "list_per_page", 5)
+    keyed, plain = world.ready(key="order-new", resource_key="account"), world.ready()
+    old = copies(keyed, [f"order-{number}" for number in range(9)], first_at_us=now() - 2 * DAY_US)
+    copies(plain, [f"refund-{number}" for number in range(9)], first_at_us=now() - DAY_US)
+
+    assert on_all_pages(viewer, query) == [keyed.pk, *reversed(old)]
+    assert matching(viewer, query) == [*old, keyed.pk]
+
+
+def test_other_lists_do_not_cut_a_search_either(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(search, "INLINE_MAX", 1)
+    failed = world.failed()
+    world.ready()
+    events = listed(viewer, f"?q={failed.pk}", "event").result_list
+    assert [event.type for event in events] == ["FAILED", "STARTED", "ACCEPTED"]
+
+
+def test_the_page_says_how_it_interpreted_the_search_and_offers_the_alternatives(world: World, viewer):
+    exact, longer = (submit(world.tenant, key=key) for key in ("order-1", "order-10"))
+    page = listed(viewer, "?q=order-1")
+    links = {str(label): (address, is_current) for label, address, is_current in page.search_links}
+    assert ids_of(page) == [exact] and links["ID or exact key"][1]
+    assert found(viewer, links["Key prefix"][0]) == [longer, exact]
+
+
+def test_a_few_old_tasks_in_one_state_are_on_the_first_page(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    waiting = world.waiting()
+    for _ in range(3):
+        world.ready()
+    assert found(viewer, "?state__exact=SCHEDULED") == [waiting.pk]
+
+
+def test_a_filter_applies_even_if_it_has_only_one_choice(world: World, viewer):
+    world.ready()
+    assert found(viewer, f"?queue__queue_id__exact={'0' * 32}") == []
+
+
+def test_a_key_is_found_if_its_record_was_stamped_later_than_its_task(world: World):
+    task = world.ready(key="order-1")
+    IdempotencyRecord.objects.update(record_id=id_floor(from_datetime(task.created_at) + 900_000))
+    assert task_search.idempotency_keys([task.pk]) == {task.pk: "order-1"}
+
+
+class TestPayloadSearch:
+    @pytest.mark.parametrize(
+        ("payload", "value"),
+        [
+            ('{"order": 4711}', "4711"),
+            ('{"name": "张伟"}', "张伟"),
+            (json.dumps({"name": "张伟 😀"}), "张伟 😀"),
+            ('{"name": "M\\u00FCller"}', "Müller"),
+            ('{"path": "a\\/b"}', "a/b"),
+            (json.dumps({"note": 'say "hi"'}), 'say "hi"'),
+            ('{"rate": "100%"}', "%"),
+        ],
+    )
+    def test_it_finds_a_value_however_it_was_escaped(self, world: World, operator, payload: str, value: str):
+        wanted = submit(world.tenant, payload=payload)
+        submit(world.tenant, payload='{"order": 1}')
+        assert found(operator, "?" + urlencode({"payload_text": value})) == [wanted]
+
+    def test_it_covers_one_day_unless_a_range_is_given_and_says_so(self, world: World, operator, monkeypatch):
+        monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+        recent, old_at = world.ready(payload='"needle"'), now() - 3 * DAY_US
+        (old,) = copies(recent, ["old"], first_at_us=old_at)
+        response = operator.get(TASKS + "?payload_text=needle")
+        assert ids_of(response.context["cl"]) == [recent.pk] and response.context["cl"].looked is None
+        assert "only tasks created in the last 24 hours" in text(response)
+        assert found(operator, "?payload_text=needle&made=7d") == [recent.pk, old]
+        assert found(operator, f"?payload_text=needle&created_before={format_rfc3339(old_at + 1)}") == [old]
+        assert found(operator, f"?payload_text=needle&created_from={format_rfc3339(old_at + 1)}") == [recent.pk]
+
+    def test_it_needs_the_permission_to_read_payloads(self, world: World, viewer):
+        assert "Payload contains" not in text(viewer.get(TASKS))
+        assert viewer.get(TASKS + "?payload_text=needle").status_code == 403
+
+
+@pytest.mark.parametrize("query", ["created_from=yesterday", "question=typo", "state__exact=FALED"])
+def test_an_invalid_filter_shows_an_error_and_matches_nothing(world: World, viewer, query: str):
+    world.ready()
+    page = listed(viewer, f"?{query}")
+    assert ids_of(page) == [] and len(page.scan.errors) == 1
+    assert matching(viewer, f"?{query}") == []
+
+
+def test_an_unsupported_lookup_is_reported(world: World, operator):
+    response = operator.get(TASKS + "?payload__regex=(", follow=True)
+    assert "The URL contained an invalid filter." in text(response)
+
+
+@pytest.mark.parametrize("value", ["😀\0", "9" * 10_000, "0001-01-01T00:00+23:59"], ids=["emoji", "long", "ancient"])
+def test_no_value_causes_a_server_error(world: World, administrator, value: str):
+    world.failed()
+    texts = ("q", "handler_name", "worker", "code", "payload_text", "queue__queue_id__exact", "_after")
+    queries = [dict.fromkeys(texts[:-1], value), {"q": value, "_after": value}, {"created_before": value}]
+    queries += [{name: value} for name in ("task_id__startswith", "created_at__year", "created_at__gt", "priority")]
+    for query in queries:
+        assert administrator.get(TASKS, query).status_code in (200, 302), list(query)
+    for model in ("attempt", "auditentry", "credential", "idempotencyrecord"):
+        assert administrator.get(url(f"{model}_changelist"), {"q": value}).status_code == 200, model
+
+
+def test_active_filters_are_named_and_can_be_removed(world: World, viewer):
+    make_tenant()
+    page = listed(viewer, f"?queue__queue_id__exact={world.tenant.queue_id}&made=1h&code=&task_id__in=a,b")
+    shown = {value: without for _title, value, without in page.active_filters}
+    assert set(shown) == {str(world.queue()), "In the last hour", "a,b"}
+    assert "made" not in shown["In the last hour"] and "task_id__in" in shown["In the last hour"]
+
+
+def test_a_row_leads_with_handler_and_key_and_says_what_the_task_waits_for(world: World, viewer):
+    world.waiting()
+    world.ready(handler="send_receipt", key="order-4711")
+    table = viewer.get(TASKS).text.partition('id="result_list"')[2]
+    words = " ".join(unescape(re.sub(r"<[^>]*>", " ", table)).split())
+    assert "send_receipt order-4711 Ready" in words
+    assert "Waiting for signal “approved”" in words
+
+
+@pytest.mark.parametrize(
+    ("seconds", "words"),
+    [(0, "just now"), (-59, "59 s ago"), (-7199, "119 min ago"), (7200, "in 2 h"), (-259_200, "3 days ago")],
+)
+def test_relative_times(seconds: int, words: str):
+    at = to_datetime(0) + timedelta(seconds=seconds)
+    with translation.override("en"):
+        assert f'title="{at:%Y-%m-%d %H:%M:%S} UTC">{words}<' in columns.relative_time(at, now_us=0)

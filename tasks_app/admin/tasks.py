@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin import columns, filters
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dead_letters import DeadLetterPages
+from tasks_app.admin.submit import SubmitPage
 from tasks_app.admin.task_actions import ACTIONS
 from tasks_app.admin.task_export import TaskExport
 from tasks_app.admin.task_list import TaskList
@@ -20,7 +21,7 @@ from tasks_app.models.records import Operation
 
 
 @admin.register(Task)
-class TaskAdmin(TaskExport, TaskList, TaskPage, DeadLetterPages):
+class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, DeadLetterPages):
     object_actions = ACTIONS
 
 

@@ -36,9 +36,9 @@ _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
 )
 # The URL name of each bulk action, its label and permission, and the states that it applies to.
 _BULK_ACTIONS: Final = (
-    ("replay", _("Replay all matching"), Right.REPLAY_MANY, REPLAYABLE),
-    ("dismiss", _("Dismiss all matching"), Right.DISMISS_MANY, {TaskState.FAILED}),
-    ("cancel", _("Cancel all matching"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
+    ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
+    ("dismiss", _("Dismiss all that match"), Right.DISMISS_MANY, {TaskState.FAILED}),
+    ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
 )
 
 

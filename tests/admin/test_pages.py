@@ -127,7 +127,7 @@ class TestStartPage:
     def test_a_silent_worker_is_seen(self, world: World, viewer):
         session = world.worker_session(seen_at=1)
         assert self.tiles(viewer)["workers"] == "1"
-        assert "silent for" in text(viewer.get(detail(session)))
+        assert "(unresponsive)" in text(viewer.get(detail(session)))
 
     def test_a_worker_that_loses_its_leases_is_seen(self, world: World, viewer):
         steady = world.worker_session()
@@ -275,7 +275,7 @@ class TestAudit:
         return client.get(url("auditentry_export", form), query)
 
     def test_it_is_exported_whole_as_csv_and_json_lines(self, world: World, administrator, monkeypatch):
-        monkeypatch.setattr("tasks_app.admin.audit._PAGE", 2)  # its pages must join without a gap
+        monkeypatch.setattr("tasks_app.admin.paging.BATCH_ROWS", 2)  # its pages must join without a gap
         rows = rows_of("orbit_audit_entry")
         lines = b"".join(self.export(administrator, "jsonl").streaming_content).decode().splitlines()
         assert [json.loads(line)["audit_id"] for line in lines] == sorted(row.audit_id for row in rows)

@@ -1,7 +1,6 @@
 """Renders a task as the `curl` and Python calls that would submit the same work again.
 
-Both carry one idempotency key, so that what is pasted twice is accepted once. The payload stays as it was sent, digit
-for digit.
+Both use the same idempotency key, so running them twice creates one task. The payload is passed exactly as it was sent.
 """
 
 import json
@@ -48,7 +47,7 @@ def _key(task: Task) -> str:
 
 
 def _members(task: Task) -> dict[str, Any]:
-    """The members of the request, without the payload and without times, which have passed."""
+    """Return the members of the request, except the payload and the start time and deadline, which have passed."""
     members: dict[str, Any] = {
         "queue_id": task.queue_id,
         "handler": task.handler.handler,

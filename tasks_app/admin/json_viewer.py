@@ -1,11 +1,11 @@
-"""Indents stored JSON for display without changing a digit, an escape or a blank inside a string.
+"""Indents and highlights stored JSON for display.
 
-The text is cut into tokens and only white space between them is chosen anew; nothing is parsed into numbers, so that
-12345678901234567890.10 is shown as 12345678901234567890.10.
+Only the whitespace between tokens changes. Numbers are never parsed, so 12345678901234567890.10 keeps every digit.
 """
 
 import json
 import re
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
@@ -14,37 +14,59 @@ from django.utils.safestring import SafeString, mark_safe
 
 SHOWN_CHARACTERS_MAX: Final = 20_000
 HIDDEN: Final = "***"
-_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]|[^\s{}\[\],:"]+')
+# The last string of a shortened document has no closing quote.
+_TOKEN: Final = re.compile(r'"(?:[^"\\]|\\.)*(?:"|\\?\Z)|[{}\[\],:]|[^\s{}\[\],:"]+')
 _INDENT: Final = "  "
 
 
+@dataclass(frozen=True, slots=True)
+class Excerpt:
+    """The beginning of a JSON document. `length` is that of the whole document, which is served at `address`."""
+
+    text: str
+    length: int
+    address: str
+
+    @property
+    def is_cut(self) -> bool:
+        return len(self.text) < self.length
+
+    @property
+    def html(self) -> SafeString:
+        return highlighted(self.text)
+
+
+def excerpt(text: str | None, characters: int, address: str) -> Excerpt | None:
+    return None if text is None else Excerpt(text[:characters], len(text), address)
+
+
 def laid_out(text: str) -> str:
-    """The same tokens, one member a line."""
+    """Return the same tokens with one member per line."""
     parts: list[str] = []
     depth = 0
     for previous, piece in pairwise(["", *_TOKEN.findall(text), ""]):
         has_opened, closes = previous in ("{", "["), piece in ("}", "]")
         depth += has_opened - closes
-        if previous == "," or has_opened != closes:  # an empty object or array stays on its line
+        if previous == "," or has_opened != closes:  # An empty object or array stays on one line.
             parts.append("\n" + _INDENT * depth)
         parts.append(": " if piece == ":" else piece)
     return "".join(parts)
 
 
 def highlighted(text: str) -> SafeString:
-    """The laid-out text as HTML, each token in the colour of its kind."""
-    return mark_safe(_TOKEN.sub(_coloured, laid_out(text)))  # noqa: S308 - all but white space is escaped
+    """Return the indented text as HTML with syntax highlighting."""
+    return mark_safe(_TOKEN.sub(_colored, laid_out(text)))  # noqa: S308 - everything but whitespace is escaped
 
 
 def with_member_hidden(text: str | None, member: str) -> str | None:
-    """A JSON object that Orbit wrote, with `HIDDEN` in place of the value of `member`."""
+    """Replace the value of `member` with `HIDDEN` in a JSON object that Orbit wrote."""
     members = json.loads(text) if text else {}
     if members.get(member) is None:
         return text
     return json.dumps({**members, member: HIDDEN}, ensure_ascii=False, separators=(",", ":"))
 
 
-def _coloured(match: re.Match[str]) -> str:
+def _colored(match: re.Match[str]) -> str:
     piece = match.group()
     if piece in "{}[],:":
         return piece

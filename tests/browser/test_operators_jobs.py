@@ -32,7 +32,7 @@ def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_
     seen = world.half_done()
     page = log_in("operator", f"{TASKS}?attention=UNKNOWN", width="phone")
     page.click(f"a:has-text('{seen.task_id}')")
-    page.wait_for_selector("text=Did “charge the card” happen?")
+    page.wait_for_selector("text=Did the step “charge the card” take effect?")
     page.click("a.orbit-button:has-text('Resolve')")
     page.get_by_label("Yes. Continue the task").check()
     page.fill("textarea[name=result]", '{"payment": "p-7"}')
@@ -46,10 +46,10 @@ def test_somebody_who_found_the_payment_says_that_it_happened(world: World, log_
 def test_the_page_of_a_task_shows_by_itself_that_it_has_ended(world: World, log_in):
     offer = world.started()
     page = log_in("viewer", detail(task(offer.task.task_id)))
-    page.wait_for_selector("dd:has-text('Running')")
+    page.wait_for_selector(".orbit-task-header:has-text('Running')")
     finish(offer, Report.SUCCEEDED)
-    page.wait_for_selector("dd:has-text('Succeeded')", timeout=60_000)
-    page.wait_for_selector("fieldset:has-text('Succeeded')")
+    page.wait_for_selector(".orbit-task-header:has-text('Succeeded')", timeout=60_000)
+    page.wait_for_selector("fieldset:has-text('Succeeded')", state="attached")
     assert page.locator("[data-orbit-live=ended]").count() == 1
 
 

@@ -1,0 +1,104 @@
+"""Tells a task's own steps apart from the records in which the SDK keeps its sleeps, signal waits and gathers.
+
+The SDK stores all of them as steps (see `orbit_sdk/worker/handling/steps.py`):
+
+    NAME                      {"until": ...}, a sleep or the timeout of a signal wait; the UTC offset says which
+    NAME:over                 the signal wait NAME timed out
+    signal:NAME               the signal NAME arrived
+    NAME                      {"parent": ..., "children": ...}, a gather
+    NAME:ended                the outcomes of that gather's children
+    result of step DIGEST     a step's own result only looks like one of these records
+
+Anything else, such as the records of another SDK, is an ordinary step.
+"""
+
+import contextlib
+import json
+import re
+from base64 import b64decode
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from enum import Enum
+from hashlib import blake2b
+from typing import Final
+
+from tasks_app.limits import SIGNAL_PREFIX
+from tasks_app.models import Step, Task
+from tasks_app.states import StepState
+
+_DEADLINE: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}(?P<offset>Z|-00:0[01])")
+_PARENT: Final = re.compile(r"(?P<task_id>[0-9a-f]{32})(?: \w+){0,4}")
+_GENERATED_NAME: Final = re.compile(r"gather \d+(?: in step [0-9a-f]+)?")
+_RESULT_MARKER: Final = re.compile(r"result of step [0-9a-f]{16}")
+_ID_DIGITS: Final = 32
+
+
+class Kind(Enum):
+    STEP = "step"
+    SLEEP = "sleep"
+    SIGNAL = "signal"
+    GATHER = "gather"
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One thing that the handler did. `first` is the record that began it, and `last` the one that ended it, if any."""
+
+    kind: Kind
+    name: str  # empty for a gather that the handler did not name
+    first: Step
+    last: Step | None = None
+    until: datetime | None = None
+    parent_id: str | None = None  # of a gather's children; for a replay, this is the original task
+    child_ids: tuple[str, ...] = ()
+
+
+def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
+    """Return all steps, waits and signals of a task in the order of their records. Orbit's step limits bound them."""
+    if not task.steps:
+        return []
+    steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
+    records = {step.name: step for step in steps}
+    found = [_entry(step, records, awaited_signals) for step in records.values() if not is_result_marker(step.name)]
+    endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
+    return [entry for entry in found if entry.first.name not in endings]
+
+
+def is_result_marker(name: str) -> bool:
+    return _RESULT_MARKER.fullmatch(name) is not None
+
+
+def _entry(step: Step, records: Mapping[str, Step], awaited_signals: list[str]) -> Entry:
+    if step.state == StepState.SIGNAL:
+        return Entry(Kind.SIGNAL, step.name.removeprefix(SIGNAL_PREFIX), step, step)
+    members = _wait_members(step, records)
+    # A result with an invalid date or invalid base64 belongs to an ordinary step.
+    with contextlib.suppress(ValueError, OverflowError):
+        if members.keys() == {"until"} and (deadline := _DEADLINE.fullmatch(members["until"])):
+            # A timeout is final: the task ignores a signal that arrives after it.
+            last = records.get(f"{step.name}:over") or records.get(SIGNAL_PREFIX + step.name)
+            # Older workers write the offset Z for both kinds of wait.
+            is_old_signal_wait = deadline["offset"] == "Z" and (last is not None or step.name in awaited_signals)
+            until = datetime.fromisoformat(members["until"]).astimezone(UTC)
+            if deadline["offset"] == "-00:01" or is_old_signal_wait:
+                return Entry(Kind.SIGNAL, step.name, step, last, until)
+            return Entry(Kind.SLEEP, step.name, step, until=until)
+        if members.keys() == {"parent", "children"} and (parent := _PARENT.fullmatch(members["parent"])):
+            digits = b64decode(members["children"], validate=True).hex()
+            child_ids = tuple(digits[start : start + _ID_DIGITS] for start in range(0, len(digits), _ID_DIGITS))
+            name = "" if _GENERATED_NAME.fullmatch(step.name) else step.name
+            last = records.get(f"{step.name}:ended")
+            return Entry(Kind.GATHER, name, step, last, parent_id=parent["task_id"], child_ids=child_ids)
+    return Entry(Kind.STEP, step.name, step)
+
+
+def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
+    """Return the members of a result that may be the record of a wait, or nothing."""
+    text = step.result or ""
+    if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
+        return {}
+    if f"result of step {blake2b(step.name.encode(), digest_size=8).hexdigest()}" in records:
+        return {}
+    members = json.loads(text, parse_int=float)  # `int` refuses very long numbers.
+    return members if all(isinstance(value, str) for value in members.values()) else {}

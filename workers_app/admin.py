@@ -1,30 +1,42 @@
-"""Shows the admin pages of worker sessions: who is connected, with what capacity, and what each holds."""
+"""Admin pages of workers: their status, versions and handlers, and the tasks that they hold."""
 
 import json
-from typing import Any
+from collections import Counter
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlencode
 
 from django.contrib import admin
-from django.db.models import Q
+from django.db.models import Count, Q, QuerySet, Value
+from django.db.models.functions import Right as Suffix
+from django.db.models.functions import StrIndex
+from django.db.models.lookups import Exact, GreaterThan
+from django.http import HttpRequest
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext
+from unfold.contrib.filters.admin import DropdownFilter
 
-from tasks_app.admin import credentials, filters
+from tasks_app.admin import columns, credentials, filters
 from tasks_app.admin.actions import AdminAction, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.dashboard import add_tile
-from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
+from tasks_app.domain.tasks.children import FLOW_HANDLER
+from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Queue, Task
 from tasks_app.states import LEASED
 from workers_app.connected_workers import silent_workers, stranded
 from workers_app.models import WorkerSession
 from workers_app.operators import STARTS_LOOKED_AT, Right, drain_session, lost_leases
 
-HELD_SHOWN_MAX = 200
+HELD_SHOWN_MAX: Final = 50
+HANDLERS_IN_LIST_MAX: Final = 2
+_APP_VERSION_MARK: Final = " app/"  # in the `sdk` member of `hello`; see the worker protocol
 
-add_tile("workers", _("Silent workers"), silent_workers, "workers_app.workersession", "?silent=1")
-add_tile(
-    "stranded", _("Work that no connected worker can run"), stranded, "tasks_app.queue", url="tasks_app_queue_backlog"
-)
+add_tile("workers", _("Unresponsive workers"), silent_workers, "workers_app.workersession", "?silent=1")
+add_tile("stranded", _("Handlers without a worker"), stranded, "tasks_app.queue", url="tasks_app_queue_backlog")
 
 
 def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
@@ -43,7 +55,86 @@ def _workers_with(credential_id: str) -> list[str]:
 credentials.know_users_by(_workers_with)
 
 
+class Versions(NamedTuple):
+    """The versions that a worker reports. Each is empty if it is not reported."""
+
+    sdk: str
+    app: str
+
+    @classmethod
+    def parse(cls, reported: str | None) -> "Versions":
+        sdk, _mark, app = (reported or "").partition(_APP_VERSION_MARK)
+        return cls(sdk, app)
+
+
+def _contains(column: str, text: str) -> Q:
+    """A case-sensitive substring match on every engine. SQLite's LIKE ignores case."""
+    return Q(GreaterThan(StrIndex(column, Value(text)), 0))
+
+
+class VersionFilter(DropdownFilter):
+    """Offers the versions of the connected workers, each with its number of workers."""
+
+    part: str  # a field of `Versions`
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
+        connected = only_own(request, WorkerSession.objects.filter(disconnected_at=None), "namespace_id")
+        workers: Counter[str] = Counter()
+        for reported, count in connected.values_list("sdk").annotate(Count("pk")):
+            workers[getattr(Versions.parse(reported), self.part)] += count
+        # Django ignores a filter without choices, so the selected version is always one of them.
+        versions = sorted(filter(None, {*workers, self.value()}))
+        label = _("%(version)s (%(count)s connected)")
+        return [(version, label % {"version": version, "count": workers[version]}) for version in versions]
+
+
+class AppVersionFilter(VersionFilter):
+    title = _("application version")
+    parameter_name = "app_version"
+    part = "app"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if not self.value():
+            return queryset
+        ending = _APP_VERSION_MARK + self.value()
+        return queryset.filter(Exact(Suffix("sdk", len(ending)), ending))
+
+
+class SdkVersionFilter(VersionFilter):
+    title = _("SDK version")
+    parameter_name = "sdk_version"
+    part = "sdk"
+
+    def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
+        if not self.value():
+            return queryset
+        return queryset.filter(Q(sdk=self.value()) | Q(sdk__startswith=self.value() + _APP_VERSION_MARK))
+
+
+class HandlerFilter(filters.NameFilter):
+    """Searches the stored JSON text, in which each handler is `["name", "version"]`."""
+
+    title = _("handler")
+    parameter_name = "handler_name"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return _contains("handlers", f"[{json.dumps(name, ensure_ascii=False)}, ")
+
+
+class HandlerVersionFilter(filters.NameFilter):
+    """With a handler's name, matches that version of that handler. Otherwise matches that version of any handler."""
+
+    title = _("handler version")
+    parameter_name = "handler_version"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        if handler := request.GET.get(HandlerFilter.parameter_name, "").strip():
+            return _contains("handlers", json.dumps([handler, name], ensure_ascii=False))
+        return _contains("handlers", f", {json.dumps(name, ensure_ascii=False)}]")
+
+
 class SilentSessionFilter(filters.SilentFilter):
+    title = _("unresponsive")
     heartbeat = "seen_at"
     condition = Q(connection_id__isnull=False)
 
@@ -56,34 +147,24 @@ class ConnectedFilter(admin.SimpleListFilter):
         return [("1", _("Yes")), ("0", _("No"))]
 
     def queryset(self, request: Any, queryset: Any) -> Any:
-        if self.value() is None:
+        if self.value() not in ("0", "1"):
             return queryset
-        return queryset.filter(connection_id__isnull=self.value() == "0")
-
-
-class SessionList(KeysetChangeList):
-    """Each row with its lost leases: one query for the whole page."""
-
-    def get_results(self, request: Any) -> None:
-        super().get_results(request)
-        lost = lost_leases([session.pk for session in self.result_list])
-        for session in self.result_list:
-            session.leases_lost = lost.get(session.pk, 0)
+        return queryset.filter(disconnected_at__isnull=self.value() == "1")
 
 
 def _drain(operator: Operator, session: WorkerSession, form: dict[str, Any]) -> Outcome:
     is_new = drain_session(
         operator, session.namespace_id, session.session_id, connection_id=session.connection_id, reason=form["reason"]
     )
-    return Outcome(_("The worker is told to drain.") if is_new else _("It was told to drain before."))
+    return Outcome(_("The worker was asked to drain.") if is_new else _("The worker is already draining."))
 
 
 DRAIN = AdminAction(
     name="drain",
     title=_("Drain"),
     effect=_(
-        "It gets nothing new on this connection. What it has not started goes back, what runs is finished; then it "
-        "connects again, to whatever node it finds, and takes tasks again."
+        "The worker stops receiving tasks, releases those that it has not started, and finishes the running ones. "
+        "It then reconnects, possibly to another node, and receives tasks again."
     ),
     right=Right.DRAIN,
     run=_drain,
@@ -93,49 +174,107 @@ DRAIN = AdminAction(
 )
 
 
+def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
+    """The worker's handlers and their versions, by name. The SDK's built-in handler comes last."""
+    pairs = [(name, version) for name, version in json.loads(session.handlers)]
+    return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
+
+
+def _with_note(content: str, note: str) -> str:
+    return format_html('<div>{}<div class="orbit-muted">{}</div></div>', content, note)
+
+
 @admin.register(WorkerSession)
 class WorkerSessionAdmin(OrbitModelAdmin):
-    list_display = (
-        *("worker_name", "namespace", "node_id", "is_connected", "capacity", "draining", "leases_lost"),
-        *("sdk", "last_sign"),
+    list_display = ("name", "status", "location", "version", "handler_names", "slots", "leases_lost", "last_sign")
+    list_filter = (
+        *(HandlerFilter, HandlerVersionFilter, AppVersionFilter, SdkVersionFilter),
+        *(ConnectedFilter, SilentSessionFilter, "draining"),
     )
-    list_filter = (SilentSessionFilter, ConnectedFilter, "draining")
+    list_filter_submit = True
+    list_select_related = ("namespace__application",)
     search_fields = ("=session_id", "=worker_name", "=node_id")
     panel_template = "orbit/session.html"
     object_actions = (DRAIN,)
 
-    @admin.display(description=_("connected"), boolean=True)
-    def is_connected(self, session: WorkerSession) -> bool:
-        return session.connection_id is not None
-
-    def get_changelist(self, request: Any, **kwargs: Any) -> type[SessionList]:
-        return SessionList
-
-    @admin.display(description=_("leases lost lately"))
-    def leases_lost(self, session: Any) -> int:
-        return int(session.leases_lost)
+    class Media:
+        css = {"all": ("orbit/workers.css",)}
 
     def get_queryset(self, request: Any) -> Any:
         return filters.looked_at(super().get_queryset(request))
 
-    @admin.display(description=_("last sign"))
+    def complete(self, rows: list[Any]) -> None:
+        lost = lost_leases([session.pk for session in rows])
+        for session in rows:
+            session.leases_lost = lost.get(session.pk, 0)
+
+    @admin.display(description=_("Name"))
+    def name(self, session: WorkerSession) -> str:
+        return columns.clipped(session.worker_name)
+
+    @admin.display(description=_("Status"))
+    def status(self, session: Any) -> str:
+        heartbeat_age_us = session.looked_at_us - from_datetime(session.seen_at)
+        if session.connection_id is None:
+            tone, label = "neutral", _("Disconnected")
+        elif heartbeat_age_us > SILENT_NODE_SECONDS * US_PER_SECOND:
+            tone, label = "danger", _("Unresponsive")
+        elif session.draining or session.drain_requested_at is not None:
+            tone, label = "warning", _("Draining")
+        else:
+            tone, label = "success", _("Connected")
+        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+
+    @admin.display(description=_("Namespace and node"))
+    def location(self, session: WorkerSession) -> str:
+        return _with_note(columns.clipped(session.namespace), columns.clipped(session.node_id))
+
+    @admin.display(description=_("Version"))
+    def version(self, session: WorkerSession) -> str:
+        versions = Versions.parse(session.sdk)
+        return _with_note(versions.app and columns.clipped(versions.app), columns.clipped(versions.sdk))
+
+    @admin.display(description=_("Handlers"))
+    def handler_names(self, session: WorkerSession) -> str:
+        handlers = _handlers(session)
+        shown = handlers[:HANDLERS_IN_LIST_MAX]
+        lines = format_html_join("", "{}", ((columns.clipped(f"{name} {version}"),) for name, version in shown))
+        rest = len(handlers) - len(shown)
+        more = ngettext("and %(count)s more handler", "and %(count)s more handlers", rest) % {"count": rest}
+        return _with_note(lines, more if rest else "")
+
+    @admin.display(description=_("Slots"))
+    def slots(self, session: WorkerSession) -> int:
+        return int(session.capacity)
+
+    @admin.display(description=_("Recent lost leases"))
+    def leases_lost(self, session: Any) -> int:
+        return int(session.leases_lost)
+
+    @admin.display(description=_("Last heartbeat"))
     def last_sign(self, session: Any) -> str:
         return filters.last_sign(session.seen_at, session.looked_at_us, is_expected=session.connection_id is not None)
 
     def panel(self, target: WorkerSession, operator: Operator) -> dict[str, Any]:
         queue_ids = json.loads(target.queue_ids)
-        names = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
-        # By queue and state: the claim index answers it, whatever else the queues hold.
-        held = Task.objects.filter(
-            queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id
-        ).select_related("handler", "queue")
+        queues = Queue.objects.filter(namespace_id=target.namespace_id, queue_id__in=queue_ids).order_by("name")
+        # Filtering by queue and state lets the query use the claim index, however many tasks are queued.
+        held = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED), session_id=target.session_id)
+        held_ids = sorted(held.values_list("pk", flat=True))  # at most the worker's capacity
+        shown = Task.objects.filter(pk__in=held_ids[:HELD_SHOWN_MAX]).order_by("pk").prefetch_related("handler")
         return {
-            "queues": list(names),
-            "handlers": json.loads(target.handlers),
-            "held": list(held.order_by("task_id")[:HELD_SHOWN_MAX]),
-            "is_connected": target.connection_id is not None,
-            "is_sent_away": target.connection_id is not None and target.drain_requested_at is not None,
+            "heading": target.worker_name,
+            "status": self.status(target),
+            "versions": Versions.parse(target.sdk),
+            "queues": list(queues),
+            "handlers": [(name, version, self._workers_address(name, version)) for name, version in _handlers(target)],
+            "held": list(shown),
+            "held_count": len(held_ids),
             "last_sign": self.last_sign(target),
             "leases_lost": lost_leases([target.session_id]).get(target.session_id, 0),
-            "starts_looked_at": STARTS_LOOKED_AT,
+            "attempts_checked": f"{STARTS_LOOKED_AT:,}",
         }
+
+    def _workers_address(self, handler: str, version: str) -> str:
+        query = urlencode({"handler_name": handler, "handler_version": version, "connected": "1"})
+        return f"{self.address('changelist')}?{query}"

@@ -1,7 +1,7 @@
 """Describes a cron expression in words, in the reader's language.
 
-Common patterns get a natural phrase; anything else is described field by field, which is longer but never wrong.
-cronsim's own `explain` speaks only English.
+Common patterns get a natural phrase. Any other expression is described field by field. cronsim's `explain` is not used
+because it supports only English.
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ from django.utils.translation import ngettext
 from tasks_app.domain.plans.cron_syntax import standard_form
 
 _DAYS: Final = (WEEKDAYS[6], *(WEEKDAYS[day] for day in range(6)))  # cron's week begins on Sunday
-HOURS_MAX: Final = 9  # more hours than that are shown as they were written
+HOURS_MAX: Final = 9  # A range with more hours is not expanded.
 _DAY_NAMES: Final = ("SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT")
 _MONTH_NAMES: Final = ("JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC")
 
@@ -27,7 +27,7 @@ def in_words(expression: str) -> str:
     parts = [_time(minute, hour)]
     on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
     if not (day.startswith("*") or weekday.startswith("*")):
-        # Cron's own rule: where both are given, either of them is enough.
+        # If both fields are restricted, cron runs when either one matches.
         parts.append(_("on day %(days)s of the month or on %(weekdays)s") % {"days": _joined(day), "weekdays": on})
     else:
         if day == "L":
@@ -71,7 +71,7 @@ def _uneven_step_as_list(field: str, size: int) -> str:
 
 
 def _written_out(hour: str) -> str:
-    """Ranges of hours as the hours themselves, where that stays short: `9-17/4` is 9, 13 and 17 o'clock."""
+    """Expands short ranges of hours: `9-17/4` is 9, 13 and 17 o'clock."""
     hours: list[int] = []
     for piece in hour.split(","):
         ends, _slash, step = piece.partition("/")
@@ -88,7 +88,7 @@ def _are_times(minute: str, hour: str) -> bool:
 
 
 def _named(field: str, codes: Sequence[str], names: Sequence[object], *, first: int = 0) -> str:
-    """Names for lists and ranges of numbers or codes; the field itself where it says more than that."""
+    """Replaces numbers and codes in lists and ranges with names. Any other syntax is returned unchanged."""
 
     def name(code: str) -> str | None:
         index = codes.index(code) if code in codes else int(code) - first if code.isdecimal() else -1

@@ -18,6 +18,8 @@ SENTENCES: Final = (
     gettext_noop("no such task"),
     gettext_noop("no such queue"),
     gettext_noop("no such plan"),
+    gettext_noop("a plan with this name already exists"),
+    gettext_noop("the plan is declared in code; change it there and deploy"),
     gettext_noop("no such namespace"),
     gettext_noop("no such application"),
     gettext_noop("no such credential"),

@@ -381,7 +381,7 @@ def test_the_page_of_a_plan_names_the_task_that_it_waits_for(world: World, viewe
     fire_due()
     (task,) = tasks_of(plan)
     page = text(viewer.get(url("plan_change", plan.plan_id)))
-    assert "Its times are skipped until this task has ended" in page
+    assert "Runs are skipped until this task finishes" in page
     assert url("task_change", task.task_id) in page
 
 

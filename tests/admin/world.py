@@ -224,6 +224,7 @@ CASES: dict[str, Case] = {
     "webhook.pause": Case(World.webhook, "webhook.pause", ADMINS, WHY),
     "webhook.rotate": Case(World.webhook, "webhook.rotate", ADMINS, {}),
     "webhook.remove": Case(World.webhook, "webhook.remove", ADMINS, WHY),
+    "plan.edit": Case(World.plan, "plan.edit", ADMINS, {"cron": "0 4 * * *", "timezone": "UTC"}),
     "plan.pause": Case(World.plan, "plan.pause", OPERATORS, WHY),
     "plan.resume": Case(lambda world: world.plan(paused=True), "plan.resume", OPERATORS, WHY),
     "plan.trigger": Case(World.plan, "plan.trigger", OPERATORS, {}),
@@ -250,10 +251,11 @@ def address(name: str, target: Model) -> str:
 
 
 def form_of(client: Client, name: str, target: Model) -> dict[str, Any]:
-    """What the page's form would send: the hidden fields as they were rendered, and what the case enters."""
+    """What the page's form would send: the hidden and required fields as rendered, and what the case enters."""
     form = client.get(address(name, target)).context["form"]
     hidden = {field.html_name: field.value() or "" for field in form.hidden_fields()}
-    return {**hidden, **CASES[name].entered}
+    prefilled = {one.html_name: one.value() for one in form.visible_fields() if one.field.required and one.value()}
+    return {**hidden, **prefilled, **CASES[name].entered}
 
 
 def send(client: Client, name: str, target: Model, **changes: Any) -> Any:

@@ -6,7 +6,7 @@ values.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Self
 
 from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Misfire, Overlap, Schedule, Timing
 from tasks_app.errors import InvalidArgument
@@ -33,6 +33,9 @@ class PlanDefinition:
     catch_up_limit: int | None
     overlap: str
     task: SubmitRequest
+
+    def has_schedule_of(self, other: Self) -> bool:
+        return (self.cron, self.timezone, self.interval_ms) == (other.cron, other.timezone, other.interval_ms)
 
     def timing(self) -> Timing:
         """Returns the schedule and rules of a valid definition. Raises BadSchedule or ValueError."""

@@ -164,6 +164,30 @@ def activate(principal: Principal, plan_id: str, *, version: int, revision: int,
     return run_transaction(run)
 
 
+def switch_definition(tx: Tx, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition) -> dict[str, Any]:
+    """Stores the definition as a version of a locked plan, and returns the changes that activate it, for `write`.
+
+    A definition that the plan had before gets no second version. An unchanged schedule keeps its fire times.
+    """
+    changes: dict[str, Any] = {}
+    version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
+    if version is None:
+        version = changes["versions"] = next_version(plan)
+        plan.version_set.create(version=version, definition=definition.raw, created_at=to_datetime(tx.now_us))
+    changes["active_version"] = version
+    keeps_times = not plan.removed and before is not None and before.has_schedule_of(definition)
+    if not keeps_times:
+        changes["activated_at"] = to_datetime(tx.now_us)
+        # A time that became due a moment ago stays the next one, and fires with the new version.
+        if not plan.paused and not is_due(tx, plan):
+            changes["next_fire_at"] = next_fire_at(definition, tx.now_us, tx.now_us)
+    return changes
+
+
+def is_due(tx: Tx, plan: Plan) -> bool:
+    return plan.next_fire_at is not None and from_datetime(plan.next_fire_at) <= tx.now_us
+
+
 def pause(principal: Principal, plan_id: str, *, note: str | None, actor: Actor) -> PlanView:
     """Pauses a plan. Fire times during the pause are not caught up. Pausing again replaces the note."""
     return _pause_or_resume(principal, plan_id, paused=True, note=note, actor=actor)
@@ -275,11 +299,16 @@ def find(principal: Principal, plan_id: str, *, lock: bool = False) -> tuple[Pla
     return plan, definition
 
 
+def active_definition(plan: Plan) -> PlanDefinition | None:
+    """None if it cannot be read."""
+    return _definition(plan.plan_id, plan.active_version)
+
+
 def _definition(plan_id: str, version: int) -> PlanDefinition | None:
-    return _read(PlanVersion.objects.get(plan_id=plan_id, version=version).definition)
+    return read_stored(PlanVersion.objects.get(plan_id=plan_id, version=version).definition)
 
 
-def _read(raw: str) -> PlanDefinition | None:
+def read_stored(raw: str) -> PlanDefinition | None:
     """Parses a stored definition. Returns None if it is corrupt or was written by a later release.
 
     Such a plan is still listed and can be paused. It fires again once a readable version is active.
@@ -331,7 +360,7 @@ def page(principal: Principal, *, limit: int, after: str | None) -> tuple[list[P
     own = Plan.objects.filter(namespace_id=principal.namespace_id, version_set__version=F("active_version"))
 
     def read(plan: Any) -> PlanView | None:
-        definition = _read(plan.definition)
+        definition = read_stored(plan.definition)
         return _view(plan, definition) if _in_scope(principal, definition) else None
 
     rows = own.annotate(definition=F("version_set__definition"))
@@ -369,7 +398,7 @@ def versions(
 
     def read(version: PlanVersion) -> PlanVersion | None:
         # Parsing a definition takes longer than showing it, and most credentials may see every queue.
-        if principal.queue_scope is None or _in_scope(principal, _read(version.definition)):
+        if principal.queue_scope is None or _in_scope(principal, read_stored(version.definition)):
             return version
         return None
 

@@ -69,6 +69,9 @@ class Cron:
             raise BadSchedule("never matches any date")
         _zone(self.timezone)
 
+    def local_time(self, at: int) -> datetime:
+        return to_datetime(at).astimezone(_zone(self.timezone))
+
     def times_after(self, after: int, *, anchor: int) -> Iterator[int]:
         """Every fire time later than `after`, in order, until there is none within 50 years. Ignores `anchor`."""
         last = after
@@ -80,7 +83,7 @@ class Cron:
                 yield at
 
     def _moments_after(self, after: int) -> Iterator[int]:
-        local = to_datetime(after).astimezone(_zone(self.timezone))
+        local = self.local_time(after)
         return (from_datetime(moment) for moment in CronSim(standard_form(self.expression), local))
 
     def _skipped(self, last: int, at: int) -> Iterator[int]:
@@ -185,6 +188,11 @@ def due(timing: Timing, *, anchor: int, next_fire_at: int, now_us: int) -> Due:
 def next_fire_times(schedule: Schedule, *, after: int, anchor: int, count: int) -> list[int]:
     """The next `count` fire times later than `after`, fewer where there are no more."""
     return list(itertools.islice(schedule.times_after(after, anchor=anchor), count))
+
+
+def zone_names() -> list[str]:
+    """The time zones that a cron schedule accepts, in alphabetical order."""
+    return sorted(_zone_names().values())
 
 
 @functools.cache

@@ -7,7 +7,7 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from django.db.models import F
 
@@ -18,7 +18,6 @@ from tasks_app.domain.plans.definitions import PlanDefinition, check_definition
 from tasks_app.domain.tenants.applications import require_name
 from tasks_app.domain.tenants.credentials import Principal, authorize
 from tasks_app.errors import InvalidArgument
-from tasks_app.instants import from_datetime, to_datetime
 from tasks_app.models import Plan
 from tasks_app.states import Action
 
@@ -117,7 +116,7 @@ def _apply(
     free = set(of_namespace.filter(name__in=differing, removed=True).values_list("name", flat=True))
     conflicts = sorted(existing.keys() - stored.keys() - free)
     locked = {name: plans.find(caller, existing[name], lock=True) for name in sorted(existing.keys() - set(conflicts))}
-    if fire_first and (due := [plan.plan_id for plan, _ in locked.values() if _is_due(tx, plan)]):
+    if fire_first and (due := [plan.plan_id for plan, _ in locked.values() if plans.is_due(tx, plan)]):
         raise _MustFireFirst(due)
 
     result = Synced(in_effect=True, removed=dropped, conflicts=conflicts)
@@ -137,28 +136,9 @@ def _apply(
     return result
 
 
-def _is_due(tx: Tx, plan: Plan) -> bool:
-    return plan.next_fire_at is not None and from_datetime(plan.next_fire_at) <= tx.now_us
-
-
 def _update(
     tx: Tx, actor: Actor, source: str, plan: Plan, before: PlanDefinition | None, definition: PlanDefinition
 ) -> None:
-    """Activates the definition on a locked plan. A definition that the plan had before gets no second version."""
-    changes: dict[str, Any] = {"source": source, "removed": False}
-    version = plan.version_set.filter(definition=definition.raw).values_list("version", flat=True).first()
-    if version is None:
-        version = changes["versions"] = plans.next_version(plan)
-        plan.version_set.create(version=version, definition=definition.raw, created_at=to_datetime(tx.now_us))
-    changes["active_version"] = version
-    keeps_times = not plan.removed and before is not None and _schedule(before) == _schedule(definition)
-    if not keeps_times:
-        changes["activated_at"] = to_datetime(tx.now_us)
-        # A time that became due a moment ago stays the next one, and fires with the new version.
-        if not plan.paused and not _is_due(tx, plan):
-            changes["next_fire_at"] = plans.next_fire_at(definition, tx.now_us, tx.now_us)
-    plans.write(tx, actor, "plan.sync", plan, changes, data={"source": source, "version": version})
-
-
-def _schedule(definition: PlanDefinition) -> tuple[str | None, str | None, int | None]:
-    return definition.cron, definition.timezone, definition.interval_ms
+    """Activates the definition on a locked plan, which then belongs to the source."""
+    changes = plans.switch_definition(tx, plan, before, definition) | {"source": source, "removed": False}
+    plans.write(tx, actor, "plan.sync", plan, changes, data={"source": source, "version": changes["active_version"]})

@@ -389,8 +389,8 @@ class TestWebhooks:
     def test_the_page_says_what_was_answered_and_shows_no_secret(self, world: World, administrator):
         hook = world.webhook()
         assert send(administrator, "webhook.test", hook).status_code == 302
-        assert "a private address" in text(administrator.get(detail(hook)))  # told once, after the test
+        assert "this private address" in text(administrator.get(detail(hook)))  # told once, after the test
         Webhook.objects.update(failing_since=now() - 400_000_000)
         page = text(administrator.get(detail(hook)))
-        assert "Nobody has answered since" in page and "every queue" in page and hook.secret not in page
+        assert "have been failing since" in page and "future queues" in page and hook.secret not in page
         assert hook.name in text(administrator.get(url("webhook_changelist") + "?failing=1"))

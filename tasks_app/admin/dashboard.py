@@ -10,6 +10,7 @@ from django.http import HttpRequest
 from django.urls import reverse
 from django.utils.translation import gettext_lazy as _
 
+from tasks_app.admin import getting_started
 from tasks_app.admin.actions import Words
 from tasks_app.admin.columns import relative_time
 from tasks_app.admin.overview import overview
@@ -78,6 +79,7 @@ def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
     visible = [tile for tile in _tiles.values() if request.user.has_perm(tile.right)]
     needs = [_shown(tile, need_of(tile.name, request), now_us) for tile in visible]
     context["title"] = _("Dashboard")
+    context["getting_started"] = getting_started.steps(request)
     context["needs"] = needs
     context["problems"] = [need for need in needs if not need["is_clear"]]
     context["passed"] = [need for need in needs if need["is_clear"]]

@@ -5,7 +5,7 @@ import pytest
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.reports import throughput
 from tasks_app.domain.reports.throughput import PERIODS, Figures
-from tasks_app.domain.upkeep.retention import kinds, run
+from tasks_app.domain.upkeep.retention import is_behind, kinds, run
 from tasks_app.observability import tallies
 from tasks_app.observability.tallies import MINUTE_US
 from tasks_app.rules.endings import Report
@@ -85,6 +85,16 @@ def test_old_spans_are_deleted_and_a_week_stays_comparable(tenant: Tenant):
         move(minutes)
         assert sum(batch.rows for batch in run(kind)) == 1
         assert {row.span_seconds for row in rows_of("orbit_throughput")} == kept
+
+
+def test_cleanup_is_behind_only_a_day_after_a_span_has_expired(tenant: Tenant):
+    submit(tenant)
+    throughput.store()
+    (kind,) = (kind for kind in kinds() if kind.name == "throughput")
+    move(3 * 60)
+    assert not is_behind(kind)
+    move(24 * 60)
+    assert is_behind(kind)
 
 
 def test_waits_are_distinguished_by_their_classes():

@@ -175,9 +175,10 @@ def _delete_firings(tx: Tx, keys: Sequence[int], cutoff: int) -> int:
 
 def _find_spans(tx: Tx, after: Any, cutoff: int, size: int) -> Expired:
     """Spans of throughput as (length, beginning); each length has its own period."""
+    as_of = cutoff + throughput.KEPT_DAYS * US_PER_DAY  # now, or a day ago for `is_behind`
     found: list[Row] = []
     for span, kept in throughput.KEPT_SECONDS.items():
-        old = Throughput.objects.filter(span_seconds=span, began_at__lt=tx.now_us - kept * US_PER_SECOND)
+        old = Throughput.objects.filter(span_seconds=span, began_at__lt=as_of - kept * US_PER_SECOND)
         found += [(span, at) for at in old.order_by("began_at").values_list("began_at", flat=True).distinct()[:size]]
     return found[:size], None
 

@@ -4,10 +4,10 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from tasks_app.domain.reports import statistics
+from tasks_app.domain.reports import attention, statistics
 from tests.support.plans import explain
 from tests.tasks_app import factories
-from tests.tasks_app.factories import Tenant
+from tests.tasks_app.factories import Tenant, make_tenant
 
 
 @pytest.mark.mariadb_only("EXPLAIN names the index of each step")
@@ -22,6 +22,20 @@ def test_every_read_of_a_queues_tasks_is_answered_from_an_index_alone(tenant: Te
         assert step["key"] in ("task_to_claim", "task_to_wake"), step
         if step["key"] == "task_to_claim":
             assert "Using index" in step["Extra"].split("; "), step
+
+
+@pytest.mark.parametrize(("policy", "count"), [("STRICT", "2"), ("AGED", "2+")])
+def test_starving_priorities_are_found_at_the_front_of_a_long_queue(database: None, monkeypatch, policy, count):
+    monkeypatch.setattr(statistics, "LONG_QUEUE", 50)
+    monkeypatch.setattr(statistics, "FRONT_ROWS", 10)
+    tenant = make_tenant(policy=policy)
+    factories.backlog(factories.submit(tenant, priority=9), 100)
+    assert attention.starving().count == 0
+    factories.due(factories.submit(tenant, priority=0), seconds_ago=900)
+    factories.due(factories.submit(tenant, priority=1, handler="other"), seconds_ago=700)
+    found = attention.starving()
+    assert found.count_text == count
+    assert found.oldest_at == min(row.available_at for row in factories.rows_of("orbit_task"))
 
 
 def test_only_the_states_that_are_asked_for_are_counted(tenant: Tenant):

@@ -19,6 +19,7 @@ from tasks_app.domain.tasks.rows import due_by_application
 from tasks_app.fields import as_ascii
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
+from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
 FOUND_MAX: Final = 1000
@@ -45,10 +46,13 @@ class Need:
     oldest_at: int | None
     names: tuple[str, ...] = ()
     latest: Sequence[int] = ()  # times of the newest `AGED_MAX` items, in order; empty if unknown
+    is_minimum: bool = False  # there may be more than `count`
 
     @property
     def count_text(self) -> str:
-        return f"{COUNTED_MAX}+" if self.count > COUNTED_MAX else str(self.count)
+        if self.count > COUNTED_MAX:
+            return f"{COUNTED_MAX}+"
+        return f"{self.count}+" if self.is_minimum else str(self.count)
 
 
 def only_of(rows: QuerySet[M], application: str, tenants: Tenants) -> QuerySet[M]:
@@ -187,11 +191,26 @@ def backlog(tenants: Tenants = None) -> list[tuple[QueueLoad, list[Tier]]]:
 
 
 def starving(tenants: Tenants = None) -> Need:
-    """Tiers whose oldest task has waited for longer than the starvation alert."""
-    found = [tier for _queue, tiers in backlog(tenants) for tier in tiers if tier.is_starving]
-    waits = sorted(((int(tier.oldest_seconds), tier.name) for tier in found), reverse=True)
-    names = tuple(dict.fromkeys(name for _seconds, name in waits))
-    return Need(len(waits), seconds_ago(waits[0][0]) if waits else None, names)
+    """Finds the priorities whose oldest due task has waited for `ORBIT_STARVATION_ALERT_MS`.
+
+    Only the front of a long queue is read, so that the dashboard stays fast when a backlog builds up.
+    """
+    queues = only_of(Queue.objects.filter(unfinished__gt=0), "application_id", tenants)
+    found: list[tuple[int, str]] = []
+    is_minimum = False
+    with reading() as tx:
+        for queue_id, unfinished, policy, *name in queues.values_list(
+            "pk", "unfinished", "namespace__policy", *FULL_NAME
+        ):
+            if unfinished > statistics.LONG_QUEUE:
+                oldest = list(statistics.longest_waits(tx, queue_id, tx.now_us).values())
+                is_minimum |= policy == Policy.AGED
+            else:
+                oldest = [at for _waiting, at in statistics.backlog(tx, queue_id, tx.now_us).values()]
+            found += [(at, " / ".join(name)) for at in oldest if statistics.is_starving((tx.now_us - at) / US_PER_MS)]
+    found.sort()
+    names = tuple(dict.fromkeys(name for _at, name in found))
+    return Need(len(found), found[0][0] if found else None, names, is_minimum=is_minimum)
 
 
 # -- for lists: plain SQL, because with ORDER BY and LIMIT the optimizer may choose the wrong index

@@ -5,7 +5,7 @@ queue is therefore cached, so that counting takes at most a twentieth of the tim
 """
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,6 +22,7 @@ from tasks_app.states import Lane, TaskState
 
 LONG_QUEUE: Final = 10_000  # tasks; the count of a shorter queue is not cached
 REST: Final = 20  # a count is cached for this multiple of the time it took
+FRONT_ROWS: Final = 500  # tasks that `longest_waits` reads per lane, handler and tier
 
 Backlog = dict[int, tuple[int, int]]  # priority, highest first -> (waiting tasks, their oldest `available_at`)
 
@@ -144,6 +145,39 @@ def backlog(tx: Tx, queue_id: str, now_us: int, *, rows_max: int | None = None) 
     step_us = AGED_STEP_SECONDS * US_PER_SECOND
     by_priority = {int(advantage) // step_us - tier: (int(count), oldest) for tier, advantage, count, oldest in rows}
     return dict(sorted(by_priority.items(), reverse=True))
+
+
+def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
+    """Returns the oldest `available_at` by priority, reading only the front of the queue for each handler and tier.
+
+    The result is exact in a STRICT namespace, where each priority is a tier. In an AGED namespace, priorities share a
+    tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
+    """
+    oldest = {priority: at for priority, (_, at) in backlog(tx, queue_id, now_us, rows_max=0).items()}
+    ready = f"orbit_task{dialect.force_index(tx.connection, 'task_to_claim')} WHERE queue_id = %s AND state = 'READY'"
+    for lane, handler_ref, tier in _ready_groups(tx, queue_id, ready):
+        rows = tx.rows(
+            "SELECT available_at - dispatch_at, MIN(available_at) FROM"
+            f" (SELECT available_at, dispatch_at FROM {ready} AND lane = %s AND handler_ref = %s AND tier = %s"
+            f" ORDER BY dispatch_at LIMIT {FRONT_ROWS}) front GROUP BY available_at - dispatch_at",
+            [queue_id, lane, handler_ref, tier],
+        )
+        for advantage, at in rows:
+            priority = int(advantage) // (AGED_STEP_SECONDS * US_PER_SECOND) - tier
+            oldest[priority] = min(at, oldest.get(priority, at))
+    return oldest
+
+
+def _ready_groups(tx: Tx, queue_id: str, ready: str) -> Iterator[tuple[int, int, int]]:
+    """Yields each (lane, handler_ref, tier) that has READY tasks, with one index seek per group."""
+    first = "ORDER BY lane, handler_ref, tier LIMIT 1"
+    after = "lane > %s OR (lane = %s AND handler_ref > %s) OR (lane = %s AND handler_ref = %s AND tier > %s)"
+    row = tx.row(f"SELECT lane, handler_ref, tier FROM {ready} {first}", [queue_id])
+    while row is not None:
+        lane, handler_ref, tier = row
+        yield lane, handler_ref, tier
+        params = [queue_id, lane, lane, handler_ref, lane, handler_ref, tier]
+        row = tx.row(f"SELECT lane, handler_ref, tier FROM {ready} AND ({after}) {first}", params)
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:

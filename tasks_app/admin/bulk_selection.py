@@ -23,12 +23,13 @@ from tasks_app.admin import error_messages, fields
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.bulk_operations import TITLES
-from tasks_app.admin.paging import scan_of
+from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.tenants import namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.children import FLOW_HANDLER
 from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
@@ -60,7 +61,7 @@ class BulkForm(forms.Form):
         label=_("Also cancel their children"),
         required=False,
         widget=UnfoldBooleanWidget,
-        help_text=_("Includes all unfinished descendants, in any queue. The parts of a flow are always canceled."),
+        help_text=_("Includes all descendants, in any queue. Otherwise they still run, except the parts of a flow."),
     )
     priority = fields.Integer(
         label=_("Priority"),
@@ -107,7 +108,7 @@ class BulkSelectionPages(OrbitModelAdmin):
         return operator_of_request(request).may(Right.CANCEL_MANY)
 
     def routes(self) -> list[Route]:
-        return [("bulk/<slug:action>/", self.confirm_view, "tasks_app_bulk")]
+        return [("bulk/<slug:action>/", self.confirm_view, "tasks_app_bulk"), *super().routes()]
 
     def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
@@ -115,13 +116,14 @@ class BulkSelectionPages(OrbitModelAdmin):
             raise Http404
         verb, operator = BulkVerb(action.upper()), operator_of_request(request)
         self.authorize(request, bulk.RIGHTS[verb])
+        listing = self.change_list(request)
         if request.method != "POST":
-            return self._select(request, verb)
+            return self._select(request, listing, verb)
         try:
             selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
         except signing.SignatureExpired:
             messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
-            return self._select(request, verb)
+            return self._select(request, listing, verb)
         except signing.BadSignature:
             raise PermissionDenied from None
         is_same_filter = selection.query in (None, request.GET.urlencode())
@@ -130,31 +132,31 @@ class BulkSelectionPages(OrbitModelAdmin):
         form = BulkForm(request.POST, verb=verb)
         if form.is_valid():
             try:
-                return redirect("admin:tasks_app_bulk_operation", self._store(request, selection, form))
+                return redirect("admin:tasks_app_bulk_operation", self._store(request, listing, selection, form))
             except IdempotencyConflict:
                 messages.warning(
                     request, _("This form was already sent with other values. Review the selection again.")
                 )
-                return self._select(request, verb)
+                return self._select(request, listing, verb)
             except OrbitError as error:
                 messages.error(request, error_messages.explain(error))
-        return self._confirmation(request, form, selection)
+        return self._confirmation(request, listing, form, selection)
 
-    def _select(self, request: HttpRequest, verb: BulkVerb) -> HttpResponse:
+    def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
         user, key, now_us = operator_of_request(request).name, str(uuid.uuid4()), database_now_us()
-        revisions = list(self._eligible(request, verb).values_list("task_id", "revision")[: FORM_TASKS_MAX + 1])
+        revisions = list(
+            self._eligible(request, listing, verb).values_list("task_id", "revision")[: FORM_TASKS_MAX + 1]
+        )
         if len(revisions) <= FORM_TASKS_MAX:
             selection = Selection(user, verb.value, key, sorted(revisions))
         else:
-            selection = Selection(
-                user, verb.value, key, [], request.GET.urlencode(), now_us, scan_of(request).search_mode
-            )
+            selection = Selection(user, verb.value, key, [], request.GET.urlencode(), now_us, listing.scan.search_mode)
         form = BulkForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, verb=verb)
-        return self._confirmation(request, form, selection)
+        return self._confirmation(request, listing, form, selection)
 
-    def _eligible(self, request: HttpRequest, verb: BulkVerb) -> QuerySet[Task]:
+    def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
         """The listed tasks that the action applies to. Each branch names the first columns of an index."""
-        listed, namespaces = self.listed(request).order_by(), namespace_ids(request)
+        listed, namespaces = listing.queryset.order_by(), namespace_ids(request)
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
             return listed.filter(namespace_id__in=namespaces, attention="DEAD")
         queue_ids = list(Queue.objects.filter(namespace_id__in=namespaces).values_list("queue_id", flat=True))
@@ -162,18 +164,18 @@ class BulkSelectionPages(OrbitModelAdmin):
             return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as__isnull=True)
 
-    def _large_selection(self, request: HttpRequest, selection: Selection) -> QuerySet[Task]:
+    def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
         """Excludes tasks that were submitted, or that finished, after the page was rendered."""
         verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
         column = "created_at" if verb is BulkVerb.CANCEL else "finished_at"
-        tasks = self._eligible(request, verb).filter(**{f"{column}__lte": rendered_at})
+        tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
         # A search that no longer finds anything tries its next mode, whose matches the operator has not seen.
-        return tasks if scan_of(request).search_mode == selection.search_mode else tasks.none()
+        return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
 
-    def _store(self, request: HttpRequest, selection: Selection, form: BulkForm) -> str:
+    def _store(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm) -> str:
         revisions, left_out = selection.revisions, 0
         if selection.query is not None:
-            tasks = self._large_selection(request, selection)
+            tasks = self._large_selection(request, listing, selection)
             revisions = list(tasks.order_by("task_id").values_list("task_id", "revision")[: bulk.SELECTED_MAX])
             if len(revisions) == bulk.SELECTED_MAX:
                 left_out = tasks.filter(task_id__gt=revisions[-1][0]).count()
@@ -189,7 +191,9 @@ class BulkSelectionPages(OrbitModelAdmin):
             left_out=left_out,
         )
 
-    def _confirmation(self, request: HttpRequest, form: BulkForm, selection: Selection) -> HttpResponse:
+    def _confirmation(
+        self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
+    ) -> HttpResponse:
         is_cancel = form.verb is BulkVerb.CANCEL
         columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code",)))
         task_ids = [task_id for task_id, _revision in selection.revisions]
@@ -197,7 +201,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             groups = Counter(bulk.columns_of(task_ids, *columns))
         else:
             # The time limit is left out here, so that an index alone can count a backlog.
-            counted = self._eligible(request, form.verb).values_list(*columns).annotate(tasks=Count("*"))
+            counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
             groups = Counter({tuple(group): tasks for *group, tasks in counted})
         shown = groups.most_common(GROUPS_SHOWN_MAX)
         context = {
@@ -210,7 +214,7 @@ class BulkSelectionPages(OrbitModelAdmin):
             "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
             "samples": task_ids[:SAMPLES_SHOWN],
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
-            "notes": [*scan_of(request).errors, *scan_of(request).notes],
+            "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         return self.render(request, "select.html", TITLES[form.verb], **context)
@@ -233,10 +237,11 @@ def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
 
 
 def _count_other_children(task_ids: list[str]) -> int:
-    """Counts the unfinished children of these tasks that are not among them."""
+    """Counts the unfinished children of these tasks that are not among them. A flow's parts are always canceled."""
+    flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
     is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
-    children = Child.objects.filter(is_unfinished, parent_id__in=task_ids).exclude(child_id__in=task_ids)
-    return children.count()
+    children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)
+    return children.exclude(child_id__in=task_ids).count()
 
 
 def _to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:

@@ -31,6 +31,8 @@ class DeadLetterPages(BulkSelectionPages):
 
         context = {
             "groups": [(group, ago(group.first_at), ago(group.last_at)) for group in groups],
+            "opts": None,  # the page header then shows content_title instead of "Tasks"
+            "content_title": _("Dead letters"),
             "is_cut": is_cut,
             "grouped_max": attention.GROUPED_MAX,
             "kept_days": retention.dead_letters_days(),

@@ -7,7 +7,7 @@ import pytest
 from tasks_app.admin import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.errors import NotFound
-from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, Task
+from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, ResourceKey, Task
 from tasks_app.rules.endings import Report
 from tests.admin.test_bulk import confirm, confirmation, drawn, kept
 from tests.admin.world import BOSS, TASKS, World, detail, task, text, url
@@ -78,6 +78,14 @@ class TestCancel:
         assert response.context["form"].initial["drawn"] != form["drawn"]
 
 
+def test_replaying_a_prefix_search_covers_dead_letters_behind_many_other_matches(world: World, operator):
+    f.submit_together(world.tenant, *({"key": f"order-{n:03}", "delay_ms": 3_600_000} for n in range(205)))
+    world.failed(key="order-900"), world.failed(key="order-901")
+    other = world.failed(key="invoice-1")
+    operator.post(kept(operator, confirmation("replay", "?attention=DEAD&q=order-")))
+    assert [one.task_id for one in Task.objects.filter(attention="DEAD")] == [other.task_id]
+
+
 class TestLargeSelections:
     @pytest.fixture(autouse=True)
     def small_limits(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,6 +116,17 @@ class TestLargeSelections:
         operator.post(operator.post(confirmation(action), form)["Location"])
 
         assert [one.task_id for one in Task.objects.filter(attention="DEAD")] == [f.id_of(later)]
+
+    def test_a_search_does_not_change_its_meaning_after_the_confirmation(self, world: World, operator):
+        unseen = world.ready(key="disk-cleanup")
+        f.submit_many(world.tenant, 3, resource_key="disk")
+        form = drawn(operator, f"{EVERYTHING}?q=disk")
+        ResourceKey.objects.update(resource_key="gone")  # the search now falls back to the key prefix
+
+        response = operator.post(f"{EVERYTHING}?q=disk", form)
+
+        assert response.status_code == 200 and not BulkOperation.objects.exists()
+        assert unseen.task_id in text(operator.get(f"{EVERYTHING}?q=disk"))
 
     def test_the_form_is_valid_only_for_its_filter(self, world: World, operator):
         f.submit_many(world.tenant, 3, priority=2)

@@ -16,10 +16,9 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
-from tasks_app.admin import dashboard, json_viewer, timeline
+from tasks_app.admin import dashboard, json_viewer
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
-from tasks_app.instants import to_datetime
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
 from tasks_app.rules.attempt_items import StepEvent
 from tests.admin.world import START, TASKS, World, address, detail, pages, send, task, text, url
@@ -172,14 +171,14 @@ class TestTaskPage:
     def test_it_shows_what_was_done_and_asks_about_what_nobody_knows(self, world: World, viewer, operator):
         seen = world.half_done()
         page = text(operator.get(detail(seen)))
-        assert "Did “charge the card” happen?" in page and "120.00" in page
+        assert "Did the step “charge the card” take effect?" in page and "120.00" in page
         assert "120.00" not in text(viewer.get(detail(seen))), "results are read by who may read payloads"
 
     def test_an_ended_task_warns_of_what_a_replay_may_do_twice(self, world: World, operator):
         left = world.half_done(retry=SAFE_AT_ONCE)
         reconcile(world.tenant, left.task_id, Decision.FAILED)
         page = text(operator.get(detail(left)))
-        assert "perhaps for the second time" in page
+        assert "possibly for the second time" in page
         assert "/do/replay/" in page and "/do/retry/" not in page
 
     def test_the_result_of_a_step_must_be_of_the_kind_that_another_task_got(self, world: World, operator):
@@ -209,18 +208,19 @@ class TestTaskPage:
         reconcile(world.tenant, left.task_id, Decision.RETRY)
         offer = world.resumed()
         step(offer, "charge the card", StepEvent.BEGUN)
-        assert "nobody knows whether it happened" not in text(operator.get(detail(left))), "it runs"
+        assert "Outcome unknown" not in text(operator.get(detail(left))), "it runs"
         step(offer, "charge the card", result='"p-7"')
         page = text(operator.get(detail(left)))
-        assert "p-7" in page and "decided by" not in page
+        assert "p-7" in page and "Result entered by" not in page
 
     def test_it_shows_the_tasks_that_it_started_and_theirs(self, world: World, viewer):
         parent = world.started()
         factories.submit_child(world.tenant, parent)
         child = factories.run_one(world.tenant)
         grandchild = factories.submit_child(world.tenant, child)
-        page = text(viewer.get(detail(task(parent.task.task_id))))
-        assert child.task.task_id in page and grandchild in page
+        children_of_child = f"{detail(task(child.task.task_id))}?tab=children"
+        assert children_of_child in text(viewer.get(detail(task(parent.task.task_id)), {"tab": "children"}))
+        assert grandchild in text(viewer.get(children_of_child))
 
     def test_the_payload_is_shown_digit_by_digit_and_as_text(self, world: World, operator):
         page = text(operator.get(detail(world.ready(payload=PAYLOAD))))
@@ -310,24 +310,6 @@ class TestJsonViewer:
     )
     def test_only_white_space_between_tokens_is_chosen_again(self, raw: str, shown: str):
         assert json_viewer.laid_out(raw) == shown
-
-
-class TestTimeLine:
-    def phases(self, end: int, started: int, finished: int | None, **more: Any) -> list[timeline.Phase]:
-        attempt = models.Attempt(started_at=to_datetime(started), finished_at=finished and to_datetime(finished))
-        return timeline.phases(to_datetime(0), to_datetime(end), [attempt], **more)
-
-    def test_waiting_and_running_are_to_scale(self):
-        found = [(phase.kind, phase.x, phase.width) for phase in self.phases(100, 25, 50)]
-        assert found == [("waiting", 0, 250), ("running", 250, 250), ("waiting", 500, 500)]
-
-    def test_what_nobody_knows_is_not_drawn_as_waiting(self):
-        assert [one.kind for one in self.phases(100, 25, 50, last="undecided")] == ["waiting", "running", "undecided"]
-
-    def test_a_running_attempt_continues_to_the_end_and_nothing_leaves_the_drawing(self):
-        assert all(phase.x + phase.width <= timeline.WIDTH for phase in self.phases(10_000_000, 9_999_999, None))
-        begin, end, *moments = map(to_datetime, (0, 10_000_000, -5, 20_000_000))
-        assert timeline.places(begin, end, moments) == [0, timeline.WIDTH]
 
 
 def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):

@@ -12,8 +12,9 @@ from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import ActionForm, ReasonForm, Words
 from tasks_app.admin.task_forms import BoundedJson, check_priority, listed, open_step, sentences
+from tasks_app.domain.tasks.children import is_flow
 from tasks_app.domain.tasks.inheritance import Records
-from tasks_app.models import Step, Task
+from tasks_app.models import Child, Step, Task
 from tasks_app.states import RetryMode, Steps
 
 
@@ -32,8 +33,14 @@ def _names(steps: Sequence[Step]) -> str:
     return listed([step.name for step in steps])
 
 
-def _caution(task: Task) -> str | None:
-    """Warns about work that the new task may repeat although the handler does not allow that."""
+def _caution(task: Task) -> str:
+    """Warns about work that the new task may repeat even if it keeps all recorded steps."""
+    has_own_children = Child.objects.filter(parent_id=task.pk).exists() and not is_flow(task.namespace_id, task.pk)
+    published = _("If the handler calls ctx.publish() outside a step, the new task submits those child tasks again.")
+    return sentences(_side_effect_warning(task), published if has_own_children else None)
+
+
+def _side_effect_warning(task: Task) -> str | None:
     if step := open_step(task):
         warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
         return warning % {"step": step}
@@ -42,9 +49,15 @@ def _caution(task: Task) -> str | None:
     return None
 
 
-def _once_only_note(records: Records) -> str | None:
+def _repeated_by_starting_over(records: Records) -> str:
+    """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
     once_only = records.once_only()
-    return _("Completed once-only steps: %(names)s.") % {"names": _names(once_only)} if once_only else None
+    steps = (
+        _("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)}
+        if once_only
+        else None
+    )
+    return sentences(steps, _("Starting over submits the child tasks again.") if records.has_children() else None)
 
 
 class ReplayForm(ActionForm):
@@ -53,7 +66,7 @@ class ReplayForm(ActionForm):
 
     steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
     checked = forms.BooleanField(
-        label=_("If I start over, once-only steps may take effect a second time."),
+        label=_("Only to start over: I accept that completed work is repeated."),
         required=False,
         widget=UnfoldBooleanWidget,
     )
@@ -64,14 +77,16 @@ class ReplayForm(ActionForm):
         keeps = _("Leave empty to keep the priority %(priority)s.")
         self.fields["priority"].help_text = keeps % {"priority": self.target.priority}
         records = Records(self.target.pk)
-        if not records.once_only():
+        if repeated := _repeated_by_starting_over(records):
+            self.fields["checked"].help_text = repeated
+        else:
             del self.fields["checked"]
         if not records.all:
             del self.fields["steps"]
             return
         field = cast(forms.ChoiceField, self.fields["steps"])
         field.choices = self._step_choices(records)
-        field.help_text = sentences(_once_only_note(records), *self.step_notes(records))
+        field.help_text = self.steps_help(records)
         if self.preselects_steps:
             field.initial = StepChoice.KEEP.value
         else:
@@ -84,11 +99,10 @@ class ReplayForm(ActionForm):
             choices.append((StepChoice.RERUN_REPEATABLE.value, rerun))
         return [*choices, (StepChoice.START_OVER.value, _("Start over. Discard all steps and signals."))]
 
-    def step_notes(self, records: Records) -> list[Words]:
-        if not (signals := records.signals()):
-            return []
-        note = _("Kept signals and timeouts: %(names)s. If one is wrong, go back and choose “Correct signal”.")
-        return [note % {"names": listed(list(signals))}]
+    def steps_help(self, records: Records) -> str:
+        return sentences(
+            _("If a signal was wrong or late, use “Correct signal” instead.") if records.signals() else None
+        )
 
     def clean(self) -> None:
         data = self.cleaned_data
@@ -103,16 +117,10 @@ class EditAndReplayForm(ReplayForm, ReasonForm):
 
     payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=10)
 
-    def step_notes(self, records: Records) -> list[Words]:
-        notes: list[Words] = [_("A kept step returns the result that it computed from the old payload.")]
-        if records.has_children():
-            notes.append(
-                _(
-                    "Child tasks are kept unless you start over. If the new payload leads to different child tasks, "
-                    "the new task fails with STEP_CHANGED."
-                )
-            )
-        return [*notes, *super().step_notes(records)]
+    def steps_help(self, records: Records) -> str:
+        children = _("If the new payload leads to different child tasks, you must start over.")
+        kept = _("A kept step returns the result that it computed from the old payload.")
+        return sentences(kept, children if records.has_children() else None)
 
 
 class CorrectSignalForm(ReasonForm):
@@ -146,13 +154,15 @@ class CorrectSignalForm(ReasonForm):
         choices = [(name, timed_out % {"name": name} if value is None else name) for name, value in signals.items()]
         field = cast(forms.ChoiceField, self.fields["signal"])
         field.choices = choices[::-1]  # The latest signal is the most likely cause of a failure.
-        field.help_text = _once_only_note(records) or ""
+        if once_only := records.once_only():
+            note = _("Once-only steps that do not run again: %(names)s.")
+            self.fields["correction"].help_text = note % {"names": _names(once_only)}
         first = next(iter(signals), None)
         later = [] if first is None else records.repeatable(after_signal=first)
         if not later:
             del self.fields["steps"]
         elif len(signals) == 1:
-            self.fields["steps"].help_text = _names(later)
+            self.fields["steps"].help_text = _("Affected steps: %(names)s.") % {"names": _names(later)}
         else:
             note = _("After the first signal: %(names)s. Only those after the selected signal are affected.")
             self.fields["steps"].help_text = note % {"names": _names(later)}

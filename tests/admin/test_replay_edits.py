@@ -202,6 +202,10 @@ def test_each_replay_form_warns_about_an_interrupted_step(world: World, operator
         assert "“charge the card” was interrupted" in operator.get(address(name, source)).context["form"].caution
 
 
+def test_the_replay_form_warns_that_published_children_are_submitted_again(world: World, operator: Client):
+    assert "ctx.publish()" in text(operator.get(address("task.replay", world.failed_with_a_queued_child())))
+
+
 def test_a_replay_that_has_run_and_is_waiting_cannot_be_undone(world: World, operator: Client):
     """Otherwise the original could be replayed again, without the once-only steps that the first replay completed."""
     source = world.failed()

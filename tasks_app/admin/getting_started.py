@@ -104,7 +104,7 @@ def _steps_of(operator: Operator) -> list[Step]:
         ),
         Step(
             _("Start a worker"),
-            _("Save this program as worker.py next to the credentials file, then run the commands below it."),
+            _("The program that takes tasks from the queue and runs them."),
             is_done=credentials.exclude(last_used_at=None).exists(),
             is_possible=has_credential,
             code=() if queue is None else (_worker_program(queue), _WORKER_COMMAND),

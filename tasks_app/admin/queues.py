@@ -11,9 +11,9 @@ from tasks_app import limits
 from tasks_app.admin import fields, filters, getting_started, limit_forms, reasons
 from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
 from tasks_app.admin.backlog import BacklogPage
+from tasks_app.admin.charts import charts
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.limit_forms import LimitsForm, limits_of, usage_text
-from tasks_app.admin.overview import charts
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import attention, statistics, throughput

@@ -16,7 +16,7 @@ _REMEMBERED: Final = "_orbit_application_ids"
 
 
 def application_ids(request: HttpRequest) -> frozenset[str] | None:
-    """The applications that the user of a request is tied to; None: all. Looked up once a request."""
+    """Returns the applications that the user is restricted to, or None for all. Cached on the request."""
     if not hasattr(request, _REMEMBERED):
         user_id = getattr(request.user, "pk", None)
         setattr(request, _REMEMBERED, None if user_id is None else rights.application_ids_of(user_id))
@@ -25,13 +25,13 @@ def application_ids(request: HttpRequest) -> frozenset[str] | None:
 
 
 def namespace_ids(request: HttpRequest) -> list[str]:
-    """The namespaces that the user may see, as a list of values: indexes of large tables begin with the namespace."""
+    """Returns the ids of the namespaces that the user may see. A list, unlike a subquery, lets queries use an index."""
     found = only_of(Namespace.objects.all(), "application_id", application_ids(request))
     return list(found.values_list("namespace_id", flat=True))
 
 
 def only_own(request: HttpRequest, rows: QuerySet[Any], path: str) -> QuerySet[Any]:
-    """The rows whose `path` leads to a namespace (or application) of the user's."""
+    """Keeps the rows whose `path` leads to one of the user's namespaces or applications."""
     tied = application_ids(request)
     if tied is None or path == NOBODYS:
         return rows

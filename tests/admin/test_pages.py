@@ -316,7 +316,7 @@ def test_a_queue_page_says_what_its_head_waits_for(world: World, operator):
     world.ready()
     send(operator, "queue.pause", world.queue(), reason="the bank is closed")
     page = text(operator.get(detail(world.queue())))
-    assert "First in line" in page and "Oldest wait" in page and "The queue is paused: the bank is closed" in page
+    assert "Next task" in page and "Longest wait" in page and "The queue is paused: the bank is closed" in page
 
 
 def test_a_resource_key_says_who_holds_it(world: World, viewer):

@@ -1,0 +1,63 @@
+"""When the dashboard shows the getting-started steps, and to whom it offers their forms."""
+
+from django.test import Client
+
+from tasks_app.admin.getting_started import Step
+from tasks_app.databases.transactions import run_transaction
+from tasks_app.domain.audit import SYSTEM
+from tasks_app.domain.tenants.credentials import revoke_credential
+from tasks_app.models import Credential, EventHead
+from tests.admin.test_setup import add, owners
+from tests.admin.test_tenants import tied
+from tests.admin.world import START, World, detail, text
+from tests.tasks_app.factories import make_tenant
+
+
+def steps(client: Client) -> list[Step]:
+    return client.get(START).context["getting_started"]
+
+
+def next_step(client: Client) -> str:
+    return next(str(step.title) for step in steps(client) if step.is_next)
+
+
+def test_the_steps_are_shown_until_a_task_has_started(world: World, administrator):
+    assert add(administrator, "application", name="one").url == START
+    world.ready()
+    assert steps(administrator)[-1].is_done
+    world.started()
+    assert steps(administrator) == []
+    assert add(administrator, "queue", name="two", **owners(world)).url == detail(
+        world.namespace().queues.get(name="two")
+    )
+
+
+def test_the_steps_do_not_return_when_retention_has_deleted_every_task(world: World, viewer):
+    heads = EventHead.objects.filter(namespace_id=world.tenant.namespace_id)
+    heads.update(position=40)
+    assert steps(viewer) == []
+    heads.update(position=0)
+    assert steps(viewer) != []
+
+
+def test_only_a_valid_worker_credential_completes_its_step(world: World, administrator):
+    for credential in Credential.objects.all():
+        run_transaction(lambda tx, pk=credential.pk: revoke_credential(tx, pk, actor=SYSTEM))
+    add(administrator, "credential", preset="client")
+    assert next_step(administrator) == "Create credential"
+    add(administrator, "credential", preset="worker")
+    assert next_step(administrator) == "Start a worker"
+
+
+def test_a_viewer_is_offered_no_form(database: None, viewer):
+    assert {step.address for step in steps(viewer)} == {None}
+    assert "Ask an administrator" in text(viewer.get(START))
+
+
+def test_a_restricted_user_sees_the_steps_of_their_own_application(world: World, administrator):
+    other = World(make_tenant())
+    other.started()
+    tied(administrator, world)
+    addresses = [step.address for step in steps(administrator)]
+    assert addresses[:2] == [None, None]
+    assert world.tenant.queue_id in addresses[-1]

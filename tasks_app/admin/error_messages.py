@@ -1,7 +1,7 @@
-"""Translates domain errors into the reader's language.
+"""Translates domain errors into the user's language.
 
-Domain errors are in English, like the API. The sentences that operators meet are listed below and in the catalogue. Any
-other error is shown as its translated default message, followed by the English sentence.
+Domain errors are in English, like the API. The messages that operators are likely to see are listed below and
+translated. Any other error is shown as the translated default message of its class, followed by the English message.
 """
 
 import re
@@ -12,7 +12,7 @@ from django.utils.translation import gettext, gettext_noop
 from tasks_app.errors import OrbitError
 from tasks_app.states import TaskState
 
-# Exactly as the domain words them; a placeholder matches any text.
+# These must match the domain's wording exactly. A placeholder matches any text.
 SENTENCES: Final = (
     gettext_noop("you do not have permission for this action"),
     gettext_noop("no such task"),
@@ -40,6 +40,17 @@ SENTENCES: Final = (
     ),
     gettext_noop("expires_in: the credential has expired: specify when the new one expires"),
     gettext_noop("the schedule of this version is not valid on this node"),
+    gettext_noop("the new task has started: cancel it instead"),
+    gettext_noop("a parent task is waiting for the new task: cancel it instead"),
+    gettext_noop("the task has already received this signal"),
+    gettext_noop("the task was not replayed"),
+    gettext_noop("only a step result that an operator entered can be corrected"),
+    gettext_noop("only the steps of a dead letter can be corrected"),
+    gettext_noop("no such webhook"),
+    gettext_noop("this form has already created its webhook; rotate the secret if you did not save it"),
+    gettext_noop("the namespace has reached its limit of %(most)s webhooks"),
+    gettext_noop("an operator who is restricted to specific applications cannot change their quotas"),
+    gettext_noop("the definition of this version cannot be parsed; create and activate another version"),
     gettext_noop("%(field)s: must be 1 to %(most)s characters"),
     gettext_noop("selection: must be 1 to %(most)s tasks"),
     gettext_noop("selection: none of the tasks exists any more"),
@@ -53,16 +64,16 @@ _PATTERNS: Final = {
 
 
 def explain(error: OrbitError) -> str:
-    """The message for an operator whose action was refused."""
+    """Returns the message to show to an operator whose action was rejected."""
     sentence = in_readers_language(error.message)
-    situation = gettext(error.default_message)
-    if sentence != error.message or situation == error.default_message:
+    summary = gettext(error.default_message)
+    if sentence != error.message or summary == error.default_message:
         return sentence
-    return f"{situation} ({error.message})"
+    return f"{summary} ({error.message})"
 
 
 def in_readers_language(message: str) -> str:
-    """A sentence of the domain; as it is, if the catalogue does not have it."""
+    """Translates a domain error message, or returns it unchanged if it has no translation."""
     whole = gettext(message)
     if whole != message:
         return whole
@@ -73,7 +84,7 @@ def in_readers_language(message: str) -> str:
 
 
 def _shown(name: str, part: str) -> str:
-    """States as the rest of the site shows them; English keeps the word of the domain."""
+    """Translates a placeholder's value if it is a task state. English messages keep the API's name for the state."""
     if name != "state" or part not in TaskState.values:
         return part
     label = TaskState(part).label

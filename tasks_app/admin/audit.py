@@ -8,12 +8,14 @@ from django.contrib import admin
 from django.core.exceptions import PermissionDenied
 from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, StreamingHttpResponse
+from django.utils.html import format_html
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.http import require_GET
 
-from tasks_app.admin import export, filters
+from tasks_app.admin import audit_references, export, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.columns import clipped
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.paging import mark_indexed
 from tasks_app.domain.operators.rights import Right
@@ -23,13 +25,13 @@ EXPORTED_COLUMNS: Final = tuple(field.attname for field in AuditEntry._meta.fiel
 
 
 class ActorKindFilter(admin.SimpleListFilter):
-    """Entries of users and commands are rare among millions of credentials' entries, so their index finds them."""
+    """Most entries come from credentials. Those of users and commands are rare, so an index finds them quickly."""
 
-    title = _("actor kind")
+    title = _("actor type")
     parameter_name = "actor_kind__exact"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
-        return [(value, _(label)) for value, label in ActorKind.choices]
+        return list(model_admin.opts.get_field("actor_kind").choices)
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[AuditEntry]) -> QuerySet[AuditEntry]:
         if self.value() not in ActorKind.values:
@@ -41,14 +43,46 @@ class ActorKindFilter(admin.SimpleListFilter):
 
 @admin.register(AuditEntry)
 class AuditEntryAdmin(OrbitModelAdmin):
-    list_display = ("created_at", "actor_kind", "actor", "action", "object_type", "object_id", "reason")
+    list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
+    list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.MadeFilter)
     search_fields = ("=audit_id", "=object_id", "=actor", "=action", "=request_id")
-    search_help_text = _("The id of what was acted on, a user or credential, an action or a request id, whole")
+    search_help_text = _("Exact object ID, username, credential ID, action or request ID")
     unindexed_search = ("=actor", "=action", "=request_id")
     indexed_search_label = _("Object ID, or changes by users and commands")
     payload_members = {"data": "answer"}  # the response of the lifecycle upstream
     list_before_template = "orbit/audit_export.html"
+
+    def get_changelist_instance(self, request: HttpRequest) -> Any:
+        """Looks up the objects and credentials that the entries on this page refer to."""
+        change_list = super().get_changelist_instance(request)
+        entries = change_list.result_list
+        references = {(entry.object_type, entry.object_id) for entry in entries}
+        references |= {("credential", entry.actor) for entry in entries if entry.actor_kind == ActorKind.CREDENTIAL}
+        links = audit_references.links(request, references)
+        for entry in entries:
+            entry.object_link = links.get((entry.object_type, entry.object_id))
+            is_credential = entry.actor_kind == ActorKind.CREDENTIAL
+            entry.actor_link = links.get(("credential", entry.actor)) if is_credential else None
+        return change_list
+
+    @admin.display(description=_("Time (UTC)"))
+    def time(self, entry: AuditEntry) -> str:
+        return format_html('<span class="orbit-time">{}</span>', f"{entry.created_at:%Y-%m-%d %H:%M:%S}")
+
+    @admin.display(description=_("Action"))
+    def shown_action(self, entry: AuditEntry) -> str:
+        return format_html('<span class="orbit-mono">{}</span>', entry.action)
+
+    @admin.display(description=_("Object"))
+    def shown_object(self, entry: Any) -> str:
+        name = entry.object_link or clipped(entry.object_id)
+        kind = audit_references.type_label(entry.object_type)
+        return _with_caption(name, f"{kind} · {entry.namespace}" if entry.namespace else kind)
+
+    @admin.display(description=_("Actor"))
+    def shown_actor(self, entry: Any) -> str:
+        return _with_caption(entry.actor_link or clipped(entry.actor), entry.get_actor_kind_display())
 
     def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
         """Entries of users and commands have their own index, so a search finds them however old they are."""
@@ -59,7 +93,7 @@ class AuditEntryAdmin(OrbitModelAdmin):
         return [("export/<slug:form>/", require_GET(self.export_view), "tasks_app_auditentry_export")]
 
     def export_view(self, request: HttpRequest, form: str) -> StreamingHttpResponse:
-        """Everything that the list shows under the same search and filters, oldest first."""
+        """Exports every entry that matches the list's search and filters, oldest first."""
         operator = operator_of_request(request)
         if not operator.may(Right.EXPORT_AUDIT):
             raise PermissionDenied
@@ -69,3 +103,9 @@ class AuditEntryAdmin(OrbitModelAdmin):
         if not operator.may(Right.READ_PAYLOAD):
             rows = ({**row, "data": with_member_hidden(row["data"], self.payload_members["data"])} for row in rows)
         return export.download(rows, EXPORTED_COLUMNS, name="orbit-audit", file_format=form)
+
+
+def _with_caption(name: str, caption: str) -> str:
+    return format_html(
+        '<div class="orbit-lines">{}<span class="orbit-line-more">{}</span></div>', name, clipped(caption)
+    )

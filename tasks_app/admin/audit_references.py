@@ -1,0 +1,52 @@
+"""Shows the IDs in audit log entries as the names of the objects, with links to their pages."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any, Final
+
+from django.apps import apps
+from django.contrib import admin
+from django.http import HttpRequest
+from django.utils.html import format_html
+from django.utils.text import capfirst
+
+from tasks_app.admin.columns import clipped
+
+# For each object type that has a page: its model, and the lookup that gives an object's name.
+_TYPES: Final = {
+    "application": ("tasks_app.Application", "name"),
+    "bulk": ("tasks_app.BulkOperation", "bulk_id"),
+    "credential": ("tasks_app.Credential", "name"),
+    "namespace": ("tasks_app.Namespace", "name"),
+    "plan": ("tasks_app.Plan", "name"),
+    "queue": ("tasks_app.Queue", "name"),
+    "task": ("tasks_app.Task", "handler__handler"),
+    "webhook": ("tasks_app.Webhook", "name"),
+    "worker_session": ("workers_app.WorkerSession", "worker_name"),
+}
+
+Reference = tuple[str, str]  # object type, ID
+
+
+def links(request: HttpRequest, references: Iterable[Reference]) -> dict[Reference, str]:
+    """Returns a link for each object that still exists and that the user can view, with one query per type."""
+    ids_by_type = defaultdict(set)
+    for object_type, object_id in references:
+        ids_by_type[object_type].add(object_id)
+    found: dict[Reference, str] = {}
+    for object_type in ids_by_type.keys() & _TYPES.keys():
+        model_name, name_lookup = _TYPES[object_type]
+        page: Any = admin.site.get_model_admin(apps.get_model(model_name))
+        if not page.has_view_permission(request):
+            continue
+        rows = page.get_queryset(request).filter(pk__in=ids_by_type[object_type]).order_by()
+        for pk, name in rows.values_list("pk", name_lookup):
+            address = page.address("change", pk)
+            found[object_type, pk] = format_html('<a class="orbit-link" href="{}">{}</a>', address, clipped(name or pk))
+    return found
+
+
+def type_label(object_type: str) -> str:
+    if object_type not in _TYPES:
+        return capfirst(object_type)
+    return str(capfirst(apps.get_model(_TYPES[object_type][0])._meta.verbose_name))

@@ -5,7 +5,8 @@ import json
 from django.db.models import Count, Min
 
 from tasks_app.databases import dialect
-from tasks_app.databases.transactions import reading
+from tasks_app.databases.transactions import Tx, reading
+from tasks_app.domain.reports import statistics
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS, Need, Tenants, only_of
 from tasks_app.domain.tasks.wait_reasons import Worker
 from tasks_app.instants import US_PER_SECOND, from_datetime
@@ -56,17 +57,26 @@ def stranded(tenants: Tenants = None) -> Need:
     busy = only_of(Queue.objects.filter(unfinished__gt=0, paused=False), "application_id", tenants)
     queues = list(busy.select_related("application").order_by("application__name", "name"))
     with reading() as tx:
-        sql = (
-            f"SELECT DISTINCT handler_ref FROM orbit_task{dialect.force_index(tx.connection, 'task_to_claim')}"  # noqa: S608
-            f" WHERE queue_id = %s AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})"
-        )
-        waiting = tx.queries(*((sql, [queue.pk]) for queue in queues)) if queues else []
-    handlers = Handler.objects.in_bulk({ref for rows in waiting for (ref,) in rows})
+        waiting = [_waiting_handlers(tx, queue) for queue in queues]
+    handlers = Handler.objects.in_bulk({ref for refs in waiting for ref in refs})
     workers = {one: connected_workers(one) for one in {queue.namespace_id for queue in queues}}
     found = []
-    for queue, rows in zip(queues, waiting, strict=True):
+    for queue, refs in zip(queues, waiting, strict=True):
         can_run = {pair for one in workers[queue.namespace_id] if queue.pk in one.queue_ids for pair in one.handlers}
-        for handler in (handlers[ref] for (ref,) in rows):
+        for handler in (handlers[ref] for ref in refs):
             if (handler.handler, handler.handler_version) not in can_run:
                 found.append(f"{queue.application.name} / {queue.name}: {handler.handler}")
     return Need(len(found), None, tuple(found))
+
+
+def _waiting_handlers(tx: Tx, queue: Queue) -> list[int]:
+    """Returns the handlers of the queue's claimable tasks. `DISTINCT` reads every task, so a long queue uses seeks."""
+    if queue.unfinished > statistics.LONG_QUEUE:
+        groups = statistics.ready_groups(tx, queue.pk)
+        return sorted({handler_ref for lane, handler_ref, _tier in groups if lane in (Lane.OPEN, Lane.KEYED)})
+    rows = tx.rows(
+        f"SELECT DISTINCT handler_ref FROM orbit_task{dialect.force_index(tx.connection, 'task_to_claim')}"  # noqa: S608
+        f" WHERE queue_id = %s AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value})",
+        [queue.pk],
+    )
+    return [handler_ref for (handler_ref,) in rows]

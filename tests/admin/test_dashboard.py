@@ -216,10 +216,12 @@ class TestBacklog:
         (starving,) = (need for need in viewer.get(START).context["problems"] if need["name"] == "starving")
         assert (starving["count"], starving["names"]) == ("1", (str(other.queue()),))
 
-    def test_it_names_every_handler_without_a_worker(self, world: World, viewer):
+    @pytest.mark.parametrize("long_queue", [1, 100], ids=["long", "short"])
+    def test_it_names_every_handler_without_a_worker(self, world: World, viewer, monkeypatch, long_queue: int):
+        monkeypatch.setattr("tasks_app.domain.reports.statistics.LONG_QUEUE", long_queue)
         handlers = [f"orphan-{number}" for number in range(4)]
-        for handler in handlers:
-            world.ready(handler=handler)
+        for handler, resource_key in zip(handlers, (None, None, "a", "b"), strict=True):
+            world.ready(handler=handler, resource_key=resource_key)
         assert "+2 more" in text(viewer.get(START))
         page = text(viewer.get(url("queue_backlog")))
         assert [handler for handler in handlers if handler in page] == handlers

@@ -5,7 +5,7 @@ queue is therefore cached, so that counting takes at most a twentieth of the tim
 """
 
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -154,8 +154,8 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
     tier, and one whose tasks are all behind the first `FRONT_ROWS` is missing.
     """
     oldest = {priority: at for priority, (_, at) in backlog(tx, queue_id, now_us, rows_max=0).items()}
-    ready = f"orbit_task{dialect.force_index(tx.connection, 'task_to_claim')} WHERE queue_id = %s AND state = 'READY'"
-    for lane, handler_ref, tier in _ready_groups(tx, queue_id, ready):
+    ready = _ready_tasks(tx)
+    for lane, handler_ref, tier in ready_groups(tx, queue_id):
         rows = tx.rows(
             "SELECT available_at - dispatch_at, MIN(available_at) FROM"
             f" (SELECT available_at, dispatch_at FROM {ready} AND lane = %s AND handler_ref = %s AND tier = %s"
@@ -168,16 +168,29 @@ def longest_waits(tx: Tx, queue_id: str, now_us: int) -> dict[int, int]:
     return oldest
 
 
-def _ready_groups(tx: Tx, queue_id: str, ready: str) -> Iterator[tuple[int, int, int]]:
-    """Yields each (lane, handler_ref, tier) that has READY tasks, with one index seek per group."""
-    first = "ORDER BY lane, handler_ref, tier LIMIT 1"
-    after = "lane > %s OR (lane = %s AND handler_ref > %s) OR (lane = %s AND handler_ref = %s AND tier > %s)"
-    row = tx.row(f"SELECT lane, handler_ref, tier FROM {ready} {first}", [queue_id])
+def ready_groups(tx: Tx, queue_id: str) -> Iterator[tuple[int, int, int]]:
+    """Yields each (lane, handler_ref, tier) that has READY tasks. Seeks in the index, so a backlog adds no cost."""
+
+    def first(condition: str, *params: int) -> Sequence[int] | None:
+        return tx.row(
+            f"SELECT lane, handler_ref, tier FROM {_ready_tasks(tx)} AND {condition}"
+            " ORDER BY lane, handler_ref, tier LIMIT 1",
+            [queue_id, *params],
+        )
+
+    row = first("1 = 1")
     while row is not None:
         lane, handler_ref, tier = row
         yield lane, handler_ref, tier
-        params = [queue_id, lane, lane, handler_ref, lane, handler_ref, tier]
-        row = tx.row(f"SELECT lane, handler_ref, tier FROM {ready} AND ({after}) {first}", params)
+        row = (
+            first("lane = %s AND handler_ref = %s AND tier > %s", lane, handler_ref, tier)
+            or first("lane = %s AND handler_ref > %s", lane, handler_ref)
+            or first("lane > %s", lane)
+        )
+
+
+def _ready_tasks(tx: Tx) -> str:
+    return f"orbit_task{dialect.force_index(tx.connection, 'task_to_claim')} WHERE queue_id = %s AND state = 'READY'"
 
 
 def _head(tx: Tx, queue_id: str) -> str | None:

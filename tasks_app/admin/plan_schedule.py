@@ -1,12 +1,13 @@
 """The schedule of a plan on the admin site: its form fields, its description and the preview of its next times."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
 
 from django import forms
+from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 from unfold.widgets import UnfoldAdminTextInputWidget
 
@@ -36,8 +37,13 @@ _CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3
 
 def short_duration(ms: int) -> str:
     """The exact duration in the largest unit that divides it, such as `90s` or `2h`."""
+    count, unit = _in_largest_unit(ms)
+    return f"{count}{unit}"
+
+
+def _in_largest_unit(ms: int) -> tuple[int, str]:
     unit = next(unit for unit, size in _UNIT_MS.items() if ms % size == 0) if ms else "s"
-    return f"{ms // _UNIT_MS[unit]}{unit}"
+    return ms // _UNIT_MS[unit], unit
 
 
 class Duration(fields.Text):
@@ -70,7 +76,7 @@ class Upcoming:
 
     description: str
     timezone: str | None
-    times: list[tuple[datetime, str | None]]
+    times: Sequence[tuple[datetime, str | None]]
 
     @classmethod
     def of(cls, schedule: Schedule, times: Iterable[int]) -> "Upcoming":
@@ -83,8 +89,20 @@ class Upcoming:
 
 def describe(schedule: Schedule) -> str:
     if isinstance(schedule, Interval):
-        return _("every %(interval)s") % {"interval": short_duration(schedule.interval_ms)}
+        return _interval_in_words(schedule.interval_ms)
     return f"{in_words(schedule.expression)} ({schedule.timezone})"
+
+
+def _interval_in_words(ms: int) -> str:
+    count, unit = _in_largest_unit(ms)
+    phrases = {
+        "d": ngettext("every %(count)s day", "every %(count)s days", count),
+        "h": ngettext("every %(count)s hour", "every %(count)s hours", count),
+        "m": ngettext("every %(count)s minute", "every %(count)s minutes", count),
+        "s": ngettext("every %(count)s second", "every %(count)s seconds", count),
+        "ms": gettext("every %(count)s milliseconds"),
+    }
+    return phrases[unit] % {"count": count}
 
 
 class ScheduleForm(forms.Form):
@@ -118,7 +136,7 @@ class ScheduleForm(forms.Form):
 
     def clean(self) -> None:
         is_interval = self.cleaned_data.get("kind") == INTERVAL
-        unused, needed = ("cron", "timezone"), ("interval_ms",)
+        unused, needed = ["cron", "timezone"], ["interval_ms"]
         if not is_interval:
             unused, needed = needed, unused
         for name in unused:  # The page hides these fields, so an error in them could not be corrected.

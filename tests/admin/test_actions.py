@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import Group, User
+from django.contrib.auth.models import AnonymousUser, Group, User
+from django.test import RequestFactory
 
 from tasks_app.admin.actions import ReasonForm
 from tasks_app.admin.base import OrbitModelAdmin
@@ -185,8 +186,13 @@ def order_of(name: str) -> Callable[[Operator, World], Any]:
     """What the page of an action has the domain do, without the checks of the page."""
 
     def order(who: Operator, world: World) -> Any:
-        target, (_, action) = CASES[name].make(world), actions()[name]
-        form = action.form({"seen": action.seen(target), "key": new_id(1), **CASES[name].entered}, target=target)
+        target, (page, action) = CASES[name].make(world), actions()[name]
+        request = RequestFactory().get("/")
+        request.user = AnonymousUser()
+        blank = page.build_form(request, action, target=target)
+        prefilled = {one.name: one.value() for one in blank if one.field.required and one.value()}
+        data = {**prefilled, "seen": action.seen(target), "key": new_id(1), **CASES[name].entered}
+        form = page.build_form(request, action, data=data, target=target)
         assert form.is_valid(), form.errors
         return action.run(who, target, form.cleaned_data)
 

@@ -12,17 +12,14 @@ from typing import Any, Final, TypeVar
 
 from django.db.models import F, Min, Model, Q, QuerySet
 
-from tasks_app.databases import dialect
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks.rows import due_by_application
-from tasks_app.fields import as_ascii
 from tasks_app.instants import US_PER_MS, US_PER_SECOND, from_datetime
 from tasks_app.models import Application, Namespace, Node, Plan, Queue, Task, Webhook
 from tasks_app.states import Policy
 
 COUNTED_MAX: Final = 1000
-FOUND_MAX: Final = 1000
 AGED_MAX: Final = 100  # rows read per namespace to find the oldest and newest
 GROUPED_MAX: Final = 5000  # dead letters read per namespace for grouping
 SILENT_NODE_SECONDS: Final = 30
@@ -213,19 +210,7 @@ def starving(tenants: Tenants = None) -> Need:
     return Need(len(found), found[0][0] if found else None, names, is_minimum=is_minimum)
 
 
-# -- for lists: plain SQL, because with ORDER BY and LIMIT the optimizer may choose the wrong index
-
-
-def done_by_people(term: str) -> list[str]:
-    """The newest `FOUND_MAX` audit entries of users and commands whose actor, action or object is `term`."""
-    with reading() as tx:
-        index = dialect.force_index(tx.connection, "audit_of_kind")
-        rows = tx.rows(
-            f"SELECT audit_id FROM orbit_audit_entry{index} WHERE actor_kind IN ('USER', 'COMMAND')"
-            f" AND (actor = %s OR action = %s OR object_id = %s) ORDER BY audit_id DESC LIMIT {FOUND_MAX}",
-            [term, as_ascii(term), term],
-        )
-    return [audit_id for (audit_id,) in rows]
+# -- dead letters
 
 
 @dataclass(frozen=True, slots=True)

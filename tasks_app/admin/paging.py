@@ -19,8 +19,11 @@ from django.utils.text import capfirst
 from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
+from tasks_app.admin.columns import relative_text
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
+from tasks_app.ids import is_id
+from tasks_app.instants import US_PER_MS
 
 AFTER: Final = "_after"  # the page starts after this key
 BEFORE: Final = "_before"  # the page ends before this key
@@ -167,6 +170,7 @@ class KeysetChangeList(ChangeList):
         self.continue_address = self.previous_address if backwards else self.next_address
 
         now_us = database_now_us()
+        self.searched_until = _creation_time(edge, now_us) if is_incomplete else None
         for row in rows:
             row.listed_at_us = now_us  # Relative times use the database's clock (see `columns.py`).
         self.model_admin.complete(rows)
@@ -212,6 +216,8 @@ class KeysetChangeList(ChangeList):
         if scan.search_in_range and scan.unsearched is not None:
             lowest, highest = (cursor, edge) if ascending else (edge, cursor)
             found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
+        if edge is not None:
+            found = self.model_admin.scanned(request, found)  # Read the same index as for the edge.
         return found.filter(window).order_by(order), edge
 
     def _key(self, request: HttpRequest, name: str) -> Any | None:
@@ -227,6 +233,12 @@ class KeysetChangeList(ChangeList):
         except (ValidationError, ValueError) as error:
             raise IncorrectLookupParameters(error) from error
         return value
+
+
+def _creation_time(key: Any, now_us: int) -> str | None:
+    """Describes when a row was created, if its key contains the time."""
+    is_uuid7 = is_id(key) and key[12] == "7"
+    return relative_text(int(key[:12], 16) * US_PER_MS, now_us) if is_uuid7 else None
 
 
 def _forget_parameters(request: HttpRequest, *names: str) -> None:

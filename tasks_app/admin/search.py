@@ -5,12 +5,12 @@ for the original condition, and says how far it got (see `paging.py`).
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from django.contrib.admin.utils import get_fields_from_path
 from django.core.exceptions import ValidationError
-from django.db.models import Q, QuerySet
+from django.db.models import Count, Max, Min, Q, QuerySet
 from django.http import HttpRequest
 from django.utils.text import capfirst
 
@@ -18,6 +18,7 @@ from tasks_app.admin.paging import SEARCH_MODE, RangeCondition, scan_of
 from tasks_app.fields import AsciiField, as_ascii
 
 INLINE_MAX: Final = 5_000
+SPAN_ROWS_MAX: Final = 50_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +28,7 @@ class Match:
     condition: Q
     is_indexed: bool = False
     in_range: RangeCondition | None = None
+    key_range: Q = field(default_factory=Q)  # no match is outside this range of primary keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +61,9 @@ class SearchMixin:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
                 scan.is_indexed |= match.is_indexed
-                scan.unsearched, scan.search_in_range = queryset, match.in_range
-                return queryset.filter(match.condition), False
+                scan.key_range &= match.key_range
+                scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
+                return queryset.filter(match.condition, match.key_range), False
         scan.is_indexed = True
         return queryset.none(), False
 
@@ -87,15 +90,15 @@ class SearchMixin:
 
     def _field_names(self, search_fields: Sequence[str]) -> str:
         fields = (get_fields_from_path(self.model, name[1:])[-1] for name in search_fields)
-        return " / ".join(str(capfirst(field.verbose_name)) for field in fields)
+        return " / ".join(str(capfirst(one.verbose_name)) for one in fields)
 
     def _conditions(self, search_fields: Sequence[str], term: str) -> list[Q]:
         conditions = []
         for search_field in search_fields:
             kind, path = search_field[0], search_field[1:]
-            field: Any = get_fields_from_path(self.model, path)[-1]
+            column: Any = get_fields_from_path(self.model, path)[-1]
             try:
-                value = field.to_python(as_ascii(term) if isinstance(field, AsciiField) else term)
+                value = column.to_python(as_ascii(term) if isinstance(column, AsciiField) else term)
             except ValidationError:
                 continue  # Letters cannot match a numeric column.
             conditions.append(Q((f"{path}__startswith" if kind == "^" else path, value)))
@@ -114,7 +117,16 @@ def match_any(model: Any, conditions: Sequence[Q]) -> Match | None:
             keys += found
     if not keys and not broad:
         return None
+    if not keys and len(broad) == 1 and (span := span_of(model._default_manager.filter(*broad))):
+        return Match(broad[0], key_range=Q(pk__range=span))
     return Match(Q(Q(pk__in=keys), *broad, _connector=Q.OR), is_indexed=not broad)
+
+
+def span_of(rows: QuerySet[Any]) -> tuple[Any, Any] | None:
+    """Returns the lowest and highest primary key, so that a scan starts at a match. None if there are too many rows."""
+    limited = rows.order_by().only("pk")[: SPAN_ROWS_MAX + 1]
+    found = limited.aggregate(count=Count("pk"), lowest=Min("pk"), highest=Max("pk"))
+    return (found["lowest"], found["highest"]) if 0 < found["count"] <= SPAN_ROWS_MAX else None
 
 
 def few_values(rows: QuerySet[Any], column: str) -> list[Any] | None:

@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin import filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.paging import scan_of
-from tasks_app.admin.search import Match, SearchMode, few_values, match_any
+from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
 from tasks_app.admin.tenants import namespace_ids
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
@@ -40,7 +40,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
 
 def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
     namespaces = namespace_ids(request)
-    records = _records(request).filter(operation__in=Operation.values, idempotency_key=term)
+    records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
     resources = ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term)
     conditions = [
         Q(pk__in=list(records.values_list("task_id", flat=True))),
@@ -74,14 +74,20 @@ def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Mat
             return Match(Q(pk__in=[pk for pk, key in keys.items() if key.startswith(term)]), is_indexed=True)
 
     def in_range(lowest: str | None, highest: str | None) -> Q:
-        nearby = records
-        if is_id(lowest):
-            nearby = nearby.filter(record_id__gte=_id_prefix(_timestamp_ms(str(lowest)) - _LARGEST_GAP_MS))
-        if is_id(highest):
-            nearby = nearby.filter(record_id__lt=_id_prefix(_timestamp_ms(str(highest)) + _LARGEST_GAP_MS))
-        return Q(pk__in=nearby.values("task_id"))
+        return Q(pk__in=records.filter(_around(lowest, highest)).values("task_id"))
 
-    return Match(in_range(None, None), in_range=in_range)
+    span = span_of(records)
+    return Match(in_range(None, None), in_range=in_range, key_range=_around(*span) if span else Q())
+
+
+def _around(lowest: str | None, highest: str | None) -> Q:
+    """Widens a range of task IDs to contain the IDs of their idempotency records, or the reverse."""
+    key_range = Q()
+    if lowest and is_id(lowest):
+        key_range &= Q(pk__gte=_id_prefix(_timestamp_ms(lowest) - _LARGEST_GAP_MS))
+    if highest and is_id(highest):
+        key_range &= Q(pk__lt=_id_prefix(_timestamp_ms(highest) + _LARGEST_GAP_MS))
+    return key_range
 
 
 def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
@@ -96,7 +102,7 @@ def _may_read_errors(request: HttpRequest) -> bool:
 
 
 def _records(request: HttpRequest) -> QuerySet[IdempotencyRecord]:
-    return IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request), task_id__isnull=False)
+    return IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request))
 
 
 def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:

@@ -53,7 +53,7 @@ class AttemptAdmin(_TaskRecordAdmin):
     hidden_fields = ("report_digest",)
     payload_fields = ("result", "error", "late_report", "progress_message")
 
-    worker = columns.text_column("worker_name", _("Worker"))
+    worker = columns.text_column("worker_name", _("Worker name"))
     started = columns.time_column("started_at", _("Started"))
     finished = columns.time_column("finished_at", _("Finished"))
 

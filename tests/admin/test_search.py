@@ -94,6 +94,19 @@ def test_a_search_with_many_matches_reaches_each_of_them_once(world: World, view
     assert matching(viewer, query) == [*old, keyed.pk]
 
 
+@pytest.mark.parametrize("term", ["order-", "account"])
+def test_a_scan_for_many_matches_starts_at_the_newest_one(world: World, viewer, monkeypatch, term: str):
+    monkeypatch.setattr(search, "INLINE_MAX", 2)
+    monkeypatch.setattr(paging, "LOOKED_MAX", 5)
+    keyed, plain = world.ready(key="order-0", resource_key="account"), world.ready()
+    later = copies(keyed, ["order-1", "order-2"], first_at_us=now() + 1_000_000)
+    copies(plain, [f"refund-{number}" for number in range(9)], first_at_us=now() + DAY_US)
+
+    page = listed(viewer, f"?q={term}")
+
+    assert ids_of(page) == [*reversed(later), keyed.pk] and page.looked is None
+
+
 def test_other_lists_do_not_cut_a_search_either(world: World, viewer, monkeypatch):
     monkeypatch.setattr(search, "INLINE_MAX", 1)
     failed = world.failed()

@@ -1,0 +1,75 @@
+"""The task list in a browser: searching, filtering by payload, exporting, and long values."""
+
+import csv
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tasks_app.admin import paging, search
+from tests.admin.world import TASKS, World
+from tests.browser.conftest import overflow
+from tests.tasks_app.factories import submit
+
+pytestmark = pytest.mark.database
+
+ROWS = "#result_list tr.data-row"
+
+
+def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
+    world: World, log_in, picture, monkeypatch
+):
+    monkeypatch.setattr(search, "INLINE_MAX", 2)
+    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    for number in range(4):
+        world.failed(key=f"order-{number}", payload=f'{{"customer": "customer-{number % 2}"}}')
+    for number in range(4, 8):
+        submit(world.tenant, key=f"order-{number}")
+    page = log_in("operator", TASKS + "?payload_text=customer-0")
+    assert "There may be more matches" in page.inner_text(".orbit-list-notes")
+    assert page.locator(ROWS).count() == 0
+    page.click("a:text-is('Continue searching')")
+    page.wait_for_selector(f"{ROWS}:has-text('order-2')")  # after an empty page, the search continues by itself
+
+    page.goto(TASKS + "?q=order-")
+    page.click(".orbit-tabs a:text-is('Dead letters')")
+    page.wait_for_selector(".orbit-chips")
+    assert page.locator(ROWS).count() == 4
+    assert page.inner_text(".orbit-search-modes [aria-current]") == "Key prefix"
+
+    page.click("#changelist a:has-text('Filters')")
+    page.get_by_label("Payload contains").fill("customer-1")
+    picture(page, "task-list-filters")
+    page.click("#filter-form button[type=submit]")
+    page.wait_for_selector(".orbit-notice:has-text('last 24 hours')")
+    assert page.locator(ROWS).count() == 2
+    picture(page, "task-list-payload")
+
+    page.click("a:text-is('Export')")
+    page.get_by_label("Include payloads").check()
+    picture(page, "task-export")
+    with page.expect_download() as started:
+        page.click("button:text-is('Download')")
+    rows = list(csv.DictReader(Path(started.value.path()).read_text().splitlines()))
+    assert [(row["idempotency_key"], row["payload"]) for row in rows] == [
+        (key, '{"customer": "customer-1"}') for key in ("order-1", "order-3")
+    ]
+    assert page.faults == []
+
+
+def right_edge(page: Any, selector: str) -> float:
+    box = page.locator(selector).first.bounding_box()
+    return float(box["x"] + box["width"])
+
+
+def test_a_long_key_pushes_no_column_off_the_screen(world: World, log_in, picture):
+    world.failed(key="k" * 128)
+    page = log_in("operator", TASKS + "?attention=DEAD")
+    for width in (1280, 390):
+        page.set_viewport_size({"width": width, "height": 900})
+        page.reload()
+        picture(page, f"task-list-long-key-{width}")
+        assert overflow(page) == 0
+        for cell in (".field-handler_and_key a", ".field-error_with_message", ".field-updated"):
+            assert right_edge(page, cell) <= width, cell
+    assert page.get_attribute(".field-handler_and_key .orbit-line-more [title]", "title") == "k" * 128

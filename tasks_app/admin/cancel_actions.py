@@ -98,6 +98,14 @@ def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
     return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_bad=left is not None)
 
 
+def _has_left_children_behind(task: Task) -> bool:
+    if not task.attempts or _is_cancelable(task):
+        return False
+    found = count_unfinished(task.pk)
+    # A task that succeeded has usually waited for its children, so an incomplete count is no reason to offer this.
+    return found.cancelable > 0 if task.state == TaskState.SUCCEEDED else _may_have_children(found)
+
+
 class CancelChildrenForm(ReasonForm):
     def prepare(self) -> None:
         self.caution = _describe(count_unfinished(self.target.pk))
@@ -108,7 +116,7 @@ class CancelChildrenForm(ReasonForm):
     _("Cancel child tasks"),
     _("Waiting child tasks are canceled immediately. Running ones are asked to stop. This task does not change."),
     form=CancelChildrenForm,
-    fits=lambda task: task.attempts > 0 and not _is_cancelable(task) and count_unfinished(task.pk).cancelable > 0,
+    fits=_has_left_children_behind,
 )
 def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
     principal = allowed(operator, Right.CANCEL, task)

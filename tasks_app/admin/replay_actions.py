@@ -81,6 +81,10 @@ def _undo_retry(operator: Operator, task: Task, data: FormData) -> Outcome:
     form=ReplayForm,
     fits=_is_replayable,
 )
+def _replay_unchanged(operator: Operator, task: Task, data: FormData) -> Outcome:
+    return _replay(operator, task, data)
+
+
 def _replay(
     operator: Operator, task: Task, data: FormData, payload: str | None = None, signal: SignalCorrection | None = None
 ) -> Outcome:

@@ -8,7 +8,7 @@ from tasks_app.databases.transactions import reading
 from tasks_app.domain.tasks.cancellation import CANCELABLE
 from tasks_app.states import TaskState
 
-EXAMINED_MAX: Final = 10_000
+EXAMINED_MAX: Final = 2_000
 QUERIES_MAX: Final = 100
 _PARENTS_PER_QUERY: Final = 500
 

@@ -38,6 +38,7 @@ class ActionForm(forms.Form):
     domain_fields: ClassVar[Mapping[str, str]] = {}  # field of a domain error -> form field, where the names differ
     side_by_side: ClassVar[tuple[tuple[str, ...], ...]] = ()  # groups of fields that share a row
     advanced: ClassVar[tuple[str, ...]] = ()  # fields in a collapsed section at the end
+    submit_label: ClassVar[Words | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
     key = forms.CharField(widget=forms.HiddenInput, max_length=64)

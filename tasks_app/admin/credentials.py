@@ -36,7 +36,7 @@ def know_users_by(look_up: Callable[[str], list[str]]) -> None:
     _users.append(look_up)
 
 
-def _days(help_text: Words) -> fields.Integer:
+def _days(help_text: Any) -> fields.Integer:
     label = _("Expires after (days)")
     return fields.Integer(label=label, required=False, min_value=1, max_value=3650, help_text=help_text)
 

@@ -68,7 +68,7 @@ def _steps_of(operator: Operator) -> list[Step]:
     def form(right: Right, model: str, action: str, **initial: Model | str | None) -> str | None:
         if not operator.may(right) or (right is Right.CREATE_TENANTS and own is not None):
             return None
-        values = {name: getattr(value, "pk", value) for name, value in initial.items() if value is not None}
+        values = {name: str(getattr(value, "pk", value)) for name, value in initial.items() if value is not None}
         return f"{reverse(f'admin:tasks_app_{model}_create', args=[action])}?{urlencode(values)}"
 
     return [

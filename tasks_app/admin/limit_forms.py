@@ -23,7 +23,7 @@ _UNITS: Final = (
 FIELD_NAMES: Final = ("max_running", "max_unfinished", "starts", "period", "period_unit")
 
 
-def optional_limit(label: Words, help_text: Words, *, highest: int = limits.QUOTA_MAX, lowest: int = 0) -> Any:
+def optional_limit(label: Any, help_text: Any, *, highest: int = limits.QUOTA_MAX, lowest: int = 0) -> fields.Integer:
     field = fields.Integer(label=label, required=False, min_value=lowest, max_value=highest, help_text=help_text)
     field.widget.attrs["placeholder"] = _("No limit")
     return field

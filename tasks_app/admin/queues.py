@@ -1,6 +1,6 @@
 """The admin pages of queues: add a queue, edit its settings, pause and resume it."""
 
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from django import forms
 from django.contrib import admin
@@ -14,6 +14,7 @@ from tasks_app.admin.backlog import BacklogPage
 from tasks_app.admin.charts import charts
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
 from tasks_app.admin.limit_forms import LimitsForm, limits_of, usage_text
+from tasks_app.admin.tenants import only_own
 from tasks_app.domain.operators import tenants
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.reports import attention, statistics, throughput
@@ -22,7 +23,7 @@ from tasks_app.domain.tenants import queues
 from tasks_app.domain.tenants.credentials import operator_of
 from tasks_app.domain.tenants.queues import QueueSettings
 from tasks_app.instants import US_PER_MS, duration_text
-from tasks_app.models import Queue
+from tasks_app.models import Namespace, Queue
 from tasks_app.states import UNFINISHED, Policy, RetryPriority
 
 QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision))
@@ -37,7 +38,7 @@ _RETRY_PRIORITIES: Final[dict[str, Words]] = {
 
 
 class SettingsForm(LimitsForm):
-    submit_label: Words | None = _("Save")
+    submit_label: ClassVar[Words | None] = _("Save")
 
     weight = fields.Integer(
         label=_("Weight"),
@@ -78,8 +79,8 @@ class AddQueueForm(CreateForm, SettingsForm):
 
     def prepare(self) -> None:
         super().prepare()
-        self.fields["namespace"] = choice = fields.namespace(self.request)
-        if not choice.queryset.filter(policy=Policy.STRICT).exists():
+        self.fields["namespace"] = fields.namespace(self.request)
+        if not only_own(self.request, Namespace.objects.filter(policy=Policy.STRICT), "application_id").exists():
             for name in _STRICT_DEFAULTS:
                 self.fields[name].widget = forms.HiddenInput()
 

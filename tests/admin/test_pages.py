@@ -187,13 +187,13 @@ class TestTaskPage:
         page = text(operator.get(address("task.decide", left)))
         assert "p-6" in page and "4711" in page
         for result, hint in (
-            ("", "If there is nothing: null"),
-            ("R-77", "Write &quot;R-77&quot;"),
-            ('"R-77"', "in another form"),
+            ("", "or null if there is none"),
+            ("R-77", "double quotes: &quot;R-77&quot;"),
+            ('"R-77"', "another JSON type"),
         ):
             assert hint in text(send(operator, "task.decide", left, result=result))
         assert task(left.task_id).state == "UNKNOWN"
-        assert "The task goes on" in text(operator.get(send(operator, "task.decide", left, result="null")["Location"]))
+        assert "is queued again" in text(operator.get(send(operator, "task.decide", left, result="null")["Location"]))
 
     def test_a_wrong_answer_is_corrected_and_a_replay_resumes_after_it(self, world: World, operator):
         left = world.misinformed()

@@ -68,8 +68,8 @@ class Versions(NamedTuple):
 
 
 def _contains(column: str, text: str) -> Q:
-    """A case-sensitive substring match on every engine. SQLite's LIKE ignores case."""
-    return Q(GreaterThan(StrIndex(column, Value(text)), 0))
+    """A case-sensitive substring match. LIKE is much faster than INSTR on MariaDB, but ignores case on SQLite."""
+    return Q(**{f"{column}__contains": text}) & Q(GreaterThan(StrIndex(column, Value(text)), 0))
 
 
 class VersionFilter(DropdownFilter):

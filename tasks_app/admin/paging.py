@@ -251,7 +251,7 @@ def _forget_parameters(request: HttpRequest, *names: str) -> None:
 
 def _choice_labels(spec: Any) -> dict[str, Any]:
     choices = getattr(getattr(spec, "field", None), "flatchoices", None) or getattr(spec, "lookup_choices", ())
-    return {str(choice[0]): choice[1] for choice in choices if isinstance(choice, tuple | list)}
+    return {str(choice[0]): choice[1] for choice in choices or () if isinstance(choice, tuple | list)}
 
 
 def _lookup_title(model: Any, lookup: str) -> str:

@@ -216,8 +216,6 @@ class KeysetChangeList(ChangeList):
         if scan.search_in_range and scan.unsearched is not None:
             lowest, highest = (cursor, edge) if ascending else (edge, cursor)
             found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
-        if edge is not None:
-            found = self.model_admin.scanned(request, found)  # Read the same index as for the edge.
         return found.filter(window).order_by(order), edge
 
     def _key(self, request: HttpRequest, name: str) -> Any | None:

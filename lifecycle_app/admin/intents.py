@@ -130,7 +130,7 @@ class OperationIntentAdmin(OrbitModelAdmin):
         # An operator who decides about the intent needs all of the evidence.
         may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
         return {
-            "heading": gettext("Operation for gid %(gid)s") % {"gid": target.gid},
+            "heading": str(target.gid),
             "intent": target,
             "state": state_badge(target),
             "status": self.shown_status(target),

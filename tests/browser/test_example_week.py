@@ -49,7 +49,8 @@ def page(browser: Any, request: pytest.FixtureRequest) -> Iterator[Any]:
 
 def test_the_first_page_says_what_is_wrong_and_leads_to_pages_that_are_whole_and_quick(page: Any):
     dead_letters = page.inner_text(".orbit-tile:has-text('Dead letters')")
-    assert re.search(r"Oldest \d+ days ago, newest", dead_letters)
+    assert re.search(r"Oldest \d+ \w+ ago, newest", dead_letters)
+    assert "days ago" in page.inner_text(".orbit-attention")
     assert re.search(r"\w+, \w+\s+\+\d+ more", dead_letters), "the affected applications are named"
     assert page.inner_text(".orbit-trend .orbit-badge") in ("Improving", "Stable", "Getting worse")
 

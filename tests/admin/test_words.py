@@ -86,15 +86,22 @@ def compiled(folder: str) -> dict[str, str]:
     return {key[0] if isinstance(key, tuple) else key: value for key, value in catalog.items() if key}
 
 
+def entries(folder: str) -> list[dict[str, str]]:
+    """The entries of a .po file without its header, each as a mapping from keyword to text."""
+    text = (ROOT / folder / "zh_Hans/LC_MESSAGES/django.po").read_text(encoding="utf-8")
+    found = []
+    for block in text.replace('"\n"', "").split("\n\n"):
+        lines = re.findall(r'^(msgctxt|msgid_plural|msgid|msgstr)(?:\[0\])? (".*")$', block, re.M)
+        found.append({keyword: ast.literal_eval(value) for keyword, value in lines})
+    return [entry for entry in found if entry.get("msgid")]
+
+
 def written(folder: str) -> dict[str, str]:
     """The translations in a .po file, in the same form as `compiled`."""
-    text = (ROOT / folder / "zh_Hans/LC_MESSAGES/django.po").read_text(encoding="utf-8")
     found = {}
-    for entry in text.replace('"\n"', "").split("\n\n"):
-        parts = {name: ast.literal_eval(value) for name, value in re.findall(r'^(msg\S+) (".*")$', entry, re.M)}
-        if parts.get("msgid"):
-            key = CONTEXT_SEPARATOR.join(parts[name] for name in ("msgctxt", "msgid") if name in parts)
-            found[key] = parts.get("msgstr") or parts["msgstr[0]"]
+    for entry in entries(folder):
+        key = CONTEXT_SEPARATOR.join(entry[keyword] for keyword in ("msgctxt", "msgid") if keyword in entry)
+        found[key] = entry["msgstr"]
     return found
 
 
@@ -137,7 +144,8 @@ def test_the_compiled_catalog_is_up_to_date(folder: str):
 @pytest.mark.parametrize("folder", CATALOGS)
 def test_placeholders_are_the_same_in_both_languages(folder: str):
     placeholder = re.compile(r"%\(\w+\)[sd]")
-    for source, chinese in compiled(folder).items():
+    for entry in entries(folder):
+        source, chinese = entry.get("msgid_plural", entry["msgid"]), entry["msgstr"]
         assert set(placeholder.findall(source)) == set(placeholder.findall(chinese)), source
         has_lone_percent_sign = "%" in placeholder.sub("", chinese).replace("%%", "")
         assert not (placeholder.search(source) and has_lone_percent_sign), f"double the percent sign in {chinese}"

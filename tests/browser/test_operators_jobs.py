@@ -106,7 +106,7 @@ def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, lo
     page.goto(TASKS)
     second = world.ready()
     page.clock.run_for(6_000)
-    page.wait_for_selector(f"text={second.task_id}")
+    page.wait_for_selector(f"#result_list a[href*='{second.task_id}']")
     page.check(f"input.action-select[value='{first.task_id}']")
     asked: list[Any] = []
     page.on("request", lambda request: asked.append(request.url))
@@ -115,7 +115,7 @@ def test_a_list_shows_the_present_but_not_while_rows_are_ticked(world: World, lo
     third = world.ready()
     page.uncheck(f"input.action-select[value='{first.task_id}']")
     page.clock.run_for(60_000)
-    page.wait_for_selector(f"text={third.task_id}")
+    page.wait_for_selector(f"#result_list a[href*='{third.task_id}']")
     assert page.faults == []
 
 

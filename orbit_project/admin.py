@@ -9,7 +9,7 @@ from django.http import HttpRequest
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
 
-from tasks_app.admin.tenants import application_ids
+from tasks_app.admin.tenant_scope import application_ids
 
 admin.site.unregister([StaticDevice, TOTPDevice])  # these would show and edit secrets
 admin.site.unregister([User, Group])

@@ -16,11 +16,12 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 from unfold.contrib.filters.admin import DropdownFilter
 
-from tasks_app.admin import columns, credentials, filters
+from tasks_app.admin import columns, filters
 from tasks_app.admin.actions import AdminAction, Outcome
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.dashboard import add_tile
-from tasks_app.admin.tenants import only_own
+from tasks_app.admin.dashboard.index import add_tile
+from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenants import credentials
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
 from tasks_app.domain.tasks.children import FLOW_HANDLER

@@ -18,13 +18,14 @@ from lifecycle_app.evidence import entries_of
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
-from tasks_app.admin import columns, dashboard
+from tasks_app.admin import columns
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.tenants import only_own
+from tasks_app.admin.dashboard import index
+from tasks_app.admin.tenant_scope import only_own
 from tasks_app.domain.operators.rights import Operator, Right
 
-dashboard.add_tile("intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent")
-unknown_badge = dashboard.badge_of("intents")
+index.add_tile("intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent")
+unknown_badge = index.badge_of("intents")
 # Domain error messages, marked for translation. They must match the domain's wording exactly.
 REFUSALS = (
     gettext_noop("no such operation"),

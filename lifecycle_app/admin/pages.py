@@ -13,9 +13,11 @@ from lifecycle_app import models
 from lifecycle_app.domain import storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.statuses import TEXTS
-from tasks_app.admin import columns, credentials, dashboard, filters
+from tasks_app.admin import columns, filters
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.tenants import NOBODYS
+from tasks_app.admin.dashboard import index
+from tasks_app.admin.tenant_scope import NOBODYS
+from tasks_app.admin.tenants import credentials
 from tasks_app.databases.transactions import reading
 from tasks_app.domain.operators.rights import Operator
 
@@ -39,7 +41,7 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
 
 _AWAY = _("Offline storage nodes with unfinished downloads")
-dashboard.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
+index.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
 
 
 class AwayFilter(filters.OnlyFilter):

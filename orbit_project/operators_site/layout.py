@@ -44,8 +44,8 @@ def _page(title: Any, icon: str, model: str, **more: Any) -> dict[str, Any]:
     return _item(title, icon, f"admin:{app}_{name}_changelist", f"{app}.view_{name}", **more)
 
 
-_UNKNOWN_BADGE = "tasks_app.admin.dashboard.unknown_badge"
-_DEAD_BADGE = "tasks_app.admin.dashboard.dead_badge"
+_UNKNOWN_BADGE = "tasks_app.admin.dashboard.index.unknown_badge"
+_DEAD_BADGE = "tasks_app.admin.dashboard.index.dead_badge"
 _OPERATIONS_BADGE = "lifecycle_app.admin.intents.unknown_badge"
 _OVERVIEW = [
     {"title": _("Dashboard"), "icon": "dashboard", "link": reverse_lazy("admin:index")},
@@ -100,7 +100,7 @@ UNFOLD: dict[str, Any] = {
     "SHOW_VIEW_ON_SITE": False,
     "SHOW_LANGUAGES": True,
     "LOGIN": {"form": "orbit_project.operators_site.login_form.LoginForm"},
-    "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.dashboard",
+    "DASHBOARD_CALLBACK": "tasks_app.admin.dashboard.index.dashboard",
     "STYLES": [lambda request: static("orbit/admin.css"), lambda request: static("orbit/charts.css")],
     "SCRIPTS": [lambda request: static("orbit/admin.js"), lambda request: static("orbit/charts.js")],
     "SIDEBAR": {"show_search": False, "show_all_applications": False, "navigation": _MENU},

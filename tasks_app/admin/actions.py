@@ -17,7 +17,7 @@ from django.http import HttpRequest
 from django.utils.functional import Promise
 
 from tasks_app.admin import error_messages, fields
-from tasks_app.admin.tenants import application_ids
+from tasks_app.admin.tenant_scope import application_ids
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import OrbitError
 

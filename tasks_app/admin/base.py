@@ -25,12 +25,12 @@ from unfold.admin import ModelAdmin
 
 from tasks_app.admin import error_messages
 from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Outcome, Words, operator_of_request
-from tasks_app.admin.dashboard import forget_needs
+from tasks_app.admin.dashboard.index import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
 from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator
 from tasks_app.admin.search import SearchMixin
-from tasks_app.admin.tenants import only_own
+from tasks_app.admin.tenant_scope import only_own
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing

@@ -13,7 +13,7 @@ from django.utils.translation import gettext_lazy as _
 from unfold import widgets
 
 from tasks_app.admin import error_messages
-from tasks_app.admin.tenants import only_own
+from tasks_app.admin.tenant_scope import only_own
 from tasks_app.errors import OrbitError
 from tasks_app.ids import is_id
 from tasks_app.limits import NAME_LENGTH_MAX, REASON_LENGTH_MAX

@@ -11,7 +11,7 @@ from tasks_app import models
 from tasks_app.admin import filters
 from tasks_app.admin.actions import AdminActions
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.tenants import NOBODYS
+from tasks_app.admin.tenant_scope import NOBODYS
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.states import HOLDS_RESOURCE_KEY
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from orbit_sdk import Credentials, SubmitTask
 from orbit_sdk.encoding.jsoncodec import Numbers, decode, encode_text
-from tasks_app.admin.as_calls import as_curl, as_python
+from tasks_app.admin.tasks.as_calls import as_curl, as_python
 from tests.admin.world import World, task
 from tests.tasks_app.factories import submit
 

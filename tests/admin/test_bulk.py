@@ -7,7 +7,7 @@ from django.core import signing
 from django.db import OperationalError
 from django.test import Client
 
-from tasks_app.admin import bulk_operations, bulk_selection
+from tasks_app.admin.task_actions import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.tasks import replays
 from tasks_app.errors import IdempotencyConflict, InvalidArgument

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from tasks_app.admin import bulk_operations, bulk_selection
+from tasks_app.admin.task_actions import bulk_operations, bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.errors import NotFound
 from tasks_app.models import AuditEntry, BulkOperation, BulkVerb, ResourceKey, Task

@@ -3,7 +3,7 @@
 import pytest
 from django.utils.translation import override
 
-from tasks_app.admin.cron_words import in_words
+from tasks_app.admin.plans.cron_words import in_words
 
 SAID = {
     "0 3 * * *": "at 03:00, every day",

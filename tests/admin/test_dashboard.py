@@ -10,8 +10,8 @@ import pytest
 from django.core.cache import cache
 from django.test import Client
 
-from tasks_app.admin.charts import wait_text
-from tasks_app.admin.trend import Count, trend
+from tasks_app.admin.dashboard.charts import wait_text
+from tasks_app.admin.dashboard.trend import Count, trend
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.reports import throughput
@@ -125,7 +125,7 @@ class TestBreakdown:
         assert failed.task_id in tasks and elsewhere.task_id not in tasks
 
     def test_every_row_is_on_some_page(self, world: World, viewer, monkeypatch):
-        monkeypatch.setattr("tasks_app.admin.overview.ROWS_PER_PAGE", 2)
+        monkeypatch.setattr("tasks_app.admin.dashboard.overview.ROWS_PER_PAGE", 2)
         for handler in "abc":
             world.ready(handler=handler)
         store_a_minute_ago()
@@ -178,7 +178,7 @@ class TestTrend:
         found = viewer.get(START, {"period": "week"}).context["trend"]
         assert (found["label"], found["minutes"]) == ("Getting worse", 30)
         assert ("Unknown outcomes", "1", "0") in found["rows"]
-        monkeypatch.setattr("tasks_app.admin.trend.AGED_MAX", 1)
+        monkeypatch.setattr("tasks_app.admin.dashboard.trend.AGED_MAX", 1)
         assert ("Unknown outcomes", "1+", "0+") in viewer.get(START).context["trend"]["rows"]
 
 

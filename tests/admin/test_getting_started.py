@@ -2,7 +2,7 @@
 
 from django.test import Client
 
-from tasks_app.admin.getting_started import Step
+from tasks_app.admin.dashboard.getting_started import Step
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tenants.credentials import revoke_credential

@@ -16,7 +16,8 @@ from django.urls import reverse
 
 from orbit_project.config.configuration import FOREIGN_NAMES, VARIABLES
 from tasks_app import models
-from tasks_app.admin import dashboard, json_viewer
+from tasks_app.admin import json_viewer
+from tasks_app.admin.dashboard import index
 from tasks_app.domain.plans.firing import fire_due
 from tasks_app.domain.tasks.reconciliation import Decision
 from tasks_app.models import Credential, ResourceKey, Step, Webhook
@@ -118,10 +119,10 @@ class TestStartPage:
     def test_badges_are_right_after_a_decision(self, world: World, operator):
         seen = world.failed_safely()
         page = operator.get(detail(seen))
-        assert dashboard.dead_badge(page.wsgi_request) == "1"
+        assert index.dead_badge(page.wsgi_request) == "1"
         assert f'action="{address("task.retry", seen)}"' in text(page)
         send(operator, "task.retry", seen)
-        assert dashboard.dead_badge(page.wsgi_request) == ""
+        assert index.dead_badge(page.wsgi_request) == ""
 
     def test_a_silent_worker_is_seen(self, world: World, viewer):
         session = world.worker_session(seen_at=1)
@@ -144,7 +145,7 @@ class TestStartPage:
         long_ago = now() - 60_000_000
         set_columns(second.task_id, updated_at=long_ago)
         assert first.task_id < second.task_id
-        assert dashboard.attention.tasks_needing("DEAD").oldest_at == long_ago
+        assert index.attention.tasks_needing("DEAD").oldest_at == long_ago
 
     def test_who_would_be_cut_off_is_said_before_a_credential_is_revoked(self, world: World, administrator):
         session = world.worker_session()
@@ -158,7 +159,7 @@ class TestStartPage:
     def test_counts_stop(self, world: World, monkeypatch):
         monkeypatch.setattr("tasks_app.domain.reports.attention.COUNTED_MAX", 1)
         world.failed(), world.failed(), world.failed()
-        need = dashboard.attention.tasks_needing("DEAD")
+        need = index.attention.tasks_needing("DEAD")
         assert need.count == 2 and need.count_text == "1+"
 
 

@@ -13,8 +13,9 @@ from django.contrib import admin
 from django.test import Client, RequestFactory
 from django.utils import translation
 
-from tasks_app.admin import columns, paging, search, task_search
-from tasks_app.admin.tasks import TaskAdmin
+from tasks_app.admin import columns, paging, search
+from tasks_app.admin.tasks import task_search
+from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import id_floor
 from tasks_app.instants import format_rfc3339, from_datetime, to_datetime
 from tasks_app.models import IdempotencyRecord, Task

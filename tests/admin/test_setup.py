@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from tasks_app.admin import applications, credential_presets, namespaces, pages
+from tasks_app.admin import pages
+from tasks_app.admin.tenants import applications, credential_presets, namespaces
 from tasks_app.databases.transactions import run_transaction
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import tenants

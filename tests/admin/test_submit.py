@@ -5,7 +5,7 @@ from typing import Any
 
 from django.test import Client
 
-from tasks_app.admin import submit
+from tasks_app.admin.task_actions import submit
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry, Task

@@ -13,8 +13,9 @@ from django.test.utils import CaptureQueriesContext
 
 from orbit_sdk.worker.handling.steps import Gather, Steps, Work, perform
 from orbit_sdk.worker.outcomes import Suspended
-from tasks_app.admin import json_viewer, reasons, timeline
-from tasks_app.admin.task_summary import document_address
+from tasks_app.admin import json_viewer
+from tasks_app.admin.tasks import reasons, timeline
+from tasks_app.admin.tasks.task_summary import document_address
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import logs, replays
 from tasks_app.domain.tasks.inheritance import Edits, SignalCorrection
@@ -194,8 +195,8 @@ class TestChildren:
 
 
 def test_logs_and_events_are_paged(world: World, operator, viewer, monkeypatch):
-    monkeypatch.setattr("tasks_app.admin.task_tabs.LOGS_PER_PAGE", 2)
-    monkeypatch.setattr("tasks_app.admin.task_tabs.EVENTS_PER_PAGE", 2)
+    monkeypatch.setattr("tasks_app.admin.tasks.task_tabs.LOGS_PER_PAGE", 2)
+    monkeypatch.setattr("tasks_app.admin.tasks.task_tabs.EVENTS_PER_PAGE", 2)
     long = workflows.with_long_history(world, attempts=25, steps=0)
     logs.append([logs.Lines(one.pk, f"line of {one.number}\n", dropped=7) for one in long.starts.all()])
     oldest = text(operator.get(detail(long), {"tab": "logs", "page": 13}))

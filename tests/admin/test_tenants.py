@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from django.core.cache import cache
 
-from tasks_app.admin.tenants import NOBODYS
+from tasks_app.admin.tenant_scope import NOBODYS
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.domain.operators.rights import Operator

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tasks_app.admin import bulk_selection
+from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.operators import bulk
 from tasks_app.models import Task
 from tests.admin.world import TASKS, World

@@ -62,7 +62,7 @@ def test_a_group_of_dead_letters_is_stopped_and_continues(world: World, log_in, 
     page.fill("textarea[name=reason]", "mended")
     page.click("button:has-text('Continue')")
     page.wait_for_selector("text=0 of 3 replayed")
-    monkeypatch.setattr("tasks_app.admin.bulk_operations.STEP_SECONDS", -1.0)  # nothing fits into a step
+    monkeypatch.setattr("tasks_app.admin.task_actions.bulk_operations.STEP_SECONDS", -1.0)  # nothing fits into a step
     page.click("button:has-text('Replay tasks')")
     page.click("a.orbit-button:has-text('Stop')")
     page.wait_for_selector("text=0 of 3 replayed")

@@ -23,7 +23,7 @@ from lifecycle_app.domain.upkeep import away_storage_nodes
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.actions import AdminAction
-from tasks_app.admin.tenants import NOBODYS
+from tasks_app.admin.tenant_scope import NOBODYS
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tests.lifecycle_app.site import GID, Site, alive, failure, progress

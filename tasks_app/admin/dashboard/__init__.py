@@ -1,0 +1,1 @@
+"""The dashboard: totals, charts, what needs attention and the getting-started steps."""

@@ -1,0 +1,139 @@
+"""The dashboard. Its "Needs attention" list consists of tiles, and other apps can add their own."""
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django.core.cache import cache
+from django.http import HttpRequest
+from django.urls import reverse
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.actions import Words
+from tasks_app.admin.columns import relative_time
+from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.dashboard.overview import overview
+from tasks_app.admin.dashboard.trend import current_trend
+from tasks_app.admin.tenant_scope import application_ids
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.reports import attention
+from tasks_app.domain.reports.attention import Need, Tenants
+from tasks_app.instants import to_datetime
+
+CACHE_SECONDS: Final = 2
+NAMES_SHOWN: Final = 2
+_CACHE_KEY: Final = "orbit.needs"
+
+
+@dataclass(frozen=True)
+class Tile:
+    """One kind of problem. `find` counts it, and `right` is the permission needed to see it."""
+
+    name: str
+    title: Words
+    find: Callable[[Tenants], Need]
+    url_name: str
+    query: str
+    right: str
+
+
+_tiles: dict[str, Tile] = {}
+
+
+def add_tile(
+    name: str, title: Words, find: Callable[[Tenants], Need], model: str, query: str = "", url: str = ""
+) -> None:
+    """Adds a tile for users who may view `model` ("app.model"). It links to that list, or to the URL named `url`."""
+    app, model_name = model.split(".")
+    url_name = f"admin:{url}" if url else f"admin:{app}_{model_name}_changelist"
+    _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}")
+
+
+_TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
+add_tile("unknown", _("Unknown outcomes"), attention.unknown_tasks, _TASK, "?attention=UNKNOWN&_oldest=1")
+add_tile("dead", _("Dead letters"), attention.dead_letters, _TASK, url="tasks_app_dead_letters")
+add_tile("starving", _("Starving priorities"), attention.starving, _QUEUE, url="tasks_app_queue_backlog")
+add_tile("full", _("Queues at their limit"), attention.full_queues, _QUEUE, "?full=1")
+add_tile("paused", _("Paused queues"), attention.paused_queues, _QUEUE, "?paused__exact=1")
+add_tile("late", _("Applications with overdue work"), attention.late, _TASK, "?question=overdue&_oldest=1")
+add_tile("webhooks", _("Failing webhooks"), attention.failing_webhooks, "tasks_app.webhook", "?failing=1")
+add_tile("nodes", _("Unresponsive nodes"), attention.silent_nodes, "tasks_app.node", "?silent=1")
+
+_TASK_ERRORS: Final = ("unknown", "dead")
+_EXPLANATIONS: Final = {
+    "unknown": _("These tasks were interrupted and may or may not have taken effect. Check each one and resolve it."),
+    "dead": _("These tasks failed and will not be retried automatically."),
+    "starving": _("Due tasks of these priorities have waited too long for a worker."),
+    "full": _("These queues have reached their limit of running or unfinished tasks."),
+    "paused": _("These queues accept tasks but do not start them."),
+    "late": _("Scheduled tasks, timeouts or plans were not processed on time. Check that a node runs maintenance."),
+    "webhooks": _("Deliveries to these webhooks keep failing."),
+    "nodes": _("These Orbit servers have stopped sending heartbeats."),
+}
+
+
+def dashboard(request: HttpRequest, context: dict[str, Any]) -> dict[str, Any]:
+    """Adds the dashboard's data to the context of the index page. This is UNFOLD["DASHBOARD_CALLBACK"]."""
+    now_us = database_now_us()
+    visible = [tile for tile in _tiles.values() if request.user.has_perm(tile.right)]
+    needs = [_shown(tile, need_of(tile.name, request), now_us) for tile in visible]
+    context["title"] = _("Dashboard")
+    context["getting_started"] = getting_started.steps(request)
+    context["needs"] = needs
+    context["problems"] = [need for need in needs if not need["is_clear"]]
+    context["passed"] = [need for need in needs if need["is_clear"]]
+    if request.user.has_perm("tasks_app.view_task"):
+        context["overview"] = overview(request)
+        context["trend"] = current_trend(application_ids(request), need_of("unknown", request).latest, now_us)
+    return context
+
+
+def _shown(tile: Tile, need: Need, now_us: int) -> dict[str, Any]:
+    def age(at_us: int | None) -> str:
+        return "" if at_us is None else relative_time(to_datetime(at_us), now_us)
+
+    return {
+        "name": tile.name,
+        "title": tile.title,
+        "explanation": _EXPLANATIONS.get(tile.name, ""),
+        "tone": "danger" if tile.name in _TASK_ERRORS else "warning",
+        "count": need.count_text,
+        "is_clear": need.count == 0,
+        "oldest": age(need.oldest_at),
+        "newest": age(need.latest[-1] if need.latest and need.count > 1 else None),
+        "names": need.names[:NAMES_SHOWN],
+        "more_names": max(0, len(need.names) - NAMES_SHOWN),
+        "address": reverse(tile.url_name) + tile.query,
+    }
+
+
+def badge_of(name: str) -> Callable[[HttpRequest], str]:
+    """Returns a callback for a menu badge: the tile's count, or "" if it is zero."""
+
+    def count(request: HttpRequest) -> str:
+        need = need_of(name, request)
+        return need.count_text if need.count else ""
+
+    return count
+
+
+unknown_badge = badge_of("unknown")
+dead_badge = badge_of("dead")
+
+
+def forget_needs() -> None:
+    """Clears the cached counts, so that the next page reflects an operator's change."""
+    cache.delete(_CACHE_KEY)
+
+
+def need_of(name: str, request: HttpRequest) -> Need:
+    """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
+    tenants = application_ids(request)
+    cached = cache.get(_CACHE_KEY) or {}
+    found_at, need = cached.get((name, tenants), (0.0, None))
+    if need is None or time.monotonic() - found_at > CACHE_SECONDS:
+        need = _tiles[name].find(tenants)
+        cached[name, tenants] = (time.monotonic(), need)
+        cache.set(_CACHE_KEY, cached, CACHE_SECONDS)
+    return need

@@ -1,0 +1,67 @@
+"""Decides whether failures and queue waits are getting better or worse, for the dashboard."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.dashboard.charts import COUNTS, WAITS, wait_text
+from tasks_app.domain.reports import throughput
+from tasks_app.domain.reports.attention import AGED_MAX, Tenants
+from tasks_app.domain.reports.throughput import Figures
+from tasks_app.observability.tallies import MINUTE_US
+from tasks_app.states import EventType
+
+HARMLESS_WAIT_MS: Final = 10_000  # changes between shorter waits do not affect the trend
+_LABELS: Final = {"worse": _("Getting worse"), "better": _("Improving"), "stable": _("Stable")}
+
+
+@dataclass(frozen=True)
+class Count:
+    value: int = 0
+    is_minimum: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.value:,}+" if self.is_minimum else f"{self.value:,}"
+
+
+def current_trend(tenants: Tenants, unknown_times: Sequence[int], now_us: int) -> dict[str, Any]:
+    """Compares the last 30 minutes with the 30 before, whichever period the charts show."""
+    now, before = throughput.overview(throughput.PERIODS[0], by="application", tenants=tenants).latest
+    return trend(now, before, _recent_counts(unknown_times, now_us=now_us, minutes=now.minutes))
+
+
+def trend(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> dict[str, Any]:
+    """Compares two consecutive windows. `unknown` counts the new unknown outcomes in each."""
+    direction = _direction(now, before, unknown)
+    events = (EventType.ACCEPTED, EventType.STARTED, EventType.FAILED)
+    rows = [(COUNTS[event], f"{now.count_of(event):,}", f"{before.count_of(event):,}") for event in events]
+    rows.append((_("Unknown outcomes"), str(unknown[0]), str(unknown[1])))
+    rows.append((WAITS[95], wait_text(now.waited_ms(95)), wait_text(before.waited_ms(95))))
+    return {"direction": direction, "label": _LABELS[direction], "minutes": round(now.minutes), "rows": rows}
+
+
+def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tuple[Count, Count]:
+    """Counts the times in the last `minutes` and in the window before. `times` holds only the newest `AGED_MAX`."""
+    ages = [max(0, now_us - at) / MINUTE_US for at in times]
+
+    def between(start: float, end: float) -> Count:
+        may_have_more = len(ages) >= AGED_MAX and max(ages) < end
+        return Count(sum(start <= age < end for age in ages), may_have_more)
+
+    return between(0, minutes), between(minutes, 2 * minutes)
+
+
+def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> str:
+    errors = now.count_of(EventType.FAILED) + unknown[0].value
+    errors_before = before.count_of(EventType.FAILED) + unknown[1].value
+    # A change of less than one standard deviation is noise: 1 after 0 counts, but 13 after 10 does not.
+    errors_changed = errors != errors_before and (errors - errors_before) ** 2 >= errors + errors_before
+    waited, waited_before = now.waited_ms(95), before.waited_ms(95) or 0
+    is_stalled = now.count_of(EventType.ACCEPTED) > 0 and now.count_of(EventType.STARTED) == 0
+    is_slower = waited is not None and waited > 2 * max(HARMLESS_WAIT_MS, waited_before)
+    is_faster = waited is not None and waited_before > 2 * max(HARMLESS_WAIT_MS, waited)
+    if is_stalled or is_slower or (errors_changed and errors > errors_before):
+        return "worse"
+    return "better" if errors_changed or is_faster else "stable"

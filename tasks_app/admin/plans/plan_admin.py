@@ -1,0 +1,227 @@
+"""Admin pages of plans: add, edit, pause, resume and trigger them, and see their next and past runs."""
+
+import json
+from typing import Any, Final
+
+from django.contrib import admin
+from django.db.models import F
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.urls import reverse
+from django.utils.html import format_html
+from django.utils.text import capfirst
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin import columns, error_messages
+from tasks_app.admin.actions import ActionForm, AdminAction, AdminActions, FormData, Outcome
+from tasks_app.admin.base import Route
+from tasks_app.admin.creation import CreatingAdmin
+from tasks_app.admin.json_viewer import highlighted
+from tasks_app.admin.plans import plan_forms
+from tasks_app.admin.plans.plan_schedule import Upcoming, describe, preview, short_duration
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.plans import editing, plans
+from tasks_app.domain.plans.definitions import PlanDefinition
+from tasks_app.domain.plans.firing import trigger
+from tasks_app.domain.plans.schedule import BadSchedule, Schedule
+from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.ids import is_id
+from tasks_app.instants import to_datetime
+from tasks_app.models import Plan, PlanFiring, PlanVersion, Task
+
+FIRINGS_SHOWN_MAX: Final = 10
+ACTIONS = AdminActions(right=Right.OPERATE_PLAN)
+CREATE_ACTIONS = AdminActions(right=Right.EDIT_PLAN)
+
+
+def _pause_state(plan: Plan) -> str:
+    return str(_("Paused") if plan.paused else _("Active"))
+
+
+def _revision(plan: Plan) -> str:
+    return _("version %(version)s, revision %(revision)s") % {"version": plan.active_version, "revision": plan.revision}
+
+
+@CREATE_ACTIONS.add(
+    "add",
+    _("Add plan"),
+    _("A plan submits a task on a recurring schedule, like a cron job."),
+    form=plan_forms.AddPlanForm,
+    template="plan_form.html",
+)
+def _add(operator: Operator, target: None, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.EDIT_PLAN, data["queue"])
+    plan = plans.create(principal, data["name"], plan_forms.definition_of(data), actor=operator.actor).plan
+    return Outcome(_("The plan was added."), address=reverse("admin:tasks_app_plan_change", args=[plan.pk]))
+
+
+@ACTIONS.add(
+    "edit",
+    _("Edit plan"),
+    _("Your changes apply to future runs. Tasks that were already submitted do not change."),
+    right=Right.EDIT_PLAN,
+    form=plan_forms.EditPlanForm,
+    fits=lambda plan: plan.source is None,
+    seen=_revision,
+    template="plan_form.html",
+)
+def _edit(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.EDIT_PLAN, plan)
+    definition = plan_forms.definition_of(data, plans.active_definition(plan))
+    edited = editing.edit(principal, plan.plan_id, definition, revision=plan.revision, actor=operator.actor)
+    if edited.revision == plan.revision:
+        return Outcome(_("The plan was not changed."))
+    return Outcome(_("The plan was saved. Version %(version)s is active.") % {"version": edited.active_version})
+
+
+@ACTIONS.add(
+    "trigger",
+    _("Run now"),
+    _("Submits the plan's task once, even if the plan is paused or an earlier run is unfinished."),
+    form=ActionForm,
+)
+def _trigger(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.OPERATE_PLAN, plan)
+    accepted = trigger(principal, plan.plan_id, key=data["key"], actor=operator.actor)
+    return Outcome(_("Task %(task)s was submitted.") % {"task": accepted.receipt.task_id})
+
+
+@ACTIONS.add(
+    "pause",
+    _("Pause"),
+    _("The plan submits no tasks until you resume it. Runs that are due during the pause are never submitted."),
+    fits=lambda plan: not plan.paused,
+    seen=_pause_state,
+    is_dangerous=True,
+)
+def _pause(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    plans.pause(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=data["reason"], actor=operator.actor)
+    return Outcome(_("The plan was paused."))
+
+
+@ACTIONS.add(
+    "resume",
+    _("Resume"),
+    _("The plan continues at its next scheduled time."),
+    fits=lambda plan: plan.paused,
+    seen=_pause_state,
+)
+def _resume(operator: Operator, plan: Plan, data: FormData) -> Outcome:
+    plans.resume(allowed(operator, Right.OPERATE_PLAN, plan), plan.plan_id, note=data["reason"], actor=operator.actor)
+    return Outcome(_("The plan was resumed."))
+
+
+@admin.register(Plan)
+class PlanAdmin(CreatingAdmin):
+    list_display = ("name", "status", "namespace", "schedule", "next_run", "last_run", "missed_runs")
+    list_filter = ("paused",)
+    search_fields = ("=name", "=plan_id")
+    panel_template = "orbit/plan.html"
+    object_actions = ACTIONS
+    create_actions = CREATE_ACTIONS
+
+    class Media:
+        css = {"all": ("orbit/plans.css",)}
+
+    def build_form(self, request: HttpRequest, action: AdminAction, **arguments: Any) -> ActionForm:
+        if action.form is plan_forms.EditPlanForm:
+            return plan_forms.EditPlanForm(request=request, **arguments)
+        return super().build_form(request, action, **arguments)
+
+    def routes(self) -> list[Route]:
+        return [*super().routes(), ("preview/", self.preview_view, "tasks_app_plan_preview")]
+
+    def preview_view(self, request: HttpRequest) -> HttpResponse:
+        """The next times of the schedule in the query string, as a fragment that the form fetches while one types."""
+        self.authorize(request, Right.EDIT_PLAN)
+        plan_id = request.GET.get("plan", "")
+        plan = self.get_object(request, plan_id) if is_id(plan_id) else None
+        return TemplateResponse(request, "orbit/plan_times.html", {"preview": preview(request.GET, plan)})
+
+    def complete(self, rows: list[Any]) -> None:
+        active = PlanVersion.objects.filter(plan__in=rows, version=F("plan__active_version"))
+        texts = dict(active.values_list("plan_id", "definition"))
+        for plan in rows:
+            plan.active_schedule = _schedule_of(plans.read_stored(texts[plan.pk]))
+
+    @admin.display(description=_("Status"))
+    def status(self, plan: Plan) -> str:
+        tone, label = ("warning", _("Paused")) if plan.paused else ("success", _("Active"))
+        if plan.removed:
+            tone, label = "neutral", _("Removed")
+        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+
+    @admin.display(description=_("Schedule"))
+    def schedule(self, plan: Any) -> str:
+        return str(_("Unreadable") if plan.active_schedule is None else capfirst(describe(plan.active_schedule)))
+
+    @admin.display(description=_("Next run"))
+    def next_run(self, plan: Plan) -> str:
+        return columns.relative_time(plan.next_fire_at)
+
+    @admin.display(description=_("Last run"))
+    def last_run(self, plan: Plan) -> str:
+        return columns.relative_time(plan.last_fired_at)
+
+    @admin.display(description=_("Missed runs"))
+    def missed_runs(self, plan: Plan) -> int:
+        return int(plan.missed)
+
+    def panel(self, target: Plan, operator: Operator) -> dict[str, Any]:
+        view = plans.get(operator_of(target.namespace_id), target.plan_id)
+        definition = None if view.definition is None else plans.read_stored(view.definition)
+        schedule = _schedule_of(definition)
+        upcoming = Upcoming("", None, [(to_datetime(at), None) for at in view.next_fire_times])
+        if schedule is not None:
+            upcoming = Upcoming.of(schedule, view.next_fire_times)
+        firings = list(target.firings.order_by("-fire_time")[: FIRINGS_SHOWN_MAX + 1])
+        return {
+            "heading": target.name,
+            "status": self.status(target),
+            "definition": definition,
+            "is_schedule_valid": schedule is not None,
+            "preview": {"upcoming": upcoming},
+            "blocked": view.blocked,
+            "runs": _runs(firings[:FIRINGS_SHOWN_MAX]),
+            "has_older_runs": len(firings) > FIRINGS_SHOWN_MAX,
+            **({} if definition is None else _settings(definition, operator)),
+        }
+
+
+def _schedule_of(definition: PlanDefinition | None) -> Schedule | None:
+    """None if the definition is unreadable, or names a time zone that this node does not know."""
+    try:
+        return None if definition is None else definition.timing().schedule
+    except BadSchedule:
+        return None
+
+
+def _settings(definition: PlanDefinition, operator: Operator) -> dict[str, Any]:
+    """What the plan submits and its rules, with the labels of the form."""
+    values = plan_forms.values_of(definition)
+    labels = {name: field.label for name, field in plan_forms.PlanForm.base_fields.items()}
+    options = [(labels[name], values[name]) for name in ("max_attempts", "priority", "resource_key")]
+    durations = [name for name in ("attempt_timeout_ms", "expires_in_ms", "delay_ms") if values[name] is not None]
+    options += [(labels[name], short_duration(values[name])) for name in durations]
+    return {
+        "queue": values["queue"],
+        "overlap": plan_forms.OVERLAP_LABELS.get(definition.overlap, definition.overlap),
+        "misfire": plan_forms.MISFIRE_LABELS.get(definition.misfire, definition.misfire),
+        "catch_up_limit": definition.catch_up_limit or limits.CATCH_UP_LIMIT_DEFAULT,
+        "options": [(label, value) for label, value in options if value is not None],
+        "payload": highlighted(definition.task.payload) if operator.may(Right.READ_PAYLOAD) else None,
+    }
+
+
+def _runs(firings: list[PlanFiring]) -> list[tuple[PlanFiring, Task | None, str | None]]:
+    """Each firing with its task, unless retention has deleted it, and the reason if it was refused."""
+    tasks = Task.objects.only("state").in_bulk([firing.task_id for firing in firings if firing.task_id])
+    return [(firing, tasks.get(firing.task_id), _refusal(firing)) for firing in firings]
+
+
+def _refusal(firing: PlanFiring) -> str | None:
+    if firing.error is None:
+        return None
+    error = json.loads(firing.error)
+    return f"{error['code']}: {error_messages.in_readers_language(error['message'])}"

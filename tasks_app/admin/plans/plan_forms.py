@@ -1,0 +1,243 @@
+"""The forms that add and edit a plan, and the conversion between their values and a plan's definition."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, ClassVar, Final
+
+from django import forms
+from django.db.models import QuerySet
+from django.http import HttpRequest
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin import fields
+from tasks_app.admin.actions import ActionForm, FormData, operator_of_request
+from tasks_app.admin.creation import CreateForm
+from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, Duration, ScheduleForm, preview
+from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority
+from tasks_app.admin.tenant_scope import only_own
+from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.plans import plans
+from tasks_app.domain.plans.definitions import PlanDefinition, read_definition
+from tasks_app.domain.plans.schedule import Misfire, Overlap, zone_names
+from tasks_app.models import Handler, Queue
+from tasks_app.states import RetryMode
+from tasks_app.wire.strict_json import parse_document
+
+OVERLAP_LABELS: Final = {Overlap.ALLOW.value: _("Run anyway"), Overlap.SKIP.value: _("Skip this run")}
+MISFIRE_LABELS: Final = {
+    Misfire.FIRE_ONCE.value: _("Run only the latest"),
+    Misfire.SKIP.value: _("Skip them all"),
+    Misfire.CATCH_UP.value: _("Catch up, to a limit"),
+}
+DEFAULT_VERSION: Final = "v1"  # as in the SDK
+HANDLER_SUGGESTIONS_MAX: Final = 1_000  # The field accepts any other name too.
+# Members of a plan's task that have a form field of the same name.
+_TASK_MEMBERS: Final = (
+    *("handler", "handler_version", "payload_version", "priority", "resource_key"),
+    *("delay_ms", "expires_in_ms", "attempt_timeout_ms"),
+)
+# Changing the queue or the handler would send the payload elsewhere, so these need the right to read it.
+_PAYLOAD_FIELDS: Final = ("queue", "handler", "handler_version", "payload", "payload_version")
+
+
+class PlanForm(ScheduleForm, ActionForm):
+    request: HttpRequest
+    domain_fields: ClassVar[Mapping[str, str]] = {
+        **{f"task.{name}": name for name in (*_TASK_MEMBERS, "payload")},
+        "task.queue_id": "queue",
+        "task.retry.max_attempts": "max_attempts",
+    }
+
+    queue: forms.Field = fields.Select()
+    handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
+    handler_version = fields.Name(
+        label=_("Handler version"), required=False, help_text=_("Needed only if the handler has several versions.")
+    )
+    payload = BoundedJson(
+        label=_("Payload"),
+        bytes_max=limits.PAYLOAD_BYTES_MAX,
+        level=3,  # definition.task.payload
+        initial='{"args": [], "kwargs": {}}',
+        help_text=_(
+            'JSON. An App task needs {"args": [], "kwargs": {}}. '
+            'A Django task needs {"args": [], "kwargs": {}, "priority": 0}.'
+        ),
+    )
+    overlap = fields.Select(
+        label=_("If an earlier run is unfinished"), choices=OVERLAP_LABELS.items(), initial=Overlap.ALLOW.value
+    )
+    misfire = fields.Select(
+        label=_("If runs were missed"),
+        choices=MISFIRE_LABELS.items(),
+        initial=Misfire.FIRE_ONCE.value,
+        help_text=_("Runs are missed while no Orbit node is running."),
+    )
+    catch_up_limit = fields.Integer(
+        label=_("Catch-up limit"),
+        required=False,
+        min_value=1,
+        max_value=limits.CATCH_UP_LIMIT_MAX,
+        help_text=_("The number of most recent missed runs to submit. The default is 100."),
+    )
+    max_attempts = fields.Integer(
+        label=_("Maximum attempts"),
+        required=False,
+        min_value=1,
+        max_value=limits.RETRY_ATTEMPTS_MAX,
+        help_text=_("Set this only if the task is safe to run more than once. If empty, it is never retried."),
+    )
+    priority = fields.Integer(label=_("Priority"), required=False, help_text=_("Higher numbers run first."))
+    resource_key = fields.Text(
+        label=_("Resource key"),
+        required=False,
+        empty_value=None,
+        max_length=limits.NAME_LENGTH_MAX,
+        help_text=_("Limits how many tasks with the same key run at the same time."),
+    )
+    attempt_timeout_ms = Duration(
+        label=_("Attempt timeout"),
+        lowest_ms=limits.ATTEMPT_TIMEOUT_MS_MIN,
+        highest_ms=limits.ATTEMPT_TIMEOUT_MS_MAX,
+        help_text=_("The time limit for one attempt, such as 10m."),
+    )
+    expires_in_ms = Duration(
+        label=_("Expires after"),
+        lowest_ms=1,
+        highest_ms=limits.HORIZON_MS_MAX,
+        help_text=_("The task's deadline, counted from each scheduled time, such as 1h."),
+    )
+    delay_ms = Duration(
+        label=_("Delay"),
+        lowest_ms=0,
+        highest_ms=limits.HORIZON_MS_MAX,
+        help_text=_("How long each task waits before it can start, such as 30s."),
+    )
+    payload_version = fields.Name(label=_("Payload version"), initial=DEFAULT_VERSION)
+
+    def prepare(self) -> None:
+        self.fields["queue"] = fields.queue(self.request)
+        self.fields["handler"].widget.attrs.update(list="orbit-handlers", autocomplete="off")
+
+    def clean(self) -> None:
+        super().clean()
+        data = self.cleaned_data
+        if data.get("expires_in_ms") is not None and data["expires_in_ms"] <= (data.get("delay_ms") or 0):
+            self.add_error("expires_in_ms", _("This must be longer than the delay."))
+        if (queue := data.get("queue")) is not None:
+            if "handler" in data and data.get("handler_version") == "":
+                self._infer_handler_version(queue)
+            check_priority(data.get("priority"), queue.namespace)
+
+    def _infer_handler_version(self, queue: Queue) -> None:
+        known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=self.cleaned_data["handler"])
+        versions = sorted(set(known.values_list("handler_version", flat=True))) or [DEFAULT_VERSION]
+        if len(versions) == 1:
+            self.cleaned_data["handler_version"] = versions[0]
+        else:
+            message = _("Enter one of the handler's versions: %(versions)s.")
+            self.add_error("handler_version", message % {"versions": ", ".join(versions)})
+
+    # -- For the template
+
+    def task_fields(self) -> list[forms.BoundField]:
+        return self._present("name", "queue", "handler", "handler_version", "payload")
+
+    def schedule_fields(self) -> list[forms.BoundField]:
+        return self._present(*ScheduleForm.base_fields)
+
+    def rule_fields(self) -> list[forms.BoundField]:
+        return self._present("overlap", "misfire", "catch_up_limit")
+
+    def optional_fields(self) -> list[forms.BoundField]:
+        names = ("max_attempts", "priority", "attempt_timeout_ms", "expires_in_ms", "delay_ms", "resource_key")
+        return self._present(*names, "payload_version")
+
+    def _present(self, *names: str) -> list[forms.BoundField]:
+        return [self[name] for name in names if name in self.fields]
+
+    def shows_optional_fields(self) -> bool:
+        """Whether one of them has an error or differs from its default."""
+        return any(one.errors or one.value() not in (None, "", one.field.initial) for one in self.optional_fields())
+
+    def preview(self) -> dict[str, Any]:
+        return preview({name: self[name].value() for name in ScheduleForm.base_fields}, self.target)
+
+    def time_zones(self) -> list[str]:
+        return zone_names()
+
+    def handler_suggestions(self) -> QuerySet[Handler, str]:
+        handlers = only_own(self.request, Handler.objects.all(), "namespace_id")
+        if self.target is not None:
+            handlers = handlers.filter(namespace_id=self.target.namespace_id)
+        return handlers.order_by("handler").values_list("handler", flat=True).distinct()[:HANDLER_SUGGESTIONS_MAX]
+
+
+class AddPlanForm(PlanForm, CreateForm):
+    name = fields.Name(label=_("Name"), help_text=_("Unique in the namespace. You cannot rename a plan."))
+
+
+class EditPlanForm(PlanForm):
+    def __init__(self, *args: Any, request: HttpRequest, **kwargs: Any) -> None:
+        self.request = request
+        super().__init__(*args, **kwargs)
+
+    def prepare(self) -> None:
+        super().prepare()
+        queue_field: Any = self.fields["queue"]
+        queue_field.queryset = queue_field.queryset.filter(namespace_id=self.target.namespace_id)
+        definition = plans.active_definition(self.target)
+        if definition is None:
+            return
+        current = values_of(definition)
+        if not operator_of_request(self.request).may(Right.READ_PAYLOAD):
+            for name in _PAYLOAD_FIELDS:
+                del self.fields[name], current[name]
+        self.initial = {**{name: value for name, value in current.items() if value is not None}, **self.initial}
+
+
+def values_of(definition: PlanDefinition) -> FormData:
+    """The cleaned values of a form that describes this definition."""
+    task = definition.task
+    return {
+        "kind": CRON if definition.interval_ms is None else INTERVAL,
+        "cron": definition.cron,
+        "timezone": definition.timezone,
+        "interval_ms": definition.interval_ms,
+        "overlap": definition.overlap,
+        "misfire": definition.misfire,
+        "catch_up_limit": definition.catch_up_limit,
+        "queue": Queue.objects.filter(pk=task.queue_id).first(),
+        "payload": task.payload.replace("\r\n", "\n"),  # as the form field cleans it
+        "max_attempts": task.retry.max_attempts if task.retry.mode == RetryMode.SAFE else None,
+        **{name: getattr(task, name) for name in _TASK_MEMBERS},
+    }
+
+
+def definition_of(data: FormData, current: PlanDefinition | None = None) -> PlanDefinition:
+    """The definition that a form describes. Whatever the form does not show is taken from `current`."""
+    if current is not None:
+        before = values_of(current)
+        data = {name: data.get(name, value) for name, value in before.items()}
+        if data == before:
+            return current
+    retry = None
+    if data["max_attempts"] is not None:
+        backoff = {} if current is None else _backoff_of(current)
+        retry = {"mode": RetryMode.SAFE.value, "max_attempts": data["max_attempts"], **backoff}
+    task = {"queue_id": data["queue"].pk, **{name: data[name] for name in _TASK_MEMBERS}, "retry": retry}
+    schedule = {name: data[name] for name in ("cron", "timezone", "interval_ms") if data[name] is not None}
+    rules = {name: data[name] for name in ("misfire", "catch_up_limit", "overlap")}
+    text = _json_object({"schedule": schedule, **rules}, task=_json_object(task, payload=data["payload"]))
+    return read_definition(parse_document(text))
+
+
+def _backoff_of(definition: PlanDefinition) -> dict[str, int]:
+    retry = definition.task.retry
+    return {name: getattr(retry, name) for name in sorted(retry.written - {"mode", "max_attempts"})}
+
+
+def _json_object(values: Mapping[str, Any], **texts: str) -> str:
+    """A JSON object of the values that are not None. `texts` are JSON already, so a payload keeps its exact digits."""
+    encoded = {name: json.dumps(value, ensure_ascii=False) for name, value in values.items() if value is not None}
+    return "{" + ",".join(f'"{name}":{text}' for name, text in (encoded | texts).items()) + "}"

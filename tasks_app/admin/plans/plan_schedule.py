@@ -1,0 +1,177 @@
+"""The schedule of a plan on the admin site: its form fields, its description and the preview of its next times."""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Final
+
+from django import forms
+from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext_lazy as _
+from unfold.widgets import UnfoldAdminTextInputWidget
+
+from tasks_app import limits
+from tasks_app.admin import fields
+from tasks_app.admin.plans.cron_words import in_words
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.plans import plans
+from tasks_app.domain.plans.schedule import BadSchedule, Cron, Interval, Schedule, next_fire_times
+from tasks_app.instants import from_datetime, to_datetime
+from tasks_app.models import Plan
+
+CRON, INTERVAL = "cron", "interval"
+_UNIT_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+_DURATION: Final = re.compile(r"([0-9]{1,15}) ?(d|h|m|s|ms)")
+# By the last part of BadSchedule's message, which is English and comes mostly from cronsim.
+_CRON_ERRORS: Final = {
+    "Bad minute": _("The minute field is not valid. Use 0 to 59."),
+    "Bad hour": _("The hour field is not valid. Use 0 to 23."),
+    "Bad day-of-month": _("The day of month field is not valid. Use days that exist in the chosen months."),
+    "Bad month": _("The month field is not valid. Use 1 to 12, or JAN to DEC."),
+    "Bad day-of-week": _("The day of week field is not valid. Use 0 to 7, or SUN to SAT."),
+    "never matches any date": _("This expression never matches a date."),
+}
+_CRON_SHAPE_ERROR: Final = _("Enter five fields separated by spaces, such as 0 3 * * *, or a shortcut such as @daily.")
+
+
+def short_duration(ms: int) -> str:
+    """The exact duration in the largest unit that divides it, such as `90s` or `2h`."""
+    count, unit = _in_largest_unit(ms)
+    return f"{count}{unit}"
+
+
+def _in_largest_unit(ms: int) -> tuple[int, str]:
+    unit = next(unit for unit, size in _UNIT_MS.items() if ms % size == 0) if ms else "s"
+    return ms // _UNIT_MS[unit], unit
+
+
+class Duration(fields.Text):
+    """A whole number with a unit, cleaned to milliseconds; None if empty."""
+
+    def __init__(self, *, lowest_ms: int, highest_ms: int, **options: Any) -> None:
+        super().__init__(required=False, **options)
+        self.lowest_ms, self.highest_ms = lowest_ms, highest_ms
+
+    def prepare_value(self, value: Any) -> Any:
+        return short_duration(value) if isinstance(value, int) else value
+
+    def clean(self, value: Any) -> int | None:
+        text = super().clean(value)
+        if not text:
+            return None
+        match = _DURATION.fullmatch(text)
+        if match is None:
+            raise forms.ValidationError(_("Enter a whole number and a unit, such as 30s, 15m, 6h or 1d."))
+        ms = int(match[1]) * _UNIT_MS[match[2]]
+        if not self.lowest_ms <= ms <= self.highest_ms:
+            bounds = {"lowest": short_duration(self.lowest_ms), "highest": short_duration(self.highest_ms)}
+            raise forms.ValidationError(_("Enter a duration from %(lowest)s to %(highest)s.") % bounds)
+        return ms
+
+
+@dataclass(frozen=True)
+class Upcoming:
+    """A schedule in words and its next times, each in UTC and, unless that is the same, in the schedule's time zone."""
+
+    description: str
+    timezone: str | None
+    times: Sequence[tuple[datetime, str | None]]
+
+    @classmethod
+    def of(cls, schedule: Schedule, times: Iterable[int]) -> "Upcoming":
+        if isinstance(schedule, Interval) or schedule.timezone.upper() == "UTC":
+            return cls(describe(schedule), None, [(to_datetime(at), None) for at in times])
+        # Local times are formatted here, because templates convert every datetime to the site's time zone.
+        both = [(to_datetime(at), f"{schedule.local_time(at):%Y-%m-%d %H:%M}") for at in times]
+        return cls(describe(schedule), schedule.timezone, both)
+
+
+def describe(schedule: Schedule) -> str:
+    if isinstance(schedule, Interval):
+        return _interval_in_words(schedule.interval_ms)
+    return f"{in_words(schedule.expression)} ({schedule.timezone})"
+
+
+def _interval_in_words(ms: int) -> str:
+    count, unit = _in_largest_unit(ms)
+    phrases = {
+        "d": ngettext("every %(count)s day", "every %(count)s days", count),
+        "h": ngettext("every %(count)s hour", "every %(count)s hours", count),
+        "m": ngettext("every %(count)s minute", "every %(count)s minutes", count),
+        "s": ngettext("every %(count)s second", "every %(count)s seconds", count),
+        "ms": gettext("every %(count)s milliseconds"),
+    }
+    return phrases[unit] % {"count": count}
+
+
+class ScheduleForm(forms.Form):
+    """The fields of a schedule. Only those of the chosen `kind` are validated."""
+
+    kind = fields.Radios(
+        label=_("Type"),
+        choices=[(CRON, _("Cron expression")), (INTERVAL, _("Fixed interval"))],
+        initial=CRON,
+    )
+    cron = forms.CharField(
+        label=_("Cron expression"),
+        required=False,
+        max_length=limits.CRON_LENGTH_MAX,
+        widget=UnfoldAdminTextInputWidget(attrs={"placeholder": "0 3 * * *", "autocomplete": "off"}),
+        help_text=_("Minute, hour, day of month, month and day of week. For example, 0 3 * * * runs daily at 03:00."),
+    )
+    timezone = forms.CharField(
+        label=_("Time zone"),
+        required=False,
+        initial="UTC",
+        widget=UnfoldAdminTextInputWidget(attrs={"list": "orbit-time-zones", "autocomplete": "off"}),
+        help_text=_("For example, UTC, Europe/Berlin or Asia/Shanghai."),
+    )
+    interval_ms = Duration(
+        label=_("Interval"),
+        lowest_ms=limits.PLAN_INTERVAL_MS_MIN,
+        highest_ms=limits.PLAN_INTERVAL_MS_MAX,
+        help_text=_("For example, 30s, 15m, 6h or 1d. The first run is one interval after you save."),
+    )
+
+    def clean(self) -> None:
+        is_interval = self.cleaned_data.get("kind") == INTERVAL
+        unused, needed = ["cron", "timezone"], ["interval_ms"]
+        if not is_interval:
+            unused, needed = needed, unused
+        for name in unused:  # The page hides these fields, so an error in them could not be corrected.
+            self.errors.pop(name, None)
+            self.cleaned_data[name] = None
+        for name in needed:
+            if name not in self.errors and not self.cleaned_data[name]:
+                self.add_error(name, self.fields[name].error_messages["required"])
+        if expression := self.cleaned_data.get("cron"):
+            try:
+                Cron(expression, "UTC")
+            except BadSchedule as error:
+                self.add_error("cron", _CRON_ERRORS.get(str(error).rpartition(": ")[2], _CRON_SHAPE_ERROR))
+        if timezone := self.cleaned_data.get("timezone"):
+            try:
+                Cron("* * * * *", timezone)
+            except BadSchedule:
+                self.add_error("timezone", _("Enter the name of a time zone, such as Europe/Berlin or UTC."))
+
+
+def preview(typed: Any, plan: Plan | None = None) -> dict[str, Any]:
+    """The context of `plan_times.html` for the schedule in a form's values. `plan` is the plan that is being edited."""
+    form = ScheduleForm(typed)
+    if not form.is_valid():
+        filled_in = [name for name in form.errors if typed.get(name)]
+        return {"schedule_errors": [message for name in filled_in for message in form.errors[name]]}
+    data = form.cleaned_data
+    schedule: Schedule = Cron(data["cron"], data["timezone"]) if data["kind"] == CRON else Interval(data["interval_ms"])
+    now_us = anchor = database_now_us()
+    if plan is not None and _interval_of(plan) == data["interval_ms"]:
+        anchor = from_datetime(plan.activated_at)  # An unchanged interval keeps its times.
+    times = next_fire_times(schedule, after=now_us, anchor=anchor, count=limits.NEXT_FIRE_TIMES_SHOWN)
+    return {"upcoming": Upcoming.of(schedule, times), "is_paused": plan is not None and plan.paused}
+
+
+def _interval_of(plan: Plan) -> int | None:
+    definition = plans.active_definition(plan)
+    return None if definition is None else definition.interval_ms

@@ -1,0 +1,137 @@
+"""The list of bulk operations, and the page that runs one.
+
+That page works for a second per request and then submits itself again. An operator can stop it and resume it later.
+"""
+
+import time
+from typing import Any, Final
+
+from django.contrib import admin
+from django.core.exceptions import PermissionDenied
+from django.core.paginator import Paginator
+from django.db.models import QuerySet
+from django.http import Http404, HttpRequest, HttpResponse
+from django.utils.translation import gettext_lazy as _
+from django.utils.translation import gettext_noop
+
+from tasks_app.admin import columns, error_messages
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.dashboard.index import forget_needs
+from tasks_app.admin.tenant_scope import NOBODYS, application_ids
+from tasks_app.domain.operators import bulk
+from tasks_app.domain.operators.rights import Operator
+from tasks_app.errors import NotFound
+from tasks_app.errors import PermissionDenied as RightMissing
+from tasks_app.ids import is_id
+from tasks_app.models import BulkOperation, BulkVerb
+
+STEP_SECONDS: Final = 1.0
+RESULTS_PER_PAGE: Final = 50
+TITLES: Final = {
+    BulkVerb.REPLAY: _("Replay tasks"),
+    BulkVerb.DISMISS: _("Dismiss tasks"),
+    BulkVerb.CANCEL: _("Cancel tasks"),
+}
+gettext_noop("the task had already finished, or its outcome is unknown")  # bulk.NOT_CANCELABLE, for the catalog
+
+
+@admin.register(BulkOperation)
+class BulkOperationAdmin(OrbitModelAdmin):
+    tenant_path = NOBODYS  # an operation can span tenants; see `get_queryset`
+    list_display = ("shown_action", "shown_progress", "shown_refused", "shown_user", "shown_reason", "shown_created")
+    list_filter = ("verb",)
+    search_fields = ("=bulk_id", "=actor")
+    unindexed_search = ("=actor",)
+    # The counters cover only the first part of an operation. The panel shows the totals.
+    hidden_fields = (
+        *("form_key", "selection", "results", "selected", "done", "refused"),
+        *("cancel_requested", "children_canceled", "children", "left_out", "updated_at"),
+    )
+    panel_template = "orbit/bulk_panel.html"
+
+    shown_user = columns.text_column("actor", _("user"))
+    shown_reason = columns.text_column("reason", _("reason"))
+    shown_created = columns.time_column("created_at", _("created"))
+
+    @admin.display(description=_("action"))
+    def shown_action(self, operation: BulkOperation) -> str:
+        return str(TITLES[BulkVerb(operation.verb)])
+
+    @admin.display(description=_("progress"))
+    def shown_progress(self, operation: Any) -> str:
+        return _("%(done)s of %(total)s done") % {"done": operation.progress.done, "total": operation.progress.selected}
+
+    @admin.display(description=_("skipped"))
+    def shown_refused(self, operation: Any) -> int:
+        return int(operation.progress.refused)
+
+    def complete(self, rows: list[Any]) -> None:
+        for operation in rows:
+            has_one_part = operation.selected < bulk.PART_MAX
+            operation.progress = bulk.Progress([operation]) if has_one_part else bulk.progress_of(operation.form_key)
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet[BulkOperation]:
+        """Lists each operation once. An operator who is restricted to applications sees only their own operations."""
+        rows: QuerySet[BulkOperation] = super().get_queryset(request)
+        rows = rows.exclude(form_key__contains=bulk.PART_SEPARATOR).defer("selection", "results")
+        is_restricted = application_ids(request) is not None
+        return rows.filter(actor=operator_of_request(request).name) if is_restricted else rows
+
+    def panel(self, target: BulkOperation, operator: Operator) -> dict[str, Any]:
+        verb = BulkVerb(target.verb)
+        return {
+            **_summary(bulk.progress_of(target.form_key)),
+            "heading": TITLES[verb],
+            "may_run": operator.may(bulk.RIGHTS[verb]),
+        }
+
+    def routes(self) -> list[Route]:
+        return [("<str:bulk_id>/run/", self.operation_view, "tasks_app_bulk_operation")]
+
+    def operation_view(self, request: HttpRequest, bulk_id: str) -> HttpResponse:
+        """GET shows the progress. POST works for a second first. Both need the permission for the action."""
+        if not is_id(bulk_id):
+            raise Http404
+        operator, until = operator_of_request(request), time.monotonic() + STEP_SECONDS
+        try:
+            if request.method == "POST":
+                progress = bulk.run(operator, bulk_id, is_over=lambda: time.monotonic() >= until)
+                forget_needs()
+            else:
+                progress = bulk.get(operator, bulk_id)
+        except NotFound:
+            raise Http404 from None
+        except RightMissing as error:
+            raise PermissionDenied from error
+        context = _summary(progress) | _results_page(request, progress)
+        context["is_running"] = request.method == "POST" and progress.remaining > 0
+        return self.render(request, "operation.html", TITLES[BulkVerb(progress.operation.verb)], **context)
+
+
+def _summary(progress: bulk.Progress) -> dict[str, Any]:
+    return {
+        "progress": progress,
+        "operation": progress.operation,
+        "created": columns.relative_time(progress.operation.created_at),
+        "tried": progress.selected - progress.remaining,
+        "completed": progress.done - progress.cancel_requested,
+    }
+
+
+def _results_page(request: HttpRequest, progress: bulk.Progress) -> dict[str, Any]:
+    only_refused = request.GET.get("show") == "skipped" and progress.refused > 0
+    total = progress.refused if only_refused else progress.selected
+    page = Paginator(range(total), RESULTS_PER_PAGE).get_page(request.GET.get("page"))
+    offset = page.start_index() - 1
+    results = bulk.results_of(progress, only_refused=only_refused, offset=offset, limit=RESULTS_PER_PAGE)
+    handlers = dict(bulk.columns_of(list(results), "task_id", "handler__handler"))
+    rows = [(task_id, handlers.get(task_id), _translated(result)) for task_id, result in results.items()]
+    return {"only_refused": only_refused, "page": page, "rows": rows}
+
+
+def _translated(result: bulk.Result | None) -> bulk.Result | None:
+    """Refusals are stored in English."""
+    if result is None or result.is_done:
+        return result
+    return bulk.Result(False, error_messages.in_readers_language(result.text))

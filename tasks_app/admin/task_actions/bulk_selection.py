@@ -1,0 +1,251 @@
+"""The confirmation page for replaying, dismissing or canceling all tasks that match the task list's filters.
+
+Its form carries the selection, signed. A small selection is the list of task IDs. A large one is the filter and the
+time at which the page was rendered. The POST stores a bulk operation and changes no task (see `bulk_operations.py`).
+"""
+
+import uuid
+from collections import Counter
+from typing import Any, Final, NamedTuple
+
+from django import forms
+from django.contrib import admin, messages
+from django.core import signing
+from django.core.exceptions import PermissionDenied
+from django.db.models import Count, Exists, OuterRef, QuerySet
+from django.http import Http404, HttpRequest, HttpResponse
+from django.shortcuts import redirect
+from django.urls import reverse
+from django.utils.translation import gettext_lazy as _
+from unfold.widgets import UnfoldBooleanWidget
+
+from tasks_app.admin import error_messages, fields
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.task_actions.bulk_operations import TITLES
+from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators import bulk
+from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.tasks.cancellation import CANCELABLE
+from tasks_app.domain.tasks.children import FLOW_HANDLER
+from tasks_app.errors import IdempotencyConflict, OrbitError
+from tasks_app.instants import to_datetime
+from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
+from tasks_app.models import BulkVerb, Child, Handler, Queue, Task
+from tasks_app.states import REPLAYABLE, TaskState
+
+FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
+FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
+SALT: Final = "orbit.admin.bulk"
+SAMPLES_SHOWN: Final = 5
+GROUPS_SHOWN_MAX: Final = 20
+
+
+class Selection(NamedTuple):
+    """What a confirmation page showed. A large selection has no `revisions`; the fields after it describe it."""
+
+    user: str
+    verb: str
+    key: str
+    revisions: list[tuple[str, int]]
+    query: str | None = None
+    rendered_at_us: int = 0
+    search_mode: str | None = None
+
+
+class BulkForm(forms.Form):
+    drawn = forms.CharField(widget=forms.HiddenInput)  # the signed Selection
+    children = forms.BooleanField(
+        label=_("Also cancel their children"),
+        required=False,
+        widget=UnfoldBooleanWidget,
+        help_text=_("Includes all descendants, in any queue. Otherwise they still run, except the parts of a flow."),
+    )
+    priority = fields.Integer(
+        label=_("Priority"),
+        required=False,
+        min_value=STRICT_PRIORITY_MIN,
+        max_value=STRICT_PRIORITY_MAX,
+        help_text=_("Leave empty to keep each task's priority."),
+    )
+    reason = fields.reason(rows=2)
+
+    def __init__(self, *args: Any, verb: BulkVerb, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.verb = verb
+        if verb is not BulkVerb.REPLAY:
+            del self.fields["priority"]
+        if verb is not BulkVerb.CANCEL:
+            del self.fields["children"]
+
+
+class BulkSelectionPages(OrbitModelAdmin):
+    """Adds bulk actions to the task admin."""
+
+    actions = ("replay_selected", "dismiss_selected", "cancel_selected")  # each only opens the confirmation page
+
+    @admin.action(description=_("Replay selected tasks"), permissions=["replay_many"])
+    def replay_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
+        return _to_confirmation(request, "replay", chosen)
+
+    @admin.action(description=_("Dismiss selected tasks"), permissions=["dismiss_many"])
+    def dismiss_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
+        return _to_confirmation(request, "dismiss", chosen)
+
+    @admin.action(description=_("Cancel selected tasks"), permissions=["cancel_many"])
+    def cancel_selected(self, request: HttpRequest, chosen: QuerySet[Task]) -> HttpResponse:
+        return _to_confirmation(request, "cancel", chosen)
+
+    def has_replay_many_permission(self, request: HttpRequest) -> bool:
+        return operator_of_request(request).may(Right.REPLAY_MANY)
+
+    def has_dismiss_many_permission(self, request: HttpRequest) -> bool:
+        return operator_of_request(request).may(Right.DISMISS_MANY)
+
+    def has_cancel_many_permission(self, request: HttpRequest) -> bool:
+        return operator_of_request(request).may(Right.CANCEL_MANY)
+
+    def routes(self) -> list[Route]:
+        return [("bulk/<slug:action>/", self.confirm_view, "tasks_app_bulk"), *super().routes()]
+
+    def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
+        """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
+        if action.upper() not in BulkVerb.values:
+            raise Http404
+        verb, operator = BulkVerb(action.upper()), operator_of_request(request)
+        self.authorize(request, bulk.RIGHTS[verb])
+        listing = self.change_list(request)
+        if request.method != "POST":
+            return self._select(request, listing, verb)
+        try:
+            selection = Selection(*signing.loads(request.POST.get("drawn", ""), salt=SALT, max_age=FORM_SECONDS_MAX))
+        except signing.SignatureExpired:
+            messages.warning(request, _("The page had expired, so nothing was changed. Review the selection again."))
+            return self._select(request, listing, verb)
+        except signing.BadSignature:
+            raise PermissionDenied from None
+        is_same_filter = selection.query in (None, request.GET.urlencode())
+        if (selection.user, selection.verb) != (operator.name, verb.value) or not is_same_filter:
+            raise PermissionDenied
+        form = BulkForm(request.POST, verb=verb)
+        if form.is_valid():
+            try:
+                return redirect("admin:tasks_app_bulk_operation", self._store(request, listing, selection, form))
+            except IdempotencyConflict:
+                messages.warning(
+                    request, _("This form was already sent with other values. Review the selection again.")
+                )
+                return self._select(request, listing, verb)
+            except OrbitError as error:
+                messages.error(request, error_messages.explain(error))
+        return self._confirmation(request, listing, form, selection)
+
+    def _select(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> HttpResponse:
+        user, key, now_us = operator_of_request(request).name, str(uuid.uuid4()), database_now_us()
+        revisions = list(
+            self._eligible(request, listing, verb).values_list("task_id", "revision")[: FORM_TASKS_MAX + 1]
+        )
+        if len(revisions) <= FORM_TASKS_MAX:
+            selection = Selection(user, verb.value, key, sorted(revisions))
+        else:
+            selection = Selection(user, verb.value, key, [], request.GET.urlencode(), now_us, listing.scan.search_mode)
+        form = BulkForm(initial={"drawn": signing.dumps(selection, salt=SALT, compress=True)}, verb=verb)
+        return self._confirmation(request, listing, form, selection)
+
+    def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
+        """The listed tasks that the action applies to. Each branch names the first columns of an index."""
+        listed, namespaces = listing.queryset.order_by(), namespace_ids(request)
+        if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
+            return listed.filter(namespace_id__in=namespaces, attention="DEAD")
+        queue_ids = list(Queue.objects.filter(namespace_id__in=namespaces).values_list("queue_id", flat=True))
+        if verb is BulkVerb.CANCEL:
+            return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
+        return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as__isnull=True)
+
+    def _large_selection(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> QuerySet[Task]:
+        """Excludes tasks that were submitted, or that finished, after the page was rendered."""
+        verb, rendered_at = BulkVerb(selection.verb), to_datetime(selection.rendered_at_us)
+        column = "created_at" if verb is BulkVerb.CANCEL else "finished_at"
+        tasks = self._eligible(request, listing, verb).filter(**{f"{column}__lte": rendered_at})
+        # A search that no longer finds anything tries its next mode, whose matches the operator has not seen.
+        return tasks if listing.scan.search_mode == selection.search_mode else tasks.none()
+
+    def _store(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection, form: BulkForm) -> str:
+        revisions, left_out = selection.revisions, 0
+        if selection.query is not None:
+            tasks = self._large_selection(request, listing, selection)
+            revisions = list(tasks.order_by("task_id").values_list("task_id", "revision")[: bulk.SELECTED_MAX])
+            if len(revisions) == bulk.SELECTED_MAX:
+                left_out = tasks.filter(task_id__gt=revisions[-1][0]).count()
+        entered = form.cleaned_data
+        return bulk.confirm(
+            operator_of_request(request),
+            form.verb,
+            dict(revisions),
+            key=selection.key,
+            reason=entered["reason"],
+            priority=entered.get("priority"),
+            children=entered.get("children", False),
+            left_out=left_out,
+        )
+
+    def _confirmation(
+        self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
+    ) -> HttpResponse:
+        is_cancel = form.verb is BulkVerb.CANCEL
+        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code",)))
+        task_ids = [task_id for task_id, _revision in selection.revisions]
+        if selection.query is None:
+            groups = Counter(bulk.columns_of(task_ids, *columns))
+        else:
+            # The time limit is left out here, so that an index alone can count a backlog.
+            counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
+            groups = Counter({tuple(group): tasks for *group, tasks in counted})
+        shown = groups.most_common(GROUPS_SHOWN_MAX)
+        context = {
+            "form": form,
+            "verb": form.verb.value,
+            "count": groups.total(),
+            "selected_max": bulk.SELECTED_MAX,
+            "left_out": max(0, groups.total() - bulk.SELECTED_MAX),
+            "groups": _named(shown),
+            "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
+            "samples": task_ids[:SAMPLES_SHOWN],
+            "other_children": _count_other_children(task_ids) if is_cancel else 0,
+            "listing": listing,
+            "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
+        }
+        return self.render(request, "select.html", TITLES[form.verb], **context)
+
+
+def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:
+    """Replaces the IDs in each (queue, handler, state, optional error code) group with what the table shows."""
+    queues = Queue.objects.select_related("namespace__application").in_bulk({group[0] for group, _tasks in groups})
+    handlers = Handler.objects.in_bulk({group[1] for group, _tasks in groups})
+    return [
+        {
+            "tasks": tasks,
+            "queue": queues.get(queue_id),
+            "handler": handlers.get(handler_id),
+            "state": TaskState(state),
+            "error_code": error_code[0] if error_code else None,
+        }
+        for (queue_id, handler_id, state, *error_code), tasks in groups
+    ]
+
+
+def _count_other_children(task_ids: list[str]) -> int:
+    """Counts the unfinished children of these tasks that are not among them. A flow's parts are always canceled."""
+    flows = Task.objects.filter(pk=OuterRef("parent_id"), handler__handler=FLOW_HANDLER)
+    is_unfinished = Exists(Task.objects.filter(pk=OuterRef("child_id"), state__in=sorted(CANCELABLE)))
+    children = Child.objects.filter(is_unfinished, ~Exists(flows), parent_id__in=task_ids)
+    return children.exclude(child_id__in=task_ids).count()
+
+
+def _to_confirmation(request: HttpRequest, action: str, chosen: QuerySet[Task]) -> HttpResponse:
+    address = reverse("admin:tasks_app_bulk", args=[action])
+    if request.POST.get("select_across") == "1":
+        return redirect(f"{address}?{request.GET.urlencode()}")
+    return redirect(f"{address}?task_id__in={','.join(chosen.order_by('task_id').values_list('task_id', flat=True))}")

@@ -1,0 +1,125 @@
+"""Actions that cancel a task, its unfinished descendants, or both."""
+
+from django.utils.translation import gettext, ngettext
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin import fields
+from tasks_app.admin.actions import AdminActions, FormData, Outcome, ReasonForm
+from tasks_app.admin.task_actions.task_forms import guarded, seen_state, sentences
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.tasks import children
+from tasks_app.domain.tasks.cancellation import cancel
+from tasks_app.domain.tasks.descendants import Unfinished, count_unfinished
+from tasks_app.models import Task
+from tasks_app.states import NOT_STARTED, TaskState
+
+CANCEL_CHILDREN, KEEP_CHILDREN = "cancel", "keep"
+
+ACTIONS = AdminActions(seen=seen_state, right=Right.CANCEL, is_dangerous=True)
+
+
+def _is_cancelable(task: Task) -> bool:
+    return task.state in NOT_STARTED or (task.state == TaskState.RUNNING and not task.cancel_requested_at)
+
+
+def _may_have_children(found: Unfinished) -> bool:
+    return found.cancelable > 0 or not found.is_complete
+
+
+def _describe(found: Unfinished) -> str:
+    count = found.cancelable + found.unknown
+    if not found.is_complete:
+        text = gettext("This task has too many descendants to count here. At least %(count)s are unfinished.")
+    else:
+        text = ngettext(
+            "This task has %(count)s unfinished child task.",
+            "This task has %(count)s unfinished child tasks, including all descendants.",
+            count,
+        )
+    return sentences(text % {"count": count}, _unknown_note(found))
+
+
+def _unknown_note(found: Unfinished) -> str | None:
+    note = ngettext(
+        "%(count)s child task has an unknown outcome and cannot be canceled. Resolve it on its own page.",
+        "%(count)s child tasks have an unknown outcome and cannot be canceled. Resolve each on its own page.",
+        found.unknown,
+    )
+    return note % {"count": found.unknown} if found.unknown else None
+
+
+def _children_canceled(count: int) -> str:
+    message = ngettext(
+        "%(count)s child task was canceled or asked to stop.",
+        "%(count)s child tasks were canceled or asked to stop.",
+        count,
+    )
+    return message % {"count": count}
+
+
+class CancelForm(ReasonForm):
+    field_order = ("children", "reason")
+
+    children = fields.Radios(
+        label=_("Child tasks"),
+        choices=[(CANCEL_CHILDREN, _("Cancel them too.")), (KEEP_CHILDREN, _("Let them run."))],
+    )
+
+    def prepare(self) -> None:
+        found = count_unfinished(self.target.pk)
+        is_flow = children.is_flow(self.target.namespace_id, self.target.pk)
+        if _may_have_children(found):
+            self.caution = sentences(_describe(found), _("Canceling a flow cancels its parts.") if is_flow else None)
+        else:
+            self.caution = sentences(_unknown_note(found))
+        if is_flow or not _may_have_children(found):
+            del self.fields["children"]
+
+
+@ACTIONS.add(
+    "cancel",
+    _("Cancel task"),
+    _("A waiting task is canceled immediately. A running task is asked to stop, and may still finish."),
+    form=CancelForm,
+    fits=_is_cancelable,
+)
+def _cancel(operator: Operator, task: Task, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.CANCEL, task)
+    arguments = {"reason": data["reason"], **guarded(operator, data)}
+    if data.get("children") == CANCEL_CHILDREN or children.is_flow(principal.namespace_id, task.pk):
+        count = children.cancel_family(principal, task.pk, **arguments)
+        left = _unknown_note(count_unfinished(task.pk))
+    else:
+        cancel(principal, task.pk, **arguments)
+        count, found = 0, count_unfinished(task.pk)
+        left = _describe(found) if _may_have_children(found) else _unknown_note(found)
+    is_canceled = Task.objects.filter(task_id=task.pk, state=TaskState.CANCELED).exists()
+    result = _("The task was canceled.") if is_canceled else _("The worker was asked to stop the task.")
+    return Outcome(sentences(result, _children_canceled(count) if count else None, left), is_bad=left is not None)
+
+
+def _has_left_children_behind(task: Task) -> bool:
+    if not task.attempts or _is_cancelable(task):
+        return False
+    found = count_unfinished(task.pk)
+    # A task that succeeded has usually waited for its children, so an incomplete count is no reason to offer this.
+    return found.cancelable > 0 if task.state == TaskState.SUCCEEDED else _may_have_children(found)
+
+
+class CancelChildrenForm(ReasonForm):
+    def prepare(self) -> None:
+        self.caution = _describe(count_unfinished(self.target.pk))
+
+
+@ACTIONS.add(
+    "cancel-children",
+    _("Cancel child tasks"),
+    _("Waiting child tasks are canceled immediately. Running ones are asked to stop. This task does not change."),
+    form=CancelChildrenForm,
+    fits=_has_left_children_behind,
+)
+def _cancel_children(operator: Operator, task: Task, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.CANCEL, task)
+    count = children.cancel_descendants(principal, task.pk, reason=data["reason"], actor=operator.actor)
+    left = _unknown_note(count_unfinished(task.pk))
+    return Outcome(sentences(_children_canceled(count), left), is_bad=left is not None)

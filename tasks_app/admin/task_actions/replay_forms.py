@@ -1,0 +1,182 @@
+"""Forms of the replay actions. Each one says which recorded steps the new task skips and which it runs again."""
+
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Any, ClassVar, cast
+
+from django import forms
+from django.utils.translation import gettext_lazy as _
+from unfold.widgets import UnfoldBooleanWidget
+
+from tasks_app import limits
+from tasks_app.admin import fields
+from tasks_app.admin.actions import ActionForm, ReasonForm, Words
+from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, open_step, sentences
+from tasks_app.domain.tasks.children import is_flow
+from tasks_app.domain.tasks.inheritance import Records
+from tasks_app.models import Child, Step, Task
+from tasks_app.states import RetryMode, Steps
+
+
+class StepChoice(StrEnum):
+    KEEP = "keep"
+    RERUN_REPEATABLE = "repeatable"
+    START_OVER = "none"
+
+
+class Correction(StrEnum):
+    REPLACE = "replace"
+    WAIT_AGAIN = "wait"
+
+
+def _names(steps: Sequence[Step]) -> str:
+    return listed([step.name for step in steps])
+
+
+def _caution(task: Task) -> str:
+    """Warns about work that the new task may repeat even if it keeps all recorded steps."""
+    has_own_children = Child.objects.filter(parent_id=task.pk).exists() and not is_flow(task.namespace_id, task.pk)
+    published = _("If the handler calls ctx.publish() outside a step, the new task submits those child tasks again.")
+    return sentences(_side_effect_warning(task), published if has_own_children else None)
+
+
+def _side_effect_warning(task: Task) -> str | None:
+    if step := open_step(task):
+        warning = _("The step “%(step)s” was interrupted and may have taken effect. The new task runs it again.")
+        return warning % {"step": step}
+    if task.attempts and task.retry_mode != RetryMode.SAFE and task.steps < Steps.RECORDED:
+        return str(_("This task is not marked as safe to retry. Check that its last attempt left no side effects."))
+    return None
+
+
+def _repeated_by_starting_over(records: Records) -> str:
+    """Names the work that must not run twice. It is empty if starting over needs no confirmation."""
+    once_only = records.once_only()
+    steps = (
+        _("Starting over repeats these once-only steps: %(names)s.") % {"names": _names(once_only)}
+        if once_only
+        else None
+    )
+    return sentences(steps, _("Starting over submits the child tasks again.") if records.has_children() else None)
+
+
+class ReplayForm(ActionForm):
+    field_order = ("payload", "steps", "checked", "priority", "reason")
+    preselects_steps: ClassVar[bool] = True
+
+    steps = fields.Radios(label=_("Recorded steps and signals"), required=False)
+    checked = forms.BooleanField(
+        label=_("Only to start over: I accept that completed work is repeated."),
+        required=False,
+        widget=UnfoldBooleanWidget,
+    )
+    priority = fields.Integer(label=_("Priority"), required=False)
+
+    def prepare(self) -> None:
+        self.caution = _caution(self.target)
+        keeps = _("Leave empty to keep the priority %(priority)s.")
+        self.fields["priority"].help_text = keeps % {"priority": self.target.priority}
+        records = Records(self.target.pk)
+        if repeated := _repeated_by_starting_over(records):
+            self.fields["checked"].help_text = repeated
+        else:
+            del self.fields["checked"]
+        if not records.all:
+            del self.fields["steps"]
+            return
+        field = cast(forms.ChoiceField, self.fields["steps"])
+        field.choices = self._step_choices(records)
+        field.help_text = self.steps_help(records)
+        if self.preselects_steps:
+            field.initial = StepChoice.KEEP.value
+        else:
+            field.required = True
+
+    def _step_choices(self, records: Records) -> list[tuple[str, Words]]:
+        choices: list[tuple[str, Words]] = [(StepChoice.KEEP.value, _("Keep them. Completed steps do not run again."))]
+        if repeatable := records.repeatable():
+            rerun = _("Run only the repeatable steps again: %(names)s.") % {"names": _names(repeatable)}
+            choices.append((StepChoice.RERUN_REPEATABLE.value, rerun))
+        return [*choices, (StepChoice.START_OVER.value, _("Start over. Discard all steps and signals."))]
+
+    def steps_help(self, records: Records) -> str:
+        return sentences(
+            _("If a signal was wrong or late, use “Correct signal” instead.") if records.signals() else None
+        )
+
+    def clean(self) -> None:
+        data = self.cleaned_data
+        if data.get("steps") == StepChoice.START_OVER and "checked" in self.fields and not data.get("checked"):
+            self.add_error("checked", _("Confirm this to start over, or keep the recorded steps."))
+        check_priority(data.get("priority"), self.target.namespace)
+
+
+class EditAndReplayForm(ReplayForm, ReasonForm):
+    prefilled = ("payload",)
+    preselects_steps = False  # Only the operator knows whether the recorded results are valid for the new payload.
+
+    payload = BoundedJson(label=_("Payload (JSON)"), bytes_max=limits.PAYLOAD_BYTES_MAX, rows=10)
+
+    def steps_help(self, records: Records) -> str:
+        children = _("If the new payload leads to different child tasks, you must start over.")
+        kept = _("A kept step returns the result that it computed from the old payload.")
+        return sentences(kept, children if records.has_children() else None)
+
+
+class CorrectSignalForm(ReasonForm):
+    field_order = ("signal", "correction", "payload", "steps", "reason")
+
+    signal = fields.Select(label=_("Signal"))
+    correction = fields.Radios(
+        label=_("Correction"),
+        initial=Correction.REPLACE.value,
+        choices=[
+            (Correction.REPLACE.value, _("Continue with the payload below.")),
+            (Correction.WAIT_AGAIN.value, _("Wait for the signal again.")),
+        ],
+    )
+    payload = BoundedJson(
+        label=_("Signal payload (JSON)"), required=False, bytes_max=limits.SIGNAL_PAYLOAD_BYTES_MAX, rows=5
+    )
+    steps = fields.Radios(
+        label=_("Repeatable steps that completed after the signal"),
+        choices=[
+            (StepChoice.RERUN_REPEATABLE.value, _("Run them again, because they may have used the wrong value.")),
+            (StepChoice.KEEP.value, _("Keep their results.")),
+        ],
+    )
+
+    def prepare(self) -> None:
+        self.caution = _caution(self.target)
+        records = Records(self.target.pk)
+        signals = records.signals()
+        timed_out = _("%(name)s (the wait timed out)")
+        choices = [(name, timed_out % {"name": name} if value is None else name) for name, value in signals.items()]
+        field = cast(forms.ChoiceField, self.fields["signal"])
+        field.choices = choices[::-1]  # The latest signal is the most likely cause of a failure.
+        if once_only := records.once_only():
+            note = _("Once-only steps that do not run again: %(names)s.")
+            self.fields["correction"].help_text = note % {"names": _names(once_only)}
+        first = next(iter(signals), None)
+        later = [] if first is None else records.repeatable(after_signal=first)
+        if not later:
+            del self.fields["steps"]
+        elif len(signals) == 1:
+            self.fields["steps"].help_text = _("Affected steps: %(names)s.") % {"names": _names(later)}
+        else:
+            note = _("After the first signal: %(names)s. Only those after the selected signal are affected.")
+            self.fields["steps"].help_text = note % {"names": _names(later)}
+        if len(signals) == 1:
+            self.initial.setdefault("payload", next(iter(signals.values())))
+        self._signals = signals
+
+    def clean(self) -> dict[str, Any]:
+        data = self.cleaned_data
+        if data.get("correction") == Correction.WAIT_AGAIN:
+            self.errors.pop("payload", None)  # The field is prefilled, and this choice does not use it.
+            data["payload"] = None
+        elif "payload" in data and data["payload"] is None:
+            self.add_error("payload", _("Enter the correct payload, or null if the signal has none."))
+        elif "signal" in data and data.get("payload", "") == self._signals[data["signal"]]:
+            self.add_error("payload", _("This is the payload that the task already received. Enter the correct one."))
+        return data

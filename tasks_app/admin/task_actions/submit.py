@@ -1,0 +1,188 @@
+"""The page on which an operator submits a task by hand."""
+
+from collections.abc import Mapping
+from typing import Any, ClassVar, Final
+
+from django import forms
+from django.urls import reverse
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin import fields
+from tasks_app.admin.actions import AdminActions, FormData, Outcome
+from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, sentences
+from tasks_app.admin.tenant_scope import only_own
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.tasks.submission import Submission, accept
+from tasks_app.errors import InvalidArgument
+from tasks_app.models import Handler, Queue
+from tasks_app.rules.retries import NEVER, RetryPolicy
+from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest
+from tasks_app.states import RetryMode
+
+DEFAULT_VERSION: Final = "v1"  # as in the SDK
+SUGGESTIONS_MAX: Final = 500
+_MS_PER_SECOND: Final = 1000
+_HORIZON_SECONDS_MAX: Final = limits.HORIZON_MS_MAX // _MS_PER_SECOND
+
+ACTIONS = AdminActions()
+
+
+def _versions(queue: Queue, handler: str) -> list[str]:
+    """Returns the versions of a handler that workers or tasks have used in the queue's namespace."""
+    known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=handler)
+    return sorted(set(known.values_list("handler_version", flat=True)))
+
+
+def _milliseconds(seconds: int | None) -> int | None:
+    return None if seconds is None else seconds * _MS_PER_SECOND
+
+
+class SubmitForm(CreateForm):
+    side_by_side = (
+        ("priority", "delay"),
+        ("max_attempts", "attempt_timeout"),
+        ("handler_version", "payload_version"),
+        ("resource_key", "expires_in"),
+    )
+    advanced = ("max_attempts", "attempt_timeout", "handler_version", "payload_version", "resource_key", "expires_in")
+    domain_fields: ClassVar[Mapping[str, str]] = {"queue_id": "queue", "Idempotency-Key": "idempotency_key"}
+
+    queue = fields.Select()
+    handler = fields.Name(label=_("Handler"), help_text=_("The name under which a worker registers the function."))
+    payload = BoundedJson(
+        label=_("Payload (JSON)"),
+        required=False,
+        help_text=_(
+            'Leave empty for null. An App task needs {"args": [], "kwargs": {}}. '
+            'A Django task needs {"args": [], "kwargs": {}, "priority": 0}.'
+        ),
+        bytes_max=limits.PAYLOAD_BYTES_MAX,
+        rows=6,
+    )
+    idempotency_key = fields.Text(
+        label=_("Idempotency key"),
+        required=False,
+        help_text=_("Submitting the same key again creates no second task. Leave empty to generate one."),
+    )
+    priority = fields.Integer(label=_("Priority"), required=False, help_text=_("Higher numbers run first."))
+    delay = fields.Integer(label=_("Delay (seconds)"), required=False, min_value=0, max_value=_HORIZON_SECONDS_MAX)
+    retry = fields.Radios(
+        label=_("Retry policy"),
+        initial=RetryMode.NEVER.value,
+        choices=[
+            (RetryMode.NEVER.value, _("Do not retry.")),
+            (RetryMode.SAFE.value, _("Retry automatically. The handler is safe to run more than once.")),
+        ],
+    )
+    max_attempts = fields.Integer(
+        label=_("Maximum attempts"), required=False, min_value=1, max_value=limits.RETRY_ATTEMPTS_MAX
+    )
+    attempt_timeout = fields.Integer(
+        label=_("Attempt timeout (seconds)"),
+        required=False,
+        min_value=1,
+        max_value=limits.ATTEMPT_TIMEOUT_MS_MAX // _MS_PER_SECOND,
+    )
+    handler_version = fields.Name(
+        label=_("Handler version"), required=False, help_text=_("Needed only if the handler has several versions.")
+    )
+    payload_version = fields.Name(label=_("Payload version"), required=False)
+    resource_key = fields.Name(
+        label=_("Resource key"), required=False, help_text=_("Limits how many tasks with this key run at once.")
+    )
+    expires_in = fields.Integer(
+        label=_("Expires after (seconds)"), required=False, min_value=1, max_value=_HORIZON_SECONDS_MAX
+    )
+
+    def prepare(self) -> None:
+        self.fields["queue"] = fields.queue(self.request)
+        self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
+        self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
+        self.has_queues = only_own(self.request, Queue.objects.all(), "application_id").exists()
+        handler = self.fields["handler"]
+        handler.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
+        known = only_own(self.request, Handler.objects.all(), "namespace_id").order_by("handler")
+        names = list(known.values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
+        self.suggestions = names[:SUGGESTIONS_MAX]
+        if len(names) > SUGGESTIONS_MAX:
+            note = _("Only the first %(count)s handlers are suggested. You can type any name.")
+            handler.help_text = sentences(handler.help_text, note % {"count": SUGGESTIONS_MAX})
+
+    def clean_idempotency_key(self) -> str:
+        key: str = self.cleaned_data["idempotency_key"]
+        try:
+            return key and check_idempotency_key([key])
+        except InvalidArgument as error:
+            rule = _("Use at most %(limit)s ASCII letters, digits and punctuation marks, without spaces.")
+            raise forms.ValidationError(rule % {"limit": limits.REQUEST_HEADER_KEY_LENGTH_MAX}) from error
+
+    def clean(self) -> None:
+        data = self.cleaned_data
+        if data.get("retry") == RetryMode.NEVER and data.get("max_attempts") not in (None, 1):
+            self.add_error("max_attempts", _("More than one attempt needs the policy “Retry automatically”."))
+        if data.get("expires_in") and data["expires_in"] <= (data.get("delay") or 0):
+            self.add_error("expires_in", _("The task would expire before its delay ends."))
+        if "queue" not in data:
+            return
+        if "handler" in data and data.get("handler_version") == "":
+            self._choose_version(data)
+        check_priority(data.get("priority"), data["queue"].namespace)
+
+    def _choose_version(self, data: dict[str, Any]) -> None:
+        versions = _versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
+        if len(versions) == 1:
+            data["handler_version"] = versions[0]
+        else:
+            message = _("This handler has several versions: %(versions)s. Enter one of them.")
+            self.add_error("handler_version", message % {"versions": listed(versions)})
+
+
+def _request(data: FormData) -> SubmitRequest:
+    retry = NEVER
+    if data["retry"] == RetryMode.SAFE:
+        retry = RetryPolicy.safe(max_attempts=data["max_attempts"] or limits.RETRY_ATTEMPTS_DEFAULT)
+    return SubmitRequest(
+        queue_id=data["queue"].pk,
+        handler=data["handler"],
+        handler_version=data["handler_version"],
+        payload_version=data["payload_version"] or DEFAULT_VERSION,
+        payload=data["payload"] or "null",
+        priority=data["priority"],
+        delay_ms=_milliseconds(data["delay"]),
+        expires_in_ms=_milliseconds(data["expires_in"]),
+        attempt_timeout_ms=_milliseconds(data["attempt_timeout"]),
+        retry=retry,
+        resource_key=data["resource_key"] or None,
+    )
+
+
+@ACTIONS.add(
+    "submit",
+    _("Submit task"),
+    _("Adds one task to a queue. It runs as soon as it is due and a worker with its handler is free."),
+    right=Right.SUBMIT_TASK,
+    form=SubmitForm,
+    template="submit.html",
+)
+def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.SUBMIT_TASK, data["queue"])
+    request = _request(data)
+    key = check_idempotency_key([data["idempotency_key"] or f"admin-{data['key']}"])
+    is_known = request.handler_version in _versions(data["queue"], request.handler)
+    receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
+    page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
+    if receipt.deduplicated:
+        return Outcome(_("This task was already submitted. No second task was created."), address=page, is_bad=True)
+    if is_known:
+        return Outcome(_("The task was submitted."), address=page)
+    message = _(
+        "The task was submitted. The handler “%(handler)s” (version %(version)s) is new to this namespace, so the "
+        "task waits until a worker registers it."
+    )
+    return Outcome(message % {"handler": request.handler, "version": request.handler_version}, address=page)
+
+
+class SubmitPage(CreatingAdmin):
+    create_actions = ACTIONS

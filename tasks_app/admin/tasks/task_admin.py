@@ -1,0 +1,90 @@
+"""Admin pages of tasks, attempts, events and idempotency records."""
+
+from typing import Any
+
+from django.contrib import admin
+from django.db.models import Q
+from django.http import HttpRequest
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin import columns, filters
+from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.task_actions.available import ACTIONS
+from tasks_app.admin.task_actions.submit import SubmitPage
+from tasks_app.admin.tasks.dead_letters import DeadLetterPages
+from tasks_app.admin.tasks.task_export import TaskExport
+from tasks_app.admin.tasks.task_list import TaskList
+from tasks_app.admin.tasks.task_page import TaskPage
+from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.models import Attempt, Event, IdempotencyRecord, Task
+from tasks_app.models.records import Operation
+
+
+@admin.register(Task)
+class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, DeadLetterPages):
+    object_actions = ACTIONS
+
+
+class _TaskRecordAdmin(OrbitModelAdmin):
+    """A list whose rows belong to a task."""
+
+    created = columns.time_column("created_at", _("Created"))
+
+    @admin.display(description=_("task"))
+    def task_link(self, row: Any) -> str:
+        return columns.task_link(row.task_id, getattr(row, "task_handler", None))
+
+    def complete(self, rows: list[Any]) -> None:
+        tasks = Task.objects.filter(pk__in={row.task_id for row in rows} - {None})
+        handlers = {task.pk: task.handler.handler for task in tasks.only("handler").prefetch_related("handler")}
+        for row in rows:
+            row.task_handler = handlers.get(row.task_id)
+
+
+@admin.register(Attempt)
+class AttemptAdmin(_TaskRecordAdmin):
+    tenant_path = "task__namespace_id"
+    list_display = ("attempt", "task_link", "state", "worker", "started", "finished")
+    list_filter = ("state", filters.MadeFilter)
+    list_filter_submit = True
+    search_fields = ("=attempt_id", "=task_id", "=worker_name", "=session_id")
+    search_help_text = _("Attempt ID, task ID, worker name or session ID")
+    unindexed_search = ("=worker_name", "=session_id")
+    hidden_fields = ("report_digest",)
+    payload_fields = ("result", "error", "late_report", "progress_message")
+
+    worker = columns.text_column("worker_name", _("Worker name"))
+    started = columns.time_column("started_at", _("Started"))
+    finished = columns.time_column("finished_at", _("Finished"))
+
+    @admin.display(description=_("attempt"))
+    def attempt(self, row: Attempt) -> str:
+        return _("Attempt %(number)d") % {"number": row.number}
+
+
+@admin.register(Event)
+class EventAdmin(_TaskRecordAdmin):
+    list_display = ("type", "task_link", "state", "revision", "created")
+    list_filter = ("type", filters.MadeFilter)
+    list_filter_submit = True
+    search_fields = ("=event_id", "=task_id")
+    search_help_text = _("Event ID or task ID")
+    payload_members = {"data": "message"}  # the text of a progress report
+
+
+@admin.register(IdempotencyRecord)
+class IdempotencyRecordAdmin(_TaskRecordAdmin):
+    list_display = ("key", "task_link", "operation", "namespace", "created")
+    list_filter = (filters.MadeFilter,)
+    list_filter_submit = True
+    search_fields = ("=idempotency_key", "=record_id", "=task_id")
+    search_help_text = _("Idempotency key or task ID")
+    unindexed_search = ("=task_id",)
+    hidden_fields = ("digest",)
+
+    key = columns.text_column("idempotency_key", _("idempotency key"))
+
+    def indexed_conditions(self, request: HttpRequest, term: str) -> list[Q]:
+        """The index of keys starts with the namespace and the operation."""
+        by_key = Q(namespace_id__in=namespace_ids(request), operation__in=Operation.values, idempotency_key=term)
+        return [by_key, Q(record_id=term)]

@@ -1,0 +1,96 @@
+"""Counts and pages through the direct children of a task. Each child's page lists the next generation."""
+
+from collections import Counter
+from datetime import datetime
+from functools import cached_property
+from typing import Any, Final
+
+from django.core.paginator import Paginator
+from django.db.models import Count
+from django.db.models.functions import Left
+
+from tasks_app.admin.tasks.task_summary import shortened, task_address
+from tasks_app.databases.transactions import reading
+from tasks_app.models import Child, Task
+from tasks_app.states import TaskState
+
+CHILDREN_PER_PAGE: Final = 50
+_CAPTION_MAX: Final = 60
+# Children are listed in this order, so that the ones an operator must look at are on the first page.
+_BY_URGENCY: Final = (
+    *(TaskState.UNKNOWN, TaskState.FAILED, TaskState.EXPIRED, TaskState.RUNNING, TaskState.RESERVED),
+    *(TaskState.READY, TaskState.SCHEDULED, TaskState.CANCELED, TaskState.SUCCEEDED),
+)
+
+
+def children_address(task_id: str) -> str:
+    return f"{task_address(task_id)}?tab=children"
+
+
+def child_caption(child: Any, *, may_read: bool) -> str:
+    """Tell siblings apart: by the start of the payload, or by ID. Their idempotency keys are usually generated."""
+    if not may_read or child.payload_start in ("null", "{}"):
+        return str(child.task_id)
+    return shortened(child.payload_start, _CAPTION_MAX)
+
+
+class Children:
+    def __init__(self, parent: Task, now: datetime) -> None:
+        self.parent, self.now = parent, now
+
+    @cached_property
+    def counts(self) -> dict[TaskState, int]:
+        """The number of children in each state that has any, most urgent first."""
+        found: Counter[str] = Counter()
+        for state, _is_handled, count in self._groups:
+            found[state] += count
+        return {state: found[state] for state in _BY_URGENCY if found[state]}
+
+    @property
+    def total(self) -> int:
+        return sum(self.counts.values())
+
+    @property
+    def failed(self) -> int:
+        """The number of failed children that have been neither replayed nor dismissed."""
+        return sum(count for state, is_handled, count in self._groups if state == TaskState.FAILED and not is_handled)
+
+    def most_urgent(self, limit: int) -> list[Task]:
+        return self._read(self.counts, 0, limit)
+
+    def page(self, number: object, state: str | None) -> tuple[Any, list[Task]]:
+        """Return a page and its tasks, optionally of one state. Each task has `child_count` set."""
+        counts = {one: count for one, count in self.counts.items() if state in (None, one)}
+        page = Paginator(range(sum(counts.values())), CHILDREN_PER_PAGE).get_page(str(number))
+        tasks = self._read(counts, (page.number - 1) * CHILDREN_PER_PAGE, CHILDREN_PER_PAGE)
+        links = Child.objects.filter(parent_id__in=[task.task_id for task in tasks])
+        child_counts = dict(links.values_list("parent_id").annotate(Count("pk")))
+        for task in tasks:
+            task.child_count = child_counts.get(task.task_id, 0)  # type: ignore[attr-defined]
+        return page, tasks
+
+    @cached_property
+    def _groups(self) -> list[tuple[str, bool, int]]:
+        columns = "t.state, t.attention IS NULL, COUNT(*)"
+        return [(state, bool(handled), int(count)) for state, handled, count in self._select(columns, "GROUP BY 1, 2")]
+
+    def _read(self, counts: dict[TaskState, int], offset: int, limit: int) -> list[Task]:
+        """Read a slice of the children in the states of `counts`, one state after the other."""
+        task_ids: list[str] = []
+        for state, count in counts.items():
+            wanted = min(count - offset, limit - len(task_ids))
+            if wanted > 0:
+                rest = "AND t.state = %s ORDER BY c.child_id LIMIT %s OFFSET %s"
+                task_ids += [task_id for (task_id,) in self._select("c.child_id", rest, state.value, wanted, offset)]
+            offset = max(0, offset - count)
+        tasks = Task.objects.defer("payload", "result").annotate(payload_start=Left("payload", _CAPTION_MAX + 1))
+        found = tasks.prefetch_related("handler").in_bulk(task_ids)
+        return [found[task_id] for task_id in dict.fromkeys(task_ids) if task_id in found]
+
+    def _select(self, columns: str, rest: str, *params: object) -> Any:
+        with reading() as tx:
+            join = (
+                "STRAIGHT_JOIN" if tx.is_mysql else "CROSS JOIN"
+            )  # Start from the parent's index, not from all tasks.
+            tables = f"orbit_child c {join} orbit_task t ON t.task_id = c.child_id"
+            return tx.rows(f"SELECT {columns} FROM {tables} WHERE c.parent_id = %s {rest}", [self.parent.pk, *params])

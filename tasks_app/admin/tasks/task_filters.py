@@ -1,0 +1,231 @@
+"""Filters of the task list."""
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator
+from datetime import datetime
+from typing import Any, Final
+
+from django import forms
+from django.core.exceptions import PermissionDenied
+from django.db.models import Q
+from django.http import HttpRequest
+from django.utils import timezone
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.filters import (
+    ConditionFilter,
+    MadeFilter,
+    NameFilter,
+    PlainLabel,
+    handlers_named,
+    json_contains,
+    reject,
+    sessions_named,
+    within_keys,
+)
+from tasks_app.admin.paging import mark_indexed, scan_of
+from tasks_app.admin.search import few_values
+from tasks_app.admin.tenant_scope import OwnRelatedFilter, application_ids, namespace_ids
+from tasks_app.domain.operators.rights import Right
+from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
+from tasks_app.ids import id_floor
+from tasks_app.instants import US_PER_SECOND, from_datetime
+from tasks_app.models import Application, Queue, Task
+from tasks_app.states import LEASED, TaskState
+
+LONG_SECONDS: Final = 600
+PAYLOAD_RANGE_SECONDS: Final = 86_400
+_ID_LEAD_US: Final = 2 * US_PER_SECOND  # the timestamp in an ID can be later than `created_at` (see `ids.new_id`)
+
+
+def _queue_ids(request: HttpRequest) -> list[str]:
+    """The claim index starts with the queue and the state, so conditions on the state must name the queues."""
+    return list(Queue.objects.filter(namespace_id__in=namespace_ids(request)).values_list("queue_id", flat=True))
+
+
+def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
+    def condition(request: HttpRequest) -> Q:
+        task_ids = few_values(Task.objects.filter(queue_id__in=_queue_ids(request), state=state), "pk")
+        if task_ids is None:
+            return Q(state=state)
+        mark_indexed(request)  # A scan could take many pages to reach a few old tasks.
+        return Q(state=state, pk__in=task_ids)
+
+    return condition
+
+
+class StateFilter(ConditionFilter):
+    title = _("state")
+    parameter_name = "state__exact"
+    options = {state.value: (_(state.label), _in_state(state)) for state in TaskState}
+
+
+def _needing(attention: str) -> Callable[[HttpRequest], Q]:
+    def condition(request: HttpRequest) -> Q:
+        mark_indexed(request)  # The index starts with the namespace.
+        return Q(namespace_id__in=namespace_ids(request), attention=attention)
+
+    return condition
+
+
+class AttentionFilter(ConditionFilter):
+    title = _("Needs attention")
+    parameter_name = "attention"
+    options = {"UNKNOWN": (_("Unknown outcomes"), _needing("UNKNOWN")), "DEAD": (_("Dead letters"), _needing("DEAD"))}
+
+
+def _leased(request: HttpRequest) -> Q:
+    mark_indexed(request)
+    return Q(queue_id__in=_queue_ids(request), state__in=sorted(LEASED))
+
+
+def _slow(request: HttpRequest) -> Q:
+    return _leased(request) & Q(state=TaskState.RUNNING, started_at__lt=seconds_ago(LONG_SECONDS))
+
+
+def _late(request: HttpRequest) -> Q:
+    return Q(_in_state(TaskState.READY)(request), available_at__lt=seconds_ago(LONG_SECONDS))
+
+
+def _overdue(request: HttpRequest) -> Q:
+    mark_indexed(request)  # The index starts with the application.
+    applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
+    return Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
+
+
+def _stopping(request: HttpRequest) -> Q:
+    return _leased(request) & Q(cancel_requested_at__isnull=False)
+
+
+class SituationFilter(ConditionFilter):
+    title = _("Condition")
+    parameter_name = "question"
+    options = {
+        "held": (_("Running or reserved"), _leased),
+        "slow": (_("Running for more than 10 minutes"), _slow),
+        "late": (_("Ready for more than 10 minutes"), _late),
+        "overdue": (_("Scheduled state change is overdue"), _overdue),
+        "retried": (_("More than one attempt"), Q(attempts__gt=1)),
+        "lost": (_("Lease expired during an attempt"), Q(losses__gt=0)),
+        "yielded": (_("Yielded to a higher priority"), Q(yields__gt=0)),
+        "stopping": (_("Cancellation requested, still running"), _stopping),
+    }
+
+
+class PriorityFilter(ConditionFilter):
+    title = _("priority")
+    parameter_name = "urgency"
+    options = {
+        str(priority): (str(priority), Q(priority=priority))
+        for priority in range(limits.STRICT_PRIORITY_MAX, limits.STRICT_PRIORITY_MIN - 1, -1)
+    }
+
+
+class OwnerFilter(PlainLabel, OwnRelatedFilter):
+    def has_output(self) -> bool:
+        return True  # Django ignores the URL parameter of a filter that it hides for having only one choice.
+
+
+class HandlerFilter(NameFilter):
+    title = _("handler")
+    parameter_name = "handler_name"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return Q(handler__in=handlers_named(request, name))
+
+
+class WorkerFilter(NameFilter):
+    title = _("Running on worker")
+    parameter_name = "worker"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return _leased(request) & Q(session_id__in=sessions_named(request, name))
+
+
+class ErrorCodeFilter(NameFilter):
+    title = _("error code")
+    parameter_name = "code"
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        return Q(error_code=name)
+
+
+def _parse_time(text: str) -> int | None:
+    """Reads an ISO 8601 date or time as microseconds. Without an offset, it is in the site's time zone."""
+    try:
+        moment = datetime.fromisoformat(text.strip())
+    except ValueError:
+        return None
+    return max(0, from_datetime(moment if moment.tzinfo else timezone.make_aware(moment)))
+
+
+class _TimeFilter(NameFilter):
+    def choices(self, changelist: Any) -> Iterator[dict[str, Any]]:
+        for choice in super().choices(changelist):
+            field: forms.Field = choice["form"].fields[self.parameter_name]
+            field.label = f"{self.title} ({timezone.get_current_timezone_name()})"
+            field.widget.input_type = "datetime-local"
+            yield choice
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        at_us = _parse_time(name)
+        if at_us is None:
+            message = gettext("%(filter)s: enter a date and time such as 2026-09-17T14:30.")
+            return reject(request, message % {"filter": self.title})
+        return self.bound(request, at_us)
+
+    @abstractmethod
+    def bound(self, request: HttpRequest, at_us: int) -> Q: ...
+
+
+class CreatedFromFilter(_TimeFilter):
+    title = _("Created from")
+    parameter_name = "created_from"
+
+    def bound(self, request: HttpRequest, at_us: int) -> Q:
+        return _created_from(request, at_us)
+
+
+class CreatedBeforeFilter(_TimeFilter):
+    title = _("Created before")
+    parameter_name = "created_before"
+
+    def bound(self, request: HttpRequest, at_us: int) -> Q:
+        return within_keys(request, Q(pk__lt=id_floor(at_us + _ID_LEAD_US))) & Q(created_at__lt=at_us)
+
+
+def _created_from(request: HttpRequest, at_us: int) -> Q:
+    return within_keys(request, Q(pk__gte=id_floor(at_us))) & Q(created_at__gte=at_us)
+
+
+class PayloadFilter(NameFilter):
+    """No index covers payloads, so this filter always applies to a time range."""
+
+    title = _("Payload contains")
+    parameter_name = "payload_text"
+
+    def __init__(self, request: HttpRequest, *args: Any) -> None:
+        self.is_allowed = operator_of_request(request).may(Right.READ_PAYLOAD)
+        super().__init__(request, *args)
+        if self.value() and not self.is_allowed:
+            raise PermissionDenied  # The results would reveal the payloads.
+
+    def has_output(self) -> bool:
+        return self.is_allowed
+
+    def condition(self, request: HttpRequest, name: str) -> Q:
+        contains = json_contains("payload__contains", name)
+        if any(request.GET.get(start.parameter_name, "").strip() for start in (MadeFilter, CreatedFromFilter)):
+            return contains
+        end_us = _parse_time(request.GET.get(CreatedBeforeFilter.parameter_name, ""))
+        if end_us is None:
+            start_us = seconds_ago(PAYLOAD_RANGE_SECONDS)
+            note = gettext("The payload search covers only tasks created in the last 24 hours.")
+        else:
+            start_us = max(0, end_us - PAYLOAD_RANGE_SECONDS * US_PER_SECOND)
+            note = gettext("The payload search covers only the 24 hours before the end time.")
+        scan_of(request).notes.append(f"{note} {gettext('To search older tasks, set “Created from” under Filters.')}")
+        return contains & _created_from(request, start_us)

@@ -1,0 +1,185 @@
+"""The task list: its columns, tabs, filters and search."""
+
+from typing import Any, Final
+
+from django.contrib import admin
+from django.db.models import QuerySet
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.urls import reverse
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin import columns, filters
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.base import OrbitModelAdmin
+from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.search import SearchMode
+from tasks_app.admin.tasks import reasons, task_filters, task_search
+from tasks_app.admin.tasks.task_summary import error_message, state_badge
+from tasks_app.domain.operators.rights import Right
+from tasks_app.models import Queue, Task
+from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
+
+_TOOLTIP_CHARACTERS_MAX: Final = 500
+_LEASED_CONDITIONS: Final = ("held", "slow", "stopping")
+_TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
+_TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
+    (_("All"), {}),
+    (_("Scheduled"), {"state__exact": TaskState.SCHEDULED}),
+    (_("Ready"), {"state__exact": TaskState.READY}),
+    (_("Running"), {"question": "held"}),
+    (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
+    (_("Failed"), {"state__exact": TaskState.FAILED}),
+    (_("Canceled"), {"state__exact": TaskState.CANCELED}),
+    (_("Dead letters"), {"attention": "DEAD"}),
+    (_("Unknown outcomes"), {"attention": "UNKNOWN"}),
+)
+# The URL name of each bulk action, its label and permission, and the states that it applies to.
+_BULK_ACTIONS: Final = (
+    ("replay", _("Replay all that match"), Right.REPLAY_MANY, REPLAYABLE),
+    ("dismiss", _("Dismiss all that match"), Right.DISMISS_MANY, {TaskState.FAILED}),
+    ("cancel", _("Cancel all that match"), Right.CANCEL_MANY, UNFINISHED - {TaskState.UNKNOWN}),
+)
+
+
+class TaskList(OrbitModelAdmin):
+    list_select_related = ("queue__namespace__application", "handler")
+    list_filter = (
+        task_filters.StateFilter,
+        task_filters.AttentionFilter,
+        ("namespace", task_filters.OwnerFilter),
+        ("queue", task_filters.OwnerFilter),
+        task_filters.HandlerFilter,
+        task_filters.PayloadFilter,
+        filters.MadeFilter,
+        task_filters.CreatedFromFilter,
+        task_filters.CreatedBeforeFilter,
+        task_filters.ErrorCodeFilter,
+        task_filters.SituationFilter,
+        task_filters.WorkerFilter,
+        task_filters.PriorityFilter,
+    )
+    list_filter_submit = True
+    search_fields = ("=task_id",)
+    search_help_text = _("ID, key, key prefix, handler or error")
+    list_before_template = "orbit/task_list.html"
+
+    def search_modes(self, request: HttpRequest) -> list[SearchMode]:
+        return task_search.search_modes(request)
+
+    def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
+        """Scans only one namespace if the list is filtered by it or by a queue. An index has its tasks in order."""
+        namespace_ids = request.GET.getlist("namespace__namespace_id__exact")
+        if not any(namespace_ids):
+            queues = Queue.objects.filter(queue_id__in=request.GET.getlist("queue__queue_id__exact"))
+            namespace_ids = list(queues.values_list("namespace_id", flat=True))
+        return rows.filter(namespace_id__in=namespace_ids) if namespace_ids else rows
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        response: HttpResponse = super().changelist_view(request, extra_context)
+        context = response.context_data if isinstance(response, TemplateResponse) else None
+        if context and "cl" in context:
+            context["tabs"] = _tabs(request, context["cl"])
+            context["list_buttons"] = _buttons(request, context["cl"])
+        return response
+
+    # -- Columns
+
+    created = columns.time_column("created_at", _("Created"))
+    started = columns.time_column("started_at", _("Started"))
+    updated = columns.time_column("updated_at", _("Updated"))
+
+    def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:
+        """The details and the time depend on the filters: failed tasks show their error, running ones their start."""
+        states = _possible_states(request)
+        may_read = operator_of_request(request).may(Right.READ_PAYLOAD)
+        details, time = "details_with_message" if may_read else "details", "created"
+        if states == {TaskState.FAILED}:
+            details, time = "error_with_message" if may_read else "error_without_message", "updated"
+        elif states == {TaskState.UNKNOWN}:
+            time = "updated"
+        elif states <= LEASED:
+            time = "started"
+        return ("handler_and_key", "shown_state", details, "queue_and_owner", "attempt_count", "priority", time)
+
+    def complete(self, rows: list[Any]) -> None:
+        keys = task_search.idempotency_keys([task.task_id for task in rows])
+        waits = reasons.waiting_for(rows)
+        for task in rows:
+            task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
+
+    @admin.display(description=_("task"))
+    def handler_and_key(self, task: Any) -> SafeString:
+        return columns.two_lines(task.handler.handler, task.submitted_key or task.task_id)
+
+    @admin.display(description=_("state"))
+    def shown_state(self, task: Task) -> SafeString:
+        return state_badge(task)
+
+    @admin.display(description=_("Details"))
+    def details(self, task: Any) -> SafeString:
+        return _details(task, message="")
+
+    @admin.display(description=_("Details"))
+    def details_with_message(self, task: Any) -> SafeString:
+        return _details(task, message=error_message(task.error))
+
+    @admin.display(description=_("error"))
+    def error_without_message(self, task: Any) -> SafeString:
+        return _details(task, message="")
+
+    @admin.display(description=_("error"))
+    def error_with_message(self, task: Any) -> SafeString:
+        return _details(task, message=error_message(task.error))
+
+    @admin.display(description=_("queue"))
+    def queue_and_owner(self, task: Task) -> SafeString:
+        return columns.two_lines(task.queue.name, str(task.queue.namespace))
+
+    @admin.display(description=_("attempts"))
+    def attempt_count(self, task: Task) -> int:
+        return task.attempts
+
+
+def _details(task: Any, *, message: str) -> SafeString:
+    """Shows what a task is waiting for, and its last error."""
+    if len(message) > _TOOLTIP_CHARACTERS_MAX:
+        message = message[:_TOOLTIP_CHARACTERS_MAX] + "…"
+    if task.waiting_for:
+        return columns.two_lines(task.waiting_for, ": ".join(filter(None, (task.error_code, message))))
+    return columns.two_lines(task.error_code, message)
+
+
+def _possible_states(request: HttpRequest) -> set[str]:
+    """Returns the states that the filters allow."""
+    params = request.GET
+    if params.get("attention"):
+        return {TaskState.FAILED if params["attention"] == "DEAD" else TaskState.UNKNOWN}
+    if params.get("state__exact"):
+        return {str(params["state__exact"])}
+    if params.get("question") in _LEASED_CONDITIONS or params.get("worker"):
+        return set(LEASED)
+    return set(TaskState)
+
+
+def _tabs(request: HttpRequest, change_list: KeysetChangeList) -> list[tuple[Any, str, bool]]:
+    """Returns the label and query string of each tab, and whether it is selected. Tabs keep the other filters."""
+    current = {name: request.GET[name] for name in _TAB_PARAMETERS if request.GET.get(name)}
+    cleared = dict.fromkeys(_TAB_PARAMETERS)
+    return [(label, change_list.get_query_string(cleared | params), params == current) for label, params in _TABS]
+
+
+def _buttons(request: HttpRequest, change_list: KeysetChangeList) -> list[tuple[Any, str]]:
+    """Returns the label and URL of each action that the user may apply to all matching tasks."""
+    if not change_list.result_list and not change_list.looked:
+        return []
+    operator, states, query = operator_of_request(request), _possible_states(request), change_list.get_query_string()
+    buttons = [
+        (label, reverse("admin:tasks_app_bulk", args=[action]) + query)
+        for action, label, right, applies_to in _BULK_ACTIONS
+        if operator.may(right) and not states.isdisjoint(applies_to)
+    ]
+    if operator.may(Right.EXPORT_TASKS):
+        buttons.append((_("Export"), reverse("admin:tasks_app_task_export") + query))
+    return buttons

@@ -1,0 +1,189 @@
+"""The admin page of one task: its state and error, its history in tabs, and its payload and result."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.http import Http404, HttpRequest, HttpResponse
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.json_viewer import SHOWN_CHARACTERS_MAX, excerpt, highlighted
+from tasks_app.admin.task_actions.available import (
+    RETRY_OR_REPLAY,
+    answered_steps,
+    example_result,
+    is_dead_letter,
+    open_step,
+)
+from tasks_app.admin.tasks import reasons, task_tabs
+from tasks_app.admin.tasks.as_calls import as_curl, as_python
+from tasks_app.admin.tasks.task_children import Children
+from tasks_app.admin.tasks.task_search import idempotency_keys
+from tasks_app.admin.tasks.task_summary import document_address, error_message, shortened, state_badge
+from tasks_app.admin.tasks.timeline import Timeline, elapsed_text
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.tasks import wait_reasons
+from tasks_app.ids import is_id
+from tasks_app.instants import to_datetime
+from tasks_app.models import Attempt, Plan, Step, Task
+from tasks_app.states import ENDS, TaskState
+
+HINT_CHARACTERS_MAX: Final = 500
+_DOCUMENTS: Final = {"payload": _("Payload"), "result": _("Result"), "error": _("Error")}
+# Documents in other tables, by their name in the URL.
+_RELATED_DOCUMENTS: Final[Mapping[str, tuple[Any, str]]] = {
+    "step": (Step, "result"),
+    "attempt-error": (Attempt, "error"),
+    "late-report": (Attempt, "late_report"),
+}
+# The first of these actions that is available gets the primary button.
+_NEXT_ACTIONS: Final = ("decide", "reconcile", "signal", "retry", "undo-retry", "replay")
+_LAST_PAGE: Final = 0  # Django's paginator returns the last page for a number that is out of range.
+
+
+class TaskPage(OrbitModelAdmin):
+    payload_fields = ("payload", "result", "error")
+    hidden_fields = (*payload_fields, "traceparent", "lane", "tier", "wake_at", "reference")
+    panel_template = "orbit/task.html"
+    evidence_template = "orbit/task/evidence.html"
+
+    class Media:
+        css = {"all": ("orbit/task.css",)}
+
+    def routes(self) -> list[Route]:
+        return [*super().routes(), ("<str:object_id>/json/<slug:name>/", self.document_view, "tasks_app_task_json")]
+
+    def panel(self, target: Task, operator: Operator) -> dict[str, Any]:
+        """Return what both the task's page and the pages of its actions show."""
+        why, may_read = wait_reasons.why(target.task_id), operator.may(Right.READ_PAYLOAD)
+        is_unknown, has_ended = target.state == TaskState.UNKNOWN, target.state in ENDS
+        now = to_datetime(database_now_us())
+        children = Children(target, now)
+        unresolved_step = open_step(target) if is_unknown else None
+        blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
+        return {
+            "has_own_header": True,
+            "heading": target.handler.handler,
+            "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= ENDS,
+            "may_read": may_read,
+            "now": now,
+            "shown_state": state_badge(target),
+            "submitted_key": idempotency_keys([target.task_id]).get(target.task_id),
+            "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
+            "why": None if why is None else reasons.sentence(why),
+            "blockers": _tasks(blocker_ids),
+            "has_more_blockers": len(blocker_ids) >= wait_reasons.HOLDERS_MAX,
+            "is_unknown": is_unknown,
+            "open_step": unresolved_step,
+            "left_open": open_step(target) if has_ended else None,
+            "children": children,
+            "timeline": Timeline(target, children, now=now, may_read=may_read, page=_LAST_PAGE),
+            **(_contents(target, unresolved_step) if may_read else {}),
+        }
+
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Add the parts that only the task's own page has. They depend on the query string."""
+        task = context["target"]
+        available = {action.name for action, _address, _form in context["action_buttons"]}
+        context["main_action"] = next((name for name in _NEXT_ACTIONS if name in available), None)
+        context["retry_or_replay"] = RETRY_OR_REPLAY if {"retry", "replay"} <= available else None
+        context["related"] = _related(task)
+        context["plan"] = task.plan_id and Plan.objects.filter(plan_id=task.plan_id).first()
+        context["calls"] = _calls(task) if context["may_read"] else []
+        context["title"], context["subtitle"] = task.handler.handler, None
+        context.update(_tabs(task, context, request.GET))
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    def document_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
+        """Return a whole payload, result or error exactly as it is stored. Pages shorten long ones."""
+        self.authorize(request, Right.READ_PAYLOAD)
+        task, row_id, text = self.get_object(request, object_id), request.GET.get("id", ""), None
+        if task is not None and name in _DOCUMENTS:
+            text = getattr(task, name)
+        elif task is not None and name in _RELATED_DOCUMENTS and is_id(row_id):
+            model, column = _RELATED_DOCUMENTS[name]
+            text = model.objects.filter(pk=row_id, task_id=task.task_id).values_list(column, flat=True).first()
+        if text is None:
+            raise Http404
+        # Plain text, because the JSON viewers of browsers round long numbers.
+        return HttpResponse(text, content_type="text/plain; charset=utf-8")
+
+
+def _tabs(task: Task, panel: Mapping[str, Any], query: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tabs with their counts, and the content of the selected one."""
+    children, may_read = panel["children"], panel["may_read"]
+    tabs: dict[str, tuple[Any, int | None]] = {"timeline": (_("Timeline"), None)}
+    if children.total or query.get("tab") == "children":
+        tabs["children"] = (_("Child tasks"), children.total)
+    if may_read:
+        tabs["logs"] = (_("Logs"), task_tabs.logged_attempts(task).count())
+    tabs["events"] = (_("Events"), task_tabs.events(task).count())
+    selected = query["tab"] if query.get("tab") in tabs else "timeline"
+    found: dict[str, Any] = {"tabs": tabs, "tab": selected}
+    if selected == "children":
+        found["listing"] = task_tabs.children_tab(children, query, may_read=may_read)
+    elif selected == "logs":
+        found["listing"] = task_tabs.logs_tab(task, query)
+    elif selected == "events":
+        found["listing"] = task_tabs.events_tab(task, query, may_read=may_read)
+    else:
+        found["timeline"] = Timeline(task, children, now=panel["now"], may_read=may_read, page=query.get("page", 1))
+    return found
+
+
+def _contents(task: Task, unresolved_step: str | None) -> dict[str, Any]:
+    """Return the part of the panel that needs the permission to read payloads."""
+    step = unresolved_step or next(iter(answered_steps(task) if is_dead_letter(task) else ()), None)
+    example = example_result(task, step) if step else None
+    latest = Attempt.objects.filter(task_id=task.task_id, number=task.attempts).first() if unresolved_step else None
+    documents = {
+        name: (title, excerpt(text, SHOWN_CHARACTERS_MAX, document_address(task.task_id, name)))
+        for name, title in _DOCUMENTS.items()
+        if (text := getattr(task, name)) is not None
+    }
+    return {
+        "error": _error(task.error),
+        "documents": documents,
+        # The form that resolves a step shows these.
+        "form_shows_whole_payload": bool(unresolved_step) and len(task.payload) <= HINT_CHARACTERS_MAX,
+        "given": highlighted(shortened(task.payload, HINT_CHARACTERS_MAX)) if unresolved_step else None,
+        "said": None if latest is None else error_message(latest.error),
+        "example": example and highlighted(shortened(example, HINT_CHARACTERS_MAX)),
+    }
+
+
+def _error(text: str | None) -> dict[str, Any]:
+    """Return the message of an error, and the message and traceback of the worker's error if Orbit wrapped it."""
+    error = json.loads(text or "{}", parse_int=str)
+    cause = _object(error.get("cause"))
+    traceback = _object((cause or error).get("details")).get("traceback")
+    return {
+        "message": shortened(str(error.get("message") or ""), HINT_CHARACTERS_MAX),
+        "cause": shortened(str(cause.get("message") or ""), HINT_CHARACTERS_MAX),
+        "traceback": traceback if isinstance(traceback, str) else None,
+    }
+
+
+def _object(value: object) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _calls(task: Task) -> list[tuple[str, Any, str]]:
+    if len(task.payload) > SHOWN_CHARACTERS_MAX:
+        return []
+    return [("curl", "curl", as_curl(task)), ("python", "Python", as_python(task))]
+
+
+def _tasks(task_ids: list[str]) -> list[Task]:
+    tasks = Task.objects.filter(task_id__in=task_ids).only("handler").prefetch_related("handler")
+    return list(tasks.order_by("task_id"))
+
+
+def _related(task: Task) -> list[tuple[Any, str, Task | None]]:
+    """Return the label, ID and row of each related task. The row is None if retention has deleted it."""
+    links = ((_("Parent task"), task.parent_task_id), (_("Replay of"), task.replayed_from))
+    present = [(label, task_id) for label, task_id in (*links, (_("Replayed as"), task.replayed_as)) if task_id]
+    found = {one.task_id: one for one in _tasks([task_id for _label, task_id in present])}
+    return [(label, task_id, found.get(task_id)) for label, task_id in present]

@@ -1,0 +1,142 @@
+"""Searches tasks by ID, idempotency key, resource key, handler or error."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from django.db.models import Q, QuerySet
+from django.http import HttpRequest
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin import filters
+from tasks_app.admin.actions import operator_of_request
+from tasks_app.admin.paging import scan_of
+from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
+from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.domain.operators.rights import Right
+from tasks_app.ids import is_id
+from tasks_app.models import Attempt, IdempotencyRecord, ResourceKey, Task
+from tasks_app.models.records import Operation
+
+CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
+_AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
+
+# No index leads from a task to its idempotency record. But both IDs start with a timestamp in milliseconds and are
+# created together, so a short range of primary keys contains the record. Usually, the timestamps are almost equal.
+# `ids.new_id` can move one of them by up to a second when transactions overlap.
+_USUAL_GAP_MS: Final = 2
+_LARGEST_GAP_MS: Final = 2_000
+_TIMESTAMP_DIGITS: Final = 12
+
+
+def search_modes(request: HttpRequest) -> list[SearchMode]:
+    """Returns the modes in the order in which they are tried."""
+    return [
+        SearchMode("exact", _("ID or exact key"), _by_id_or_key),
+        SearchMode("handler", _("Handler"), _by_handler),
+        SearchMode("prefix", _("Key prefix"), _by_key_prefix),
+        SearchMode("error", _("Error") if _may_read_errors(request) else _("Error code"), _by_error),
+    ]
+
+
+def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    namespaces = namespace_ids(request)
+    records = _records(request).filter(operation__in=Operation.values, idempotency_key=term, task_id__isnull=False)
+    resources = ResourceKey.objects.filter(namespace_id__in=namespaces, resource_key=term)
+    conditions = [
+        Q(pk__in=list(records.values_list("task_id", flat=True))),
+        Q(resource__in=list(resources.values_list("pk", flat=True))),
+    ]
+    if is_id(term):
+        of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
+        conditions += [Q(pk__in=[term, *of_attempt]), Q(reference=term, namespace_id__in=namespaces)]
+    return match_any(Task, conditions)
+
+
+def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    handlers = filters.handlers_named(request, term)
+    return Match(Q(handler__in=handlers)) if handlers else None
+
+
+def _by_key_prefix(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:
+    if not term.isascii():
+        return None
+    records = _records(request).filter(
+        operation=Operation.TASK_SUBMIT, idempotency_key__gte=term, idempotency_key__lt=term + _AFTER_EVERY_KEY
+    )
+    task_ids = few_values(records, "task_id")
+    if task_ids is not None:
+        return Match(Q(pk__in=task_ids), is_indexed=True) if task_ids else None
+
+    if scan_of(request).is_indexed:
+        candidates = list(rows.order_by().values_list("pk", flat=True)[: CANDIDATES_MAX + 1])
+        if len(candidates) <= CANDIDATES_MAX:
+            keys = idempotency_keys(candidates)
+            return Match(Q(pk__in=[pk for pk, key in keys.items() if key.startswith(term)]), is_indexed=True)
+
+    def in_range(lowest: str | None, highest: str | None) -> Q:
+        return Q(pk__in=records.filter(_around(lowest, highest)).values("task_id"))
+
+    span = span_of(records)
+    return Match(in_range(None, None), in_range=in_range, key_range=_around(*span) if span else Q())
+
+
+def _around(lowest: str | None, highest: str | None) -> Q:
+    """Widens a range of task IDs to contain the IDs of their idempotency records, or the reverse."""
+    key_range = Q()
+    if lowest and is_id(lowest):
+        key_range &= Q(pk__gte=_id_prefix(_timestamp_ms(lowest) - _LARGEST_GAP_MS))
+    if highest and is_id(highest):
+        key_range &= Q(pk__lt=_id_prefix(_timestamp_ms(highest) + _LARGEST_GAP_MS))
+    return key_range
+
+
+def _by_error(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match:
+    condition = Q(error_code=term)
+    if _may_read_errors(request):
+        condition |= filters.json_contains("error__icontains", term)
+    return Match(condition)
+
+
+def _may_read_errors(request: HttpRequest) -> bool:
+    return operator_of_request(request).may(Right.READ_PAYLOAD)
+
+
+def _records(request: HttpRequest) -> QuerySet[IdempotencyRecord]:
+    return IdempotencyRecord.objects.filter(namespace_id__in=namespace_ids(request))
+
+
+def idempotency_keys(task_ids: Sequence[str]) -> dict[str, str]:
+    """Maps task IDs to the keys they were submitted with. Replays and the tasks of plans have no entry."""
+    keys: dict[str, str] = {}
+    missing = set(task_ids)
+    for gap_ms in (_USUAL_GAP_MS, _LARGEST_GAP_MS):
+        if not missing:
+            break
+        records = IdempotencyRecord.objects.filter(_near(missing, gap_ms), task_id__in=sorted(missing))
+        for task_id, operation, key in records.values_list("task_id", "operation", "idempotency_key"):
+            if task_id is not None and operation != Operation.TASK_SIGNAL:
+                missing.discard(task_id)
+                if operation == Operation.TASK_SUBMIT:
+                    keys[task_id] = key
+    return keys
+
+
+def _near(task_ids: Iterable[str], gap_ms: int) -> Q:
+    """Selects the records that were created within `gap_ms` of any of the tasks."""
+    ranges: list[list[int]] = []
+    for at_ms in sorted(map(_timestamp_ms, task_ids)):
+        if ranges and at_ms - gap_ms <= ranges[-1][1]:
+            ranges[-1][1] = at_ms + gap_ms
+        else:
+            ranges.append([at_ms - gap_ms, at_ms + gap_ms])
+    bounds: list[Any] = [("record_id__range", (_id_prefix(low), _id_prefix(high + 1))) for low, high in ranges]
+    return Q(*bounds, _connector=Q.OR)
+
+
+def _timestamp_ms(row_id: str) -> int:
+    return int(row_id[:_TIMESTAMP_DIGITS], 16)
+
+
+def _id_prefix(at_ms: int) -> str:
+    representable = min(max(at_ms, 0), 16**_TIMESTAMP_DIGITS - 1)
+    return f"{representable:0{_TIMESTAMP_DIGITS}x}"

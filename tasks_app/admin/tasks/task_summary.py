@@ -1,0 +1,53 @@
+"""Short descriptions of a task, shared by the task list and the task page."""
+
+import json
+
+from django.urls import reverse
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.task_actions.available import is_dead_letter
+from tasks_app.models import Task
+from tasks_app.states import TaskState
+
+ERROR_SHOWN_MAX = 160
+
+
+def state_badge(task: Task) -> SafeString:
+    """Render the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
+    is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
+    kind = "dealt" if is_handled else task.state.lower()
+    return format_html('<span class="orbit-state orbit-state-{}">{}</span>', kind, state_words(task))
+
+
+def state_words(task: Task) -> str:
+    if task.state == TaskState.FAILED and not is_dead_letter(task):
+        return str(_("Failed, replayed") if task.replayed_as else _("Failed, dismissed"))
+    return str(task.get_state_display())
+
+
+def task_address(task_id: str) -> str:
+    return reverse("admin:tasks_app_task_change", args=[task_id])
+
+
+def document_address(task_id: str, name: str, row_id: str | None = None) -> str:
+    """Return the URL of a whole JSON document of the task, or of its step or attempt with the ID `row_id`."""
+    address = reverse("admin:tasks_app_task_json", args=[task_id, name])
+    return address if row_id is None else f"{address}?id={row_id}"
+
+
+def shortened(text: str, characters: int) -> str:
+    return text if len(text) <= characters else text[: characters - 1] + "…"
+
+
+def error_summary(task: Task) -> str:
+    message = error_message(task.error)
+    return shortened(f"{task.error_code or ''}: {message}", ERROR_SHOWN_MAX) if message else task.error_code or "–"
+
+
+def error_message(error: str | None) -> str:
+    try:
+        return json.loads(error or "{}").get("message") or ""
+    except (ValueError, AttributeError):
+        return ""

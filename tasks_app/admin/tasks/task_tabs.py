@@ -1,0 +1,119 @@
+"""The Child tasks, Logs and Events tabs of a task's page. Each shows one page of a complete list."""
+
+import json
+from collections.abc import Mapping
+from typing import Any, Final
+
+from django.core.paginator import Paginator
+from django.db.models import QuerySet
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from tasks_app.admin.tasks import step_records
+from tasks_app.admin.tasks.reasons import waiting_for
+from tasks_app.admin.tasks.step_records import Entry, Kind
+from tasks_app.admin.tasks.task_children import Children, child_caption
+from tasks_app.admin.tasks.task_summary import error_summary, state_badge
+from tasks_app.models import Attempt, Event, Task, TaskLog
+from tasks_app.states import EventType, TaskState
+
+EVENTS_PER_PAGE: Final = 50
+LOGS_PER_PAGE: Final = 5
+_EVENT_LABELS: Final[Mapping[str, Any]] = {
+    EventType.ACCEPTED: gettext_lazy("Submitted"),
+    EventType.STARTED: gettext_lazy("Attempt started"),
+    EventType.PROGRESS: gettext_lazy("Progress reported"),
+    EventType.YIELDED: gettext_lazy("Yielded to a higher priority"),
+    EventType.RETRY_SCHEDULED: gettext_lazy("Retry scheduled"),
+    EventType.CANCEL_REQUESTED: gettext_lazy("Cancellation requested"),
+    EventType.SUCCEEDED: gettext_lazy("Succeeded"),
+    EventType.FAILED: gettext_lazy("Failed"),
+    EventType.CANCELED: gettext_lazy("Canceled"),
+    EventType.EXPIRED: gettext_lazy("Expired"),
+    EventType.UNKNOWN: gettext_lazy("Outcome unknown"),
+    EventType.RECONCILED: gettext_lazy("Outcome resolved"),
+    EventType.REPLAYED: gettext_lazy("Replayed"),
+    EventType.DISMISSED: gettext_lazy("Dismissed"),
+    EventType.STEP_BEGUN: gettext_lazy("Step started"),
+    EventType.STEP_DONE: gettext_lazy("Step completed"),
+    EventType.STEP_UNDONE: gettext_lazy("Step ended without effect"),
+    EventType.SIGNALED: gettext_lazy("Signal received"),
+    EventType.WAITING: gettext_lazy("Suspended"),
+}
+
+
+def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
+    state = query.get("state") if query.get("state") in TaskState.values else None
+    page, tasks = children.page(query.get("page"), state)
+    waits = waiting_for(tasks)
+    rows = [
+        {
+            "task": task,
+            "caption": child_caption(task, may_read=may_read),
+            "state": state_badge(task),
+            "waiting_for": waits.get(task.task_id),
+            "error": task.error_code and (error_summary(task) if may_read else task.error_code),
+        }
+        for task in tasks
+    ]
+    filters = [(one.value, _(one.label), count) for one, count in children.counts.items()]
+    return {"page": page, "rows": rows, "filters": filters, "state": state}
+
+
+def logged_attempts(task: Task) -> QuerySet[Attempt]:
+    """The attempts of a task that have a log, newest first."""
+    logged = TaskLog.objects.values("attempt_id")
+    return Attempt.objects.filter(task_id=task.task_id, attempt_id__in=logged).only("number").order_by("-number")
+
+
+def logs_tab(task: Task, query: Mapping[str, Any]) -> dict[str, Any]:
+    page = Paginator(logged_attempts(task), LOGS_PER_PAGE).get_page(query.get("page", 1))
+    logs = TaskLog.objects.in_bulk([attempt.attempt_id for attempt in page])
+    return {"page": page, "rows": [(one.number, logs[one.attempt_id]) for one in page if one.attempt_id in logs]}
+
+
+def events(task: Task) -> QuerySet[Event]:
+    return Event.objects.filter(task_id=task.task_id).order_by("event_id")
+
+
+def events_tab(task: Task, query: Mapping[str, Any], *, may_read: bool) -> dict[str, Any]:
+    page = Paginator(events(task), EVENTS_PER_PAGE).get_page(query.get("page", 1))
+    waits = {
+        step.name: entry
+        for entry in step_records.entries(task, [])
+        for step in (entry.first, entry.last)
+        if step is not None and entry.kind is not Kind.STEP
+    }
+    rows = [(event, *_describe(event, waits, may_read=may_read)) for event in page]
+    is_pruned = events(task).values_list("type", flat=True).first() != EventType.ACCEPTED
+    return {"page": page, "rows": rows, "is_pruned": is_pruned}
+
+
+def _describe(event: Event, waits: Mapping[str, Entry], *, may_read: bool) -> tuple[str, str]:
+    """Return the label and the details of an event. `waits` has the entry of each of the SDK's own records."""
+    data = json.loads(event.data or "{}")
+    step = data.get("step")
+    if step in waits:
+        return _wait_label(waits[step], step), waits[step].name
+    if step is not None and step_records.is_result_marker(step):
+        return _("Step result checked"), ""
+    if event.type == EventType.REPLAYED and not data.get("replayed_as"):
+        return _("Replay undone"), ""
+    details = [
+        _("Attempt %(number)s") % {"number": data["attempt"]} if "attempt" in data else None,
+        *(data.get(name) for name in ("worker_name", "step", "signal", "error_code", "decision", "reason")),
+        *data.get("signals", ()),
+        data.get("replayed_as"),
+        None if data.get("percent") is None else f"{data['percent']}%",
+        data.get("message") if may_read else None,
+    ]
+    return str(_EVENT_LABELS.get(event.type, event.type)), " · ".join(str(detail) for detail in details if detail)
+
+
+def _wait_label(entry: Entry, record_name: str) -> str:
+    is_first = record_name == entry.first.name
+    if entry.kind is Kind.GATHER:
+        return _("Child tasks submitted") if is_first else _("Child tasks finished")
+    if entry.kind is Kind.SLEEP:
+        return _("Sleep started")
+    return _("Signal wait started") if is_first else _("Signal wait timed out")

@@ -1,0 +1,344 @@
+"""Builds the timeline of a task: its attempts, steps, waits and child tasks as rows on one time axis."""
+
+import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import Any, Final
+
+from django.core.paginator import Paginator
+from django.db.models import Count, Max, Q
+from django.utils.translation import gettext as _
+
+from tasks_app.admin.json_viewer import Excerpt, excerpt
+from tasks_app.admin.tasks import step_records
+from tasks_app.admin.tasks.reasons import utc_text
+from tasks_app.admin.tasks.step_records import Entry, Kind
+from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
+from tasks_app.admin.tasks.task_summary import (
+    ERROR_SHOWN_MAX,
+    document_address,
+    error_message,
+    shortened,
+    state_words,
+    task_address,
+)
+from tasks_app.instants import duration_text
+from tasks_app.models import Attempt, Step, Task, Wait
+from tasks_app.states import ENDS, NOT_STARTED, AttemptState, StepState, TaskState
+
+ROWS_PER_PAGE: Final = 50
+CHILDREN_SHOWN_MAX: Final = 10
+RESULT_SHOWN_MAX: Final = 120
+_NARROWEST: Final = 0.6  # percent of the axis, so that a millisecond is still visible
+_TONES: Final = {
+    "RUNNING": "info",
+    "RESERVED": "info",
+    "SUCCEEDED": "success",
+    "FAILED": "danger",
+    "LOST": "danger",
+    "UNKNOWN": "warning",
+    "EXPIRED": "warning",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Bar:
+    """A position on the axis, in percent. The values are text because templates would localize numbers."""
+
+    x: str
+    width: str
+
+
+@dataclass(slots=True)
+class Row:
+    """A line of the timeline. Without `end` it is a single moment, and without `start` it has no place on the axis."""
+
+    kind: str  # attempt, step, sleep, signal, gather, child or state
+    name: str
+    status: str
+    tone: str
+    start: datetime | None = None
+    end: datetime | None = None
+    queued_at: datetime | None = None  # when the wait for this start began
+    address: str | None = None
+    notes: list[str] = field(default_factory=list)
+    error: str | None = None
+    error_address: str | None = None
+    result: Excerpt | None = None
+    bar: Bar | None = None
+    queued_bar: Bar | None = None
+
+    @property
+    def duration(self) -> str | None:
+        return None if self.start is None or self.end is None else elapsed_text(self.end - self.start)
+
+
+class Timeline:
+    """One page of a task's timeline. It is read when a template first uses it."""
+
+    def __init__(self, task: Task, children: Children, *, now: datetime, may_read: bool, page: int | str) -> None:
+        self.task, self.children, self.may_read, self._page_number = task, children, may_read, page
+        self.has_ended = task.state in ENDS
+        self.end = task.finished_at or now
+
+    @cached_property
+    def page(self) -> Any:
+        """Pages count attempt numbers and entries together. Each entry follows the attempt that recorded it."""
+        items: list[tuple[int, int, Entry | None]] = [(number, 0, None) for number in range(1, self.task.attempts + 1)]
+        items += [(entry.first.attempt, entry.first.number, entry) for entry in self._entries]
+        items.sort(key=lambda item: item[:2])
+        return Paginator(items, ROWS_PER_PAGE).get_page(self._page_number)
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        rows = []
+        unplaced = {child.task_id: child for child in self.shown_children}
+        for number, _place, entry in self.page:
+            if entry is not None:
+                rows.append(self._entry_row(entry))
+                rows += [self._child_row(unplaced.pop(one)) for one in entry.child_ids if one in unplaced]
+            elif number in self._attempts:
+                rows.append(self._attempt_row(self._attempts[number]))
+        if not self.page.has_next():
+            gathered = {child_id for entry in self._entries for child_id in entry.child_ids}
+            rows += self._unrecorded_waits()
+            rows += [self._child_row(child) for child in unplaced.values() if child.task_id not in gathered]
+            rows += self._current_state()
+        place(rows)
+        return rows
+
+    @cached_property
+    def axis(self) -> dict[str, Any] | None:
+        """The start of the axis, and labels for its middle and end."""
+        if (span := _span(self.rows)) is None:
+            return None
+        length = span[1] - span[0]
+        return {"start": span[0], "middle": elapsed_text(length / 2), "end": elapsed_text(length)}
+
+    @cached_property
+    def shown_children(self) -> list[Task]:
+        return self.children.most_urgent(CHILDREN_SHOWN_MAX)
+
+    @cached_property
+    def _wait(self) -> Wait | None:
+        """The wait in which the latest attempt ended, if it ended in one."""
+        return Wait.objects.filter(task_id=self.task.task_id, attempt=self.task.attempts).first()
+
+    @cached_property
+    def _awaited_signals(self) -> list[str]:
+        return [] if self._wait is None else list(json.loads(self._wait.signals))
+
+    @property
+    def _is_suspended(self) -> bool:
+        return self._wait is not None and self.task.state == TaskState.SCHEDULED
+
+    @cached_property
+    def _entries(self) -> list[Entry]:
+        return step_records.entries(self.task, self._awaited_signals)
+
+    @cached_property
+    def _attempts(self) -> dict[int, Attempt]:
+        """The attempts of this page, the one before them, and the latest one."""
+        numbers = [number for number, _place, _entry in self.page] or [0]
+        wanted = Q(number__range=(numbers[0] - 1, numbers[-1])) | Q(number=self.task.attempts)
+        attempts = Attempt.objects.filter(wanted, task_id=self.task.task_id).defer("result")
+        return {attempt.number: attempt for attempt in attempts}
+
+    @property
+    def _stopped_at(self) -> datetime:
+        """When the latest attempt ended, or when the task was submitted if it has none."""
+        latest = self._attempts.get(self.task.attempts)
+        return self.task.created_at if latest is None else latest.finished_at or self.end
+
+    def _attempt_row(self, attempt: Attempt) -> Row:
+        name = _("Attempt %(number)s") % {"number": attempt.number}
+        is_suspended = attempt.state == AttemptState.WAITING
+        status = _("Suspended") if is_suspended else attempt.get_state_display()
+        tone = "info" if is_suspended else _TONES.get(attempt.state, "neutral")
+        row = Row("attempt", name, status, tone, attempt.started_at, attempt.finished_at or self.end)
+        previous = self._attempts.get(attempt.number - 1)
+        if previous is None:
+            row.queued_at = self.task.created_at
+        elif previous.state != AttemptState.WAITING:  # A wait has its own row.
+            row.queued_at = previous.finished_at
+        row.notes.append(
+            _("Worker: %(worker)s · Node: %(node)s") % {"worker": attempt.worker_name, "node": attempt.node_id}
+        )
+        if attempt.progress_percent is not None:
+            message = attempt.progress_message if self.may_read else None
+            row.notes.append(f"{attempt.progress_percent}% {message or ''}".strip())
+        if attempt.state == AttemptState.LOST:
+            row.notes.append(_("The lease expired before the worker reported an outcome."))
+        if self.may_read and attempt.error:
+            row.error = shortened(error_message(attempt.error), ERROR_SHOWN_MAX)
+            row.error_address = document_address(self.task.task_id, "attempt-error", attempt.attempt_id)
+        if self.may_read and attempt.late_report_at is not None:
+            self._add_late_report(row, attempt, attempt.late_report_at)
+        return row
+
+    def _add_late_report(self, row: Row, attempt: Attempt, reported_at: datetime) -> None:
+        report = json.loads(attempt.late_report or "{}")
+        outcome = dict(AttemptState.choices).get(report.get("outcome"), report.get("outcome"))
+        note = _("Reported “%(outcome)s” at %(time)s, after the lease had expired. Orbit did not apply the report.")
+        row.notes.append(note % {"outcome": _(str(outcome)), "time": utc_text(reported_at)})
+        address = document_address(self.task.task_id, "late-report", attempt.attempt_id)
+        row.result = excerpt(report.get("result") or report.get("error"), RESULT_SHOWN_MAX, address)
+
+    def _entry_row(self, entry: Entry) -> Row:
+        builders = {
+            Kind.STEP: self._step_row,
+            Kind.SLEEP: self._sleep_row,
+            Kind.SIGNAL: self._signal_row,
+            Kind.GATHER: self._gather_row,
+        }
+        row = builders[entry.kind](entry)
+        if row.start is not None and row.start < self.task.created_at:
+            row.notes.append(_("Carried over from the original task"))
+            continues = row.end is not None and row.end > self.task.created_at
+            row.start, row.end = (self.task.created_at, row.end) if continues else (None, None)
+        return row
+
+    def _step_row(self, entry: Entry) -> Row:
+        step = entry.first
+        if step.state == StepState.OPEN and self.task.state == TaskState.RUNNING:
+            return Row("step", entry.name, _("Running"), "info", step.begun_at, self.end)
+        if step.state == StepState.OPEN:
+            return Row("step", entry.name, _("Outcome unknown"), "warning", step.begun_at, self._stopped_at)
+        # Only a once-only step reports when it begins.
+        start, end = (step.begun_at, step.done_at) if step.begun_at else (step.done_at, None)
+        row = Row("step", entry.name, _("Completed"), "success", start, end, result=self._result(step))
+        if step.decided_by:
+            row.notes.append(_("Result entered by %(user)s") % {"user": step.decided_by})
+        return row
+
+    def _sleep_row(self, entry: Entry) -> Row:
+        row = self._pending("sleep", entry.name, entry.first.done_at, entry.until)
+        if entry.until is not None and entry.until <= self.end:
+            row.status, row.tone, row.end, row.notes = _("Completed"), "success", entry.until, []
+        return row
+
+    def _signal_row(self, entry: Entry) -> Row:
+        last, began_at = entry.last, entry.first.done_at
+        if last is None:
+            return self._pending("signal", entry.name, began_at, entry.until)
+        if last.state != StepState.SIGNAL:
+            return Row("signal", entry.name, _("Timed out"), "warning", began_at, entry.until)
+        row = Row("signal", entry.name, _("Received"), "success", last.done_at, result=self._result(last))
+        if last is entry.first:
+            began_at = self._suspended_for(last)
+        if began_at is not None and last.done_at is not None and began_at < last.done_at:
+            row.start, row.end = began_at, last.done_at
+        if last.decided_by:
+            row.notes.append(_("Corrected by %(user)s") % {"user": last.decided_by})
+        return row
+
+    def _suspended_for(self, signal: Step) -> datetime | None:
+        """When the task began to wait for a signal without a timeout. Such a wait has no record of its own."""
+        attempt = self._attempts.get(signal.attempt)
+        if attempt is None or attempt.state != AttemptState.WAITING:
+            return None
+        if self._wait is not None and attempt.number == self._wait.attempt:
+            is_awaited = signal.name.partition(":")[2] in self._awaited_signals
+        else:
+            others = (entry for entry in self._entries if entry.kind is not Kind.STEP and entry.first is not signal)
+            is_awaited = all(entry.first.attempt != attempt.number for entry in others)
+        return attempt.finished_at if is_awaited else None
+
+    def _gather_row(self, entry: Entry) -> Row:
+        name = entry.name or _("Child tasks")
+        row = self._pending("gather", name, entry.first.done_at)
+        if (finished_at := self._gathered_at(entry)) is not None:
+            row.status, row.tone, row.end = _("Finished"), "success", finished_at
+        row.notes.append(_("Tasks: %(count)s") % {"count": len(entry.child_ids)})
+        row.address = children_address(entry.parent_id or self.task.task_id)
+        return row
+
+    def _gathered_at(self, entry: Entry) -> datetime | None:
+        """When a gather ended. Large outcomes are not recorded, so without a record the children are read."""
+        if entry.last is not None:
+            return entry.last.done_at
+        is_latest = not any(one.kind is Kind.GATHER and one.first.number > entry.first.number for one in self._entries)
+        if is_latest and self._is_suspended and self._wait is not None and self._wait.child_id is not None:
+            return None
+        children = Task.objects.filter(task_id__in=entry.child_ids, namespace_id=self.task.namespace_id)
+        found = children.aggregate(unfinished=Count("pk", filter=Q(finished_at=None)), last=Max("finished_at"))
+        finished_at: datetime = found["last"] or entry.first.done_at or self.end
+        return None if found["unfinished"] or finished_at > self.end else finished_at
+
+    def _pending(self, kind: str, name: str, start: datetime | None, until: datetime | None = None) -> Row:
+        """A wait that has not ended, or that the end of the task interrupted."""
+        if self.has_ended:
+            return Row(kind, name, _("Interrupted"), "neutral", start, self.end)
+        notes = [] if until is None else [_("Until %(time)s") % {"time": utc_text(until)}]
+        return Row(kind, name, _("Waiting"), "waiting", start, self.end, notes=notes)
+
+    def _unrecorded_waits(self) -> Iterator[Row]:
+        """The parts of the latest wait that have no step record, such as a signal wait without a timeout."""
+        wait = self._wait
+        if wait is None or not (self._is_suspended or self.has_ended):
+            return
+        recorded_signals = {entry.name for entry in self._entries if entry.kind is Kind.SIGNAL}
+        kinds = {entry.kind for entry in self._entries}
+        for name in self._awaited_signals:
+            if name not in recorded_signals:
+                yield self._pending("signal", name, self._stopped_at, wait.until)
+        if wait.child_id is not None and Kind.GATHER not in kinds:
+            yield self._pending("gather", _("Child tasks"), self._stopped_at)
+        is_only_timed = wait.until is not None and not self._awaited_signals and wait.child_id is None
+        if is_only_timed and not kinds & {Kind.SLEEP, Kind.GATHER}:
+            yield self._pending("sleep", _("Sleep"), self._stopped_at, wait.until)
+
+    def _child_row(self, child: Task) -> Row:
+        tone = _TONES.get(child.state, "neutral")
+        row = Row("child", child.handler.handler, state_words(child), tone, child.created_at)
+        row.end, row.address = child.finished_at or self.children.now, task_address(child.task_id)
+        row.notes.append(child_caption(child, may_read=self.may_read))
+        if child.error_code and child.state != TaskState.SUCCEEDED:
+            message = error_message(child.error) if self.may_read else ""
+            row.error = shortened(message, ERROR_SHOWN_MAX) or child.error_code
+        return row
+
+    def _current_state(self) -> Iterator[Row]:
+        """The time since the latest attempt, if no wait accounts for it."""
+        task = self.task
+        if task.state == TaskState.UNKNOWN:
+            yield Row("state", _("Waiting for an operator"), state_words(task), "warning", self._stopped_at, self.end)
+        elif task.state in NOT_STARTED and not self._is_suspended:
+            since = self._stopped_at if self._wait is None else task.available_at
+            yield Row("state", _("Waiting to start"), state_words(task), "neutral", since, self.end)
+        elif self.has_ended and not task.attempts:
+            yield Row("state", _("Never started"), state_words(task), "neutral", task.created_at, self.end)
+
+    def _result(self, step: Step) -> Excerpt | None:
+        if not self.may_read or step.result == "null":
+            return None
+        return excerpt(step.result, RESULT_SHOWN_MAX, document_address(self.task.task_id, "step", step.step_id))
+
+
+def place(rows: Sequence[Row]) -> None:
+    """Set the bars of the rows, on an axis from their earliest to their latest time."""
+    if (span := _span(rows)) is None:
+        return
+    begin, length = span[0], max(timedelta.resolution, span[1] - span[0])
+
+    def bar(start: datetime, end: datetime) -> Bar:
+        width = max(_NARROWEST, 100 * ((end - start) / length))
+        x = min(100 * ((start - begin) / length), 100 - width)
+        return Bar(f"{x:.2f}%", f"{width:.2f}%")
+
+    for row in rows:
+        if row.start is not None:
+            row.bar = bar(row.start, row.end or row.start)
+            if row.queued_at is not None and row.queued_at < row.start:
+                row.queued_bar = bar(row.queued_at, row.start)
+
+
+def elapsed_text(elapsed: timedelta) -> str:
+    return duration_text(max(0, elapsed // timedelta.resolution))
+
+
+def _span(rows: Sequence[Row]) -> tuple[datetime, datetime] | None:
+    moments = [moment for row in rows for moment in (row.queued_at, row.start, row.end) if moment is not None]
+    return (min(moments), max(moments)) if moments else None

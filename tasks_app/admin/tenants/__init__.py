@@ -1,0 +1,1 @@
+"""Admin pages of applications, namespaces, queues, credentials and webhooks."""

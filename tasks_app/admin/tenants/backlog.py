@@ -1,0 +1,79 @@
+"""The backlog and fairness pages."""
+
+from typing import Final
+
+from django.conf import settings
+from django.http import HttpRequest, HttpResponse
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app.admin.base import OrbitModelAdmin, Route
+from tasks_app.admin.dashboard.charts import NO_VALUE, short_duration, wait_text
+from tasks_app.admin.dashboard.index import need_of
+from tasks_app.admin.tenant_scope import application_ids
+from tasks_app.domain.reports import attention, fairness
+from tasks_app.domain.upkeep import checks, retention
+from tasks_app.observability import telemetry
+
+_RETAINED: Final = {
+    "tasks": _("Finished tasks"),
+    "events": _("Events"),
+    "task logs": _("Task logs"),
+    "receipts": _("Idempotency keys"),
+    "firings": _("Plan runs"),
+    "audit": _("Audit log"),
+    "bulk": _("Bulk operations"),
+    "throughput": _("Chart data"),
+    "reports": _("Storage node reports"),
+    "notifications": _("Storage notifications"),
+}
+
+
+def _waited(tier: attention.Tier) -> str:
+    return short_duration(tier.oldest_seconds * 1000)
+
+
+class BacklogPage(OrbitModelAdmin):
+    """Adds the backlog page to the queue pages."""
+
+    def routes(self) -> list[Route]:
+        return [*super().routes(), ("backlog/", self.backlog_view, "tasks_app_queue_backlog")]
+
+    def backlog_view(self, request: HttpRequest) -> HttpResponse:
+        """Shows the due tasks of each queue and priority. The queue with the longest wait comes first."""
+        self.authorize(request)
+        lines = attention.backlog(application_ids(request))
+        lines.sort(key=lambda line: -max(tier.oldest_seconds for tier in line[1]))
+        tiers = [tier for _queue, of_queue in lines for tier in of_queue]
+        longest = max(tiers, key=lambda tier: tier.oldest_seconds, default=None)
+        context = {
+            "lines": [(queue, [(tier, _waited(tier)) for tier in of_queue]) for queue, of_queue in lines],
+            "waiting": sum(tier.waiting for tier in tiers),
+            "longest_wait": _waited(longest) if longest else NO_VALUE,
+            "longest_queue": longest.name if longest else "",
+            "starving": sum(tier.is_starving for tier in tiers),
+            "starving_after": short_duration(settings.ORBIT.starvation_alert_ms),
+            "without_worker": need_of("stranded", request).names,
+        }
+        return self.render(request, "backlog.html", _("Backlog"), opts=None, **context)
+
+
+class FairnessPage(OrbitModelAdmin):
+    """Adds the fairness page to the application pages."""
+
+    def routes(self) -> list[Route]:
+        return [*super().routes(), ("fairness/", self.fairness_view, "tasks_app_fairness")]
+
+    def fairness_view(self, request: HttpRequest) -> HttpResponse:
+        """Shows each application's share of the work, and the health of the database."""
+        self.authorize(request)
+        shares = fairness.shares(application_ids(request))
+        context = {
+            "shares": [(one, wait_text(one.hour.waited_ms(50)), wait_text(one.hour.waited_ms(95))) for one in shares],
+            "check": checks.last_run(),
+            "database_retries": telemetry.database_retries(),
+            "retention": [
+                (_RETAINED.get(kind.name, kind.name), kind.days(), retention.is_behind(kind))
+                for kind in retention.kinds()
+            ],
+        }
+        return self.render(request, "fairness.html", _("Fairness and health"), opts=None, **context)

@@ -1,0 +1,220 @@
+"""The admin pages of credentials: create, rotate and revoke them."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from django import forms
+from django.contrib import admin
+from django.utils.html import format_html
+from django.utils.translation import gettext_lazy as _
+from unfold import widgets
+
+from tasks_app.admin import columns, fields
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
+from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.pages import NAMESPACE_ACTIONS
+from tasks_app.admin.tenants import credential_presets as presets
+from tasks_app.databases.transactions import database_now_us
+from tasks_app.domain.operators import rights
+from tasks_app.domain.operators.rights import Operator, Right
+from tasks_app.domain.tenants.applications import queues_by_name
+from tasks_app.domain.tenants.credentials import Expiry, IssuedCredential, file_members, scope_of
+from tasks_app.ids import new_id
+from tasks_app.instants import from_datetime, process_now_us
+from tasks_app.limits import CREDENTIAL_NAME_LENGTH_MAX
+from tasks_app.models import Credential, Namespace, Queue
+
+DAY_SECONDS = 24 * 3600
+
+# Functions from other apps that list the workers or storage nodes connected with a credential.
+_users: list[Callable[[str], list[str]]] = []
+
+
+def know_users_by(look_up: Callable[[str], list[str]]) -> None:
+    """Registers `look_up(credential_id) -> names` for the programs that revoking a credential would disconnect."""
+    _users.append(look_up)
+
+
+def _days(help_text: Any) -> fields.Integer:
+    label = _("Expires after (days)")
+    return fields.Integer(label=label, required=False, min_value=1, max_value=3650, help_text=help_text)
+
+
+class CredentialForm(ActionForm):
+    """Creates a credential in the namespace `self.target`. The cleaned `actions` are those of the chosen preset."""
+
+    advanced = ("queues", "expires_in_days")
+    domain_fields = {"queue_scope": "queues"}  # noqa: RUF012
+
+    name = fields.Text(
+        label=_("Name"),
+        required=False,
+        max_length=CREDENTIAL_NAME_LENGTH_MAX,
+        help_text=_("The program that will use it, such as “shop web server”."),
+    )
+    preset = fields.Radios(label=_("Access"), required=False, choices=presets.choices, initial=presets.CLIENT)
+    actions = fields.Checkboxes(label=_("Permissions"), required=False, choices=presets.action_choices)
+    queues = fields.Checkboxes(required=False)
+    expires_in_days = _days(_("Leave empty for a credential that is valid until you revoke it."))
+
+    def prepare(self) -> None:
+        self.initial["key"] = new_id(database_now_us())  # becomes the credential's id
+        if self.target is not None:
+            self.fields["queues"] = fields.queues_of(self.target.namespace_id)
+
+    def clean(self) -> None:
+        preset = presets.PRESETS.get(self.cleaned_data.get("preset", ""))
+        if preset is not None:
+            self.cleaned_data["actions"] = list(preset.actions)
+        elif self.cleaned_data.get("actions") == []:
+            self.add_error("actions", _("Select at least one permission."))
+
+
+class AddCredentialForm(CreateForm, CredentialForm):
+    """The same, with a choice of namespace. The queues are typed by name, because they depend on that choice."""
+
+    field_order = ("namespace",)
+
+    namespace = fields.Select()
+    queues = forms.CharField(  # type: ignore[assignment]
+        label=_("Queues"),
+        required=False,
+        widget=widgets.UnfoldAdminTextareaWidget(attrs={"rows": 2}),
+        help_text=_("One queue name per line. Leave empty to include all current and future queues of the namespace."),
+    )
+
+    def prepare(self) -> None:
+        super().prepare()
+        self.fields["namespace"] = fields.namespace(self.request)
+
+    def clean_queues(self) -> list[str]:
+        names = [line.strip() for line in self.cleaned_data["queues"].splitlines() if line.strip()]
+        if not names or "namespace" not in self.cleaned_data:
+            return []
+        queue_ids = queues_by_name(self.cleaned_data["namespace"].pk)
+        for name in names:
+            if name not in queue_ids:
+                raise forms.ValidationError(_("The namespace has no queue named “%(name)s”.") % {"name": name})
+        return sorted({queue_ids[name] for name in names})
+
+
+class RotateForm(ActionForm):
+    overlap_seconds = fields.Integer(
+        label=_("Overlap (seconds)"),
+        min_value=0,
+        max_value=90 * DAY_SECONDS,
+        initial=DAY_SECONDS,
+        help_text=_("How long the old token keeps working. 86400 seconds is one day."),
+    )
+    expires_in_days = _days(_("Leave empty to keep the expiry date of the old credential."))
+
+
+def _shown_once(message: Words, issued: IssuedCredential) -> Outcome:
+    file = file_members(*scope_of(issued.credential_id), issued)
+    return Outcome(message % {"id": issued.credential_id}, issued.token, file)
+
+
+def _seen(credential: Credential) -> str:
+    state = "revoked" if credential.revoked_at else "rotated" if credential.rotated_to else "valid"
+    return f"{credential.token_prefix} · {state}"
+
+
+ACTIONS = AdminActions(right=Right.MANAGE_CREDENTIALS, seen=_seen)
+CREATE_ACTIONS = AdminActions(right=Right.MANAGE_CREDENTIALS)
+_CREATE_EFFECT = _("A credential is an API token for one namespace. Give each program its own.")
+
+
+@NAMESPACE_ACTIONS.add(
+    "issue-credential", _("Create credential"), _CREATE_EFFECT, right=Right.MANAGE_CREDENTIALS, form=CredentialForm
+)
+def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outcome:
+    days = data["expires_in_days"]
+    issued = rights.issue(
+        operator,
+        namespace,
+        key=data["key"],
+        name=data["name"],
+        actions=data["actions"],
+        queue_ids=data["queues"] or None,
+        expires_in_seconds=None if days is None else days * DAY_SECONDS,
+    )
+    return _shown_once(_("Credential %(id)s was created."), issued)
+
+
+@CREATE_ACTIONS.add("add", _("Create credential"), _CREATE_EFFECT, form=AddCredentialForm)
+def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
+    outcome = _create_in(operator, data["namespace"], data)
+    return replace(outcome, address=getting_started.next_page(operator, Credential, data["key"]))
+
+
+@ACTIONS.add(
+    "rotate",
+    _("Rotate"),
+    _("Creates a new token with the same permissions. The old token expires after the overlap."),
+    form=RotateForm,
+    fits=lambda credential: credential.revoked_at is None and credential.rotated_to is None,
+)
+def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
+    expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
+    issued = rights.rotate(operator, credential, overlap_seconds=data["overlap_seconds"], expires_in_seconds=expiry)
+    return _shown_once(_("The replacement is credential %(id)s."), issued)
+
+
+@ACTIONS.add(
+    "revoke",
+    _("Revoke"),
+    _("The token stops working immediately, and its workers are disconnected. This cannot be undone."),
+    fits=lambda credential: credential.revoked_at is None,
+    is_dangerous=True,
+)
+def _revoke(operator: Operator, credential: Credential, data: FormData) -> Outcome:
+    rights.revoke(operator, credential, reason=data["reason"])
+    return Outcome(_("The credential was revoked."))
+
+
+def _status_of(credential: Credential) -> tuple[str, Words]:
+    """The tone and the text of its badge."""
+    if credential.revoked_at is not None:
+        return "danger", _("Revoked")
+    if credential.expires_at is not None and from_datetime(credential.expires_at) <= process_now_us():
+        return "neutral", _("Expired")
+    if credential.rotated_to is not None:
+        return "warning", _("Rotated, still valid")
+    return "success", _("Active")
+
+
+@admin.register(Credential)
+class CredentialAdmin(CreatingAdmin):
+    list_display = ("label", "namespace", "access", "status", "last_used", "expires")
+    search_fields = ("=credential_id", "^token_prefix", "=name")
+    hidden_fields = ("token_digest",)
+    panel_template = "orbit/credential.html"
+    object_actions = ACTIONS
+    create_actions = CREATE_ACTIONS
+
+    last_used = columns.time_column("last_used_at", _("Last used"))
+    expires = columns.time_column("expires_at", _("Expires"))
+
+    @admin.display(description=_("Credential"))
+    def label(self, credential: Credential) -> str:
+        return str(credential)
+
+    @admin.display(description=_("Access"))
+    def access(self, credential: Credential) -> Words:
+        return presets.name_of(credential.actions.split())
+
+    @admin.display(description=_("Status"))
+    def status(self, credential: Credential) -> str:
+        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', *_status_of(credential))
+
+    def panel(self, target: Credential, operator: Operator) -> dict[str, Any]:
+        scope = Queue.objects.filter(credentialqueue__credential_id=target.credential_id).order_by("name")
+        return {
+            "status": self.status(target),
+            "access": self.access(target),
+            "scope": None if target.all_queues else list(scope),
+            "allowed": [(action, presets.DESCRIPTIONS.get(action, "")) for action in target.actions.split()],
+            "connected": [name for look_up in _users for name in look_up(target.credential_id)],
+        }

@@ -1,0 +1,221 @@
+"""The admin pages of queues: add a queue, edit its settings, pause and resume it."""
+
+from typing import Any, ClassVar, Final
+
+from django import forms
+from django.contrib import admin
+from django.utils.html import format_html
+from django.utils.translation import gettext_lazy as _
+
+from tasks_app import limits
+from tasks_app.admin import fields, filters
+from tasks_app.admin.actions import ActionForm, AdminActions, FormData, Outcome, Words
+from tasks_app.admin.creation import CreateForm, CreatingAdmin
+from tasks_app.admin.dashboard import getting_started
+from tasks_app.admin.dashboard.charts import charts
+from tasks_app.admin.tasks import reasons
+from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenants import limit_forms
+from tasks_app.admin.tenants.backlog import BacklogPage
+from tasks_app.admin.tenants.limit_forms import LimitsForm, limits_of, usage_text
+from tasks_app.domain.operators import tenants
+from tasks_app.domain.operators.rights import Operator, Right, allowed
+from tasks_app.domain.reports import attention, statistics, throughput
+from tasks_app.domain.tasks import wait_reasons
+from tasks_app.domain.tenants import queues
+from tasks_app.domain.tenants.credentials import operator_of
+from tasks_app.domain.tenants.queues import QueueSettings
+from tasks_app.instants import US_PER_MS, duration_text
+from tasks_app.models import Namespace, Queue
+from tasks_app.states import UNFINISHED, Policy, RetryPriority
+
+QUEUE_ACTIONS = AdminActions(seen=lambda queue: str(queue.revision))
+CREATE_ACTIONS = AdminActions()
+
+# The settings that only a STRICT namespace allows, with the values that they have everywhere else.
+_STRICT_DEFAULTS: Final[dict[str, Any]] = {"weight": 1, "default_priority": None, "retry_priority": RetryPriority.KEEP}
+_RETRY_PRIORITIES: Final[dict[str, Words]] = {
+    RetryPriority.KEEP: _("Unchanged"),
+    RetryPriority.LOWER: _("One lower with each retry"),
+}
+
+
+class SettingsForm(LimitsForm):
+    submit_label: ClassVar[Words | None] = _("Save")
+
+    weight = fields.Integer(
+        label=_("Weight"),
+        required=False,
+        initial=1,
+        min_value=limits.QUEUE_WEIGHT_MIN,
+        max_value=limits.QUEUE_WEIGHT_MAX,
+        help_text=_("From 1 to 100. At equal priority, a queue with twice the weight starts twice as many tasks."),
+    )
+    default_priority = fields.Integer(
+        label=_("Default priority"),
+        required=False,
+        min_value=limits.STRICT_PRIORITY_MIN,
+        max_value=limits.STRICT_PRIORITY_MAX,
+        help_text=_("From -9 to 9; higher runs first. Leave empty to use the namespace's default."),
+    )
+    retry_priority = fields.Select(label=_("Priority of retries"), required=False, choices=_RETRY_PRIORITIES)
+
+    def prepare(self) -> None:
+        super().prepare()
+        if self.target is None:
+            return
+        self.initial = {**{name: getattr(self.target, name) for name in _STRICT_DEFAULTS}, **self.initial}
+        if self.target.namespace.policy == Policy.AGED:
+            for name in _STRICT_DEFAULTS:
+                self.fields[name].widget = forms.HiddenInput()
+
+
+class AddQueueForm(CreateForm, SettingsForm):
+    submit_label = None
+    field_order = ("namespace", "name")
+    advanced = (*limit_forms.FIELD_NAMES, *_STRICT_DEFAULTS)
+
+    namespace = fields.Select()
+    name = fields.Name(
+        label=_("Name"), help_text=_("Such as “default” or “mail”. Your code refers to the queue by this name.")
+    )
+
+    def prepare(self) -> None:
+        super().prepare()
+        self.fields["namespace"] = fields.namespace(self.request)
+        if not only_own(self.request, Namespace.objects.filter(policy=Policy.STRICT), "application_id").exists():
+            for name in _STRICT_DEFAULTS:
+                self.fields[name].widget = forms.HiddenInput()
+
+    def clean(self) -> None:
+        super().clean()
+        namespace = self.cleaned_data.get("namespace")
+        if namespace is not None and namespace.policy == Policy.AGED:
+            for name, value in _strict_settings(self.cleaned_data).items():
+                if value != _STRICT_DEFAULTS[name]:
+                    self.add_error(name, _("This setting requires a namespace with the Strict priority policy."))
+
+
+def _strict_settings(data: FormData) -> dict[str, Any]:
+    return {name: default if data.get(name) in (None, "") else data[name] for name, default in _STRICT_DEFAULTS.items()}
+
+
+@CREATE_ACTIONS.add(
+    "add",
+    _("Add queue"),
+    _("A queue holds tasks until a worker runs them. Each queue has its own limits and can be paused."),
+    right=Right.CREATE_QUEUE,
+    form=AddQueueForm,
+)
+def _add(operator: Operator, _target: None, data: FormData) -> Outcome:
+    settings = QueueSettings(data["name"], **limits_of(data), **_strict_settings(data))
+    queue = tenants.add_queue(operator, data["namespace"], settings)
+    address = getting_started.next_page(operator, Queue, queue.pk)
+    return Outcome(_("The queue “%(name)s” was added.") % {"name": queue.name}, address=address)
+
+
+@QUEUE_ACTIONS.add(
+    "limits",
+    _("Edit settings"),
+    _("Changes apply immediately. Lowering a limit does not affect tasks that are already accepted or running."),
+    right=Right.SET_QUEUE_LIMITS,
+    form=SettingsForm,
+)
+def _edit(operator: Operator, queue: Queue, data: FormData) -> Outcome:
+    principal = allowed(operator, Right.SET_QUEUE_LIMITS, queue)
+    changes = {**limits_of(data), **_strict_settings(data)}
+    queues.change(principal, queue.pk, changes, revision=int(data["seen"]), actor=operator.actor)
+    return Outcome(_("The settings were saved."))
+
+
+@QUEUE_ACTIONS.add(
+    "pause",
+    _("Pause"),
+    _("Workers stop starting tasks from this queue. Running tasks continue, and the queue still accepts new tasks."),
+    right=Right.PAUSE_QUEUE,
+    fits=lambda queue: not queue.paused,
+    is_dangerous=True,
+)
+def pause(operator: Operator, queue: Queue, data: FormData) -> Outcome:
+    queues.pause(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, reason=data["reason"], actor=operator.actor)
+    return Outcome(_("The queue was paused."))
+
+
+@QUEUE_ACTIONS.add(
+    "resume",
+    _("Resume"),
+    _("Workers start tasks from this queue again."),
+    right=Right.PAUSE_QUEUE,
+    form=ActionForm,
+    fits=lambda queue: queue.paused,
+)
+def resume(operator: Operator, queue: Queue, data: FormData) -> Outcome:
+    queues.resume(allowed(operator, Right.PAUSE_QUEUE, queue), queue.pk, actor=operator.actor)
+    return Outcome(_("The queue was resumed."))
+
+
+class FullFilter(filters.OnlyFilter):
+    title = _("at the unfinished task limit")
+    parameter_name = "full"
+    condition = attention.QUEUE_IS_FULL
+
+
+@admin.register(Queue)
+class QueueAdmin(CreatingAdmin, BacklogPage):
+    list_display = ("name", "namespace", "status", "running_tasks", "unfinished_tasks", "rate")
+    list_filter = ("paused", FullFilter)
+    search_fields = ("=name", "=queue_id")
+    panel_template = "orbit/queue.html"
+    evidence_template = "orbit/queue_status.html"
+    object_actions = QUEUE_ACTIONS
+    create_actions = CREATE_ACTIONS
+
+    @admin.display(description=_("Status"))
+    def status(self, queue: Queue) -> str:
+        tone, text = ("warning", _("Paused")) if queue.paused else ("success", _("Active"))
+        return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, text)
+
+    @admin.display(description=_("Running / limit"))
+    def running_tasks(self, queue: Queue) -> str:
+        return usage_text(queue.running, queue.max_running)
+
+    @admin.display(description=_("Unfinished / limit"))
+    def unfinished_tasks(self, queue: Queue) -> str:
+        return usage_text(queue.unfinished, queue.max_unfinished)
+
+    @admin.display(description=_("Start rate"))
+    def rate(self, queue: Queue) -> str:
+        return limit_forms.start_rate_text(queue.start_rate)
+
+    def panel(self, target: Queue, operator: Operator) -> dict[str, Any]:
+        found = statistics.of_queue(operator_of(target.namespace_id), target.queue_id, states=sorted(UNFINISHED))
+        why = None if found.head_task_id is None else wait_reasons.why(found.head_task_id)
+        hour = throughput.overview(throughput.PERIODS[0], by="handler", queue_id=target.queue_id)
+        return {
+            "heading": target.name,
+            "statistics": found,
+            "figures": [
+                (_("Running"), usage_text(target.running, target.max_running)),
+                (_("Waiting to start"), f"{sum(found.backlog.values()):,}"),
+                (_("Unfinished"), usage_text(target.unfinished, target.max_unfinished)),
+            ],
+            "settings": [(_("Status"), self.status(target)), *_setting_rows(target)],
+            "backlog": [
+                (priority, f"{count:,}", duration_text(found.oldest_waiting_ms[priority] * US_PER_MS))
+                for priority, count in found.backlog.items()
+            ],
+            "head_why": None if why is None else reasons.sentence(why),
+            "charts": charts(hour),
+        }
+
+
+def _setting_rows(queue: Queue) -> list[tuple[Words, Any]]:
+    rows: list[tuple[Words, Any]] = [*limit_forms.limit_rows(queue)]
+    if queue.namespace.policy == Policy.STRICT:
+        priority = queue.namespace.default_priority if queue.default_priority is None else queue.default_priority
+        rows += [
+            (_("Weight"), queue.weight),
+            (_("Default priority"), priority),
+            (_("Priority of retries"), _RETRY_PRIORITIES[queue.retry_priority]),
+        ]
+    return rows

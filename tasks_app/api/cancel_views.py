@@ -32,6 +32,8 @@ class TasksCancel(Endpoint):
     @operation(
         "cancel_tasks",
         action=Action.TASKS_CANCEL,
+        # A filter finds and counts tasks. Without this, a credential can cancel only tasks whose IDs it knows.
+        further_actions=[Action.TASKS_READ],
         summary="Cancel the tasks that match a filter",
         description=(
             f"Handles up to {bulk_cancellation.PAGE_TASKS_MAX} unfinished tasks per request. Send the same body with "

@@ -78,11 +78,12 @@ class Endpoint(APIView):
             raise errors.PayloadTooLarge(f"the body is larger than {bytes_max} bytes", details=[detail])
         cached = cached_principal(http) if declared.reads_credential else None
         # Otherwise check the database: the action may have been granted since.
-        if cached is not None and cached.may(declared.action):
+        if cached is not None and all(map(cached.may, declared.actions)):
             self.principal, self._principal_is_cached = cached, True
         else:
             self.principal = authenticate(http)
-            self.principal.require(declared.action)
+            for action in declared.actions:
+                self.principal.require(action)
         if length > 0:
             _check_media_type(http)
         for name, value in kwargs.items():

@@ -115,6 +115,7 @@ class operation:
     action: Action
     summary: str
     answers: Mapping[int, Returns]
+    further_actions: Sequence[Action] = ()  # required in addition to `action`
     description: str = ""
     tag: str = ""  # by default the family of the action
     body: str = ""  # the name of the schema of a required body
@@ -123,6 +124,10 @@ class operation:
     parameters: Sequence[Parameter] = ()
     refusals: Sequence[int] = ()  # error statuses in addition to `_ALWAYS`
     reads_credential: bool = False  # the method's transaction checks the credential again, so a cached one is enough
+
+    @cached_property
+    def actions(self) -> tuple[Action, ...]:
+        return (self.action, *self.further_actions)
 
     @property
     def body_schema(self) -> str:
@@ -139,11 +144,13 @@ class operation:
         optional_members = {"resolved": _RESOLVED} if "task_id" in ids else {}
         responses = {status: returns.document(optional_members) for status, returns in self.answers.items()}
         responses |= {status: _refusal(status) for status in (*_ALWAYS, *self.refusals, *([404] if ids else []))}
+        required = " and ".join(f"`{action.value}`" for action in self.actions)
+        noun = "actions" if self.further_actions else "action"
         document: Schema = {
             "operationId": self.operation_id,
             "tags": [self.tag or self.action.value.partition(":")[0]],
             "summary": self.summary,
-            "description": f"{self.description}\n\nRequires the action `{self.action.value}`.".strip(),
+            "description": f"{self.description}\n\nRequires the {noun} {required}.".strip(),
             "security": [{BEARER: []}],
             "parameters": [parameter.document() for parameter in (*in_path, *self.parameters)],
             "responses": {str(status): responses[status] for status in sorted(responses)},

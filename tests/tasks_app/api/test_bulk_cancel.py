@@ -10,6 +10,7 @@ from tasks_app.domain.tasks import bulk_cancellation, children, reads
 from tasks_app.domain.tasks.bulk_cancellation import CancelOrder, Outcome
 from tasks_app.models import AuditEntry, Task
 from tasks_app.rules.endings import Report
+from tasks_app.states import Action
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 from tests.tasks_app.api.callers import ABSENT, Caller
@@ -186,3 +187,12 @@ def test_an_invalid_filter_cancels_nothing(caller: Caller, tenant: Tenant, body:
     f.submit(tenant)
     assert caller.post(PATH, body).expect(400).fields == [field]
     assert not canceled()
+
+
+@in_turn("is_dry_run", [False, True])
+def test_a_credential_that_cannot_list_tasks_can_neither_cancel_nor_count_them(tenant: Tenant, is_dry_run: bool):
+    f.submit(tenant)
+    caller = Caller.of(tenant, actions=[action for action in Action if action is not Action.TASKS_READ])
+    with f.nothing_changes():
+        answer = caller.post(PATH, {"all": True, "dry_run": is_dry_run}).expect(403, "PERMISSION_DENIED")
+    assert answer.error["details"][0]["action"] == "tasks:read"

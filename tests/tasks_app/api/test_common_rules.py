@@ -42,6 +42,7 @@ class Case:
     success: int
     body: Callable[[Caller], Any] | dict[str, Any] | None = None
     key: str | None = None
+    further_actions: tuple[Action, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.method} {self.path}"
@@ -70,7 +71,7 @@ CASES = [
     Case("GET", "/v1/tasks/{task}/attempts", Action.TASKS_READ, 200),
     Case("POST", "/v1/tasks/{task}:signal", Action.TASKS_SIGNAL, 200, {"name": "approved"}, key="k"),
     CANCEL := Case("POST", "/v1/tasks/{task}:cancel", Action.TASKS_CANCEL, 200, {"revision": "1"}),
-    Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}),
+    Case("POST", "/v1/tasks:cancel", Action.TASKS_CANCEL, 200, {"all": True}, further_actions=(Action.TASKS_READ,)),
     Case("POST", "/v1/tasks/{task}:reconcile", Action.TASKS_RECONCILE, 409, {**LOOKED, "decision": "RETRY"}),
     Case("POST", "/v1/tasks/{task}:replay", Action.TASKS_REPLAY, 409, {}, key="k"),
     Case("POST", "/v1/tasks:replay", Action.TASKS_REPLAY, 200, selection, key="k"),
@@ -134,7 +135,7 @@ def things_of(caller: Caller) -> dict[str, str]:
 def test_the_right_action_alone_is_enough_and_the_answer_is_an_envelope(case: Case, database: None):
     tenant = make_tenant()
     things = things_of(Caller(tenant.token, tenant)) if "{" in case.path else NOTHING
-    answer = case.call(Caller.of(tenant, actions=[case.action]), things).expect(case.success)
+    answer = case.call(Caller.of(tenant, actions=[case.action, *case.further_actions]), things).expect(case.success)
     assert set(answer.json) == {"request_id", "data" if answer.status < 400 else "error"}
     assert re.fullmatch("[0-9a-f]{32}", answer.json["request_id"])
     assert answer.headers["X-Request-Id"] == answer.json["request_id"]

@@ -41,7 +41,7 @@ class ActionForm(forms.Form):
     submit_label: ClassVar[Words | None] = None  # the text of the button; by default, the action's title
 
     seen = forms.CharField(widget=forms.HiddenInput, required=False)
-    key = forms.CharField(widget=forms.HiddenInput, max_length=64)
+    key = forms.RegexField(r"\A[!-~]+\Z", widget=forms.HiddenInput, max_length=64)  # stored in ASCII columns
 
     def __init__(self, *args: Any, target: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

@@ -1,0 +1,12 @@
+"""Requests that no page of the admin site produces."""
+
+from tests.admin.world import CASES, World, send, text
+from tests.support.in_turn import in_turn
+from tests.tasks_app.factories import make_tenant, nothing_changes
+
+
+@in_turn("name", ["task.replay", "task.signal", "plan.trigger"])
+def test_a_form_key_that_is_not_ascii_is_refused(operator, name: str):
+    target = CASES[name].make(World(make_tenant()))
+    with nothing_changes():
+        assert "out of date" in text(send(operator, name, target, key="😀"))

@@ -44,6 +44,7 @@ class SearchMixin:
     """Uses the first search mode that finds something. The page names that mode and links to the others."""
 
     model: Any
+    get_queryset: Callable[[HttpRequest], QuerySet[Any]]
     search_fields: Any  # "=name" matches the whole value and "^name" a prefix. Both are case-sensitive.
     unindexed_search: tuple[str, ...] = ()  # the `search_fields` that have no index
     indexed_search_label: Any = None  # describes `indexed_conditions`; by default, the names of the indexed fields
@@ -79,7 +80,7 @@ class SearchMixin:
         return self._conditions(self._indexed_fields(), term)
 
     def _find_indexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
-        return match_any(self.model, self.indexed_conditions(request, term))
+        return match_any(self.get_queryset(request), self.indexed_conditions(request, term))
 
     def _find_unindexed(self, request: HttpRequest, rows: QuerySet[Any], term: str) -> Match | None:
         conditions = self._conditions(self.unindexed_search, term)
@@ -105,8 +106,9 @@ class SearchMixin:
         return conditions
 
 
-def match_any(model: Any, conditions: Sequence[Q]) -> Match | None:
-    """Finds the rows that meet any of the conditions, with one index lookup for each."""
+def match_any(visible: QuerySet[Any], conditions: Sequence[Q]) -> Match | None:
+    """Finds the `visible` rows that meet any of the conditions, with one index lookup for each."""
+    model = visible.model
     keys: list[Any] = []
     broad: list[Q] = []
     for condition in conditions:
@@ -115,6 +117,8 @@ def match_any(model: Any, conditions: Sequence[Q]) -> Match | None:
             broad.append(condition)
         else:
             keys += found
+    if keys and visible.query.where:  # Otherwise the search mode on the page would reveal another tenant's match.
+        keys = list(visible.filter(pk__in=keys).order_by().values_list("pk", flat=True))
     if not keys and not broad:
         return None
     if not keys and len(broad) == 1 and (span := span_of(model._default_manager.filter(*broad))):

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from django import forms
+from django.contrib.admin.views.main import SEARCH_VAR
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.utils.translation import gettext_lazy as _
@@ -13,7 +14,7 @@ from tasks_app.admin import export, fields
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.tasks.task_filters import PayloadFilter
-from tasks_app.admin.tasks.task_search import idempotency_keys
+from tasks_app.admin.tasks.task_search import ERROR_MODE, idempotency_keys
 from tasks_app.domain.operators.exports import record_task_export
 from tasks_app.domain.operators.rights import Right
 from tasks_app.models import Handler, Queue, ResourceKey
@@ -56,16 +57,19 @@ class TaskExport(OrbitModelAdmin):
             return self.render(request, "task_export.html", _("Export tasks"), form=form, cl=change_list)
 
         file_format = form.cleaned_data["format"]
-        record_task_export(operator, file_format=file_format, with_payloads=with_payloads, filters=_audited(request))
+        filters = _audited(request, change_list.scan.search_mode)
+        record_task_export(operator, file_format=file_format, with_payloads=with_payloads, filters=filters)
         read = (*_STORED, "queue_id", "handler_id", "resource_id", *(PAYLOAD_COLUMNS if with_payloads else ()))
         batches = change_list.batches(request, *read, size=_PAYLOAD_ROWS if with_payloads else None)
         columns = (*COLUMNS, *PAYLOAD_COLUMNS) if with_payloads else COLUMNS
         return export.download(_rows(batches), columns, name="orbit-tasks", file_format=file_format)
 
 
-def _audited(request: HttpRequest) -> dict[str, str]:
-    """Returns the filters for the audit log, which must not contain parts of payloads."""
-    hidden = (*PAYLOAD_COLUMNS, PayloadFilter.parameter_name)
+def _audited(request: HttpRequest, search_mode: str | None) -> dict[str, str]:
+    """Returns the filters for the audit log, which must not contain parts of payloads or errors."""
+    hidden = {*PAYLOAD_COLUMNS, PayloadFilter.parameter_name}
+    if search_mode == ERROR_MODE:
+        hidden.add(SEARCH_VAR)
     return {
         name: "(hidden)" if name.partition("__")[0] in hidden else ",".join(values)
         for name, values in request.GET.lists()

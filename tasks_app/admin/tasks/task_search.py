@@ -11,12 +11,13 @@ from tasks_app.admin import filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.paging import scan_of
 from tasks_app.admin.search import Match, SearchMode, few_values, match_any, span_of
-from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.admin.tenant_scope import namespace_ids, only_own
 from tasks_app.domain.operators.rights import Right
 from tasks_app.ids import is_id
 from tasks_app.models import Attempt, IdempotencyRecord, ResourceKey, Task
 from tasks_app.models.records import Operation
 
+ERROR_MODE: Final = "error"
 CANDIDATES_MAX: Final = 500  # up to this many filtered tasks, looking up their keys is faster than a scan
 _AFTER_EVERY_KEY: Final = "\x7f"  # keys are printable ASCII
 
@@ -34,7 +35,7 @@ def search_modes(request: HttpRequest) -> list[SearchMode]:
         SearchMode("exact", _("ID or exact key"), _by_id_or_key),
         SearchMode("handler", _("Handler"), _by_handler),
         SearchMode("prefix", _("Key prefix"), _by_key_prefix),
-        SearchMode("error", _("Error") if _may_read_errors(request) else _("Error code"), _by_error),
+        SearchMode(ERROR_MODE, _("Error") if _may_read_errors(request) else _("Error code"), _by_error),
     ]
 
 
@@ -49,7 +50,7 @@ def _by_id_or_key(request: HttpRequest, rows: QuerySet[Task], term: str) -> Matc
     if is_id(term):
         of_attempt = Attempt.objects.filter(attempt_id=term).values_list("task_id", flat=True)
         conditions += [Q(pk__in=[term, *of_attempt]), Q(reference=term, namespace_id__in=namespaces)]
-    return match_any(Task, conditions)
+    return match_any(only_own(request, Task.objects.all(), "namespace_id"), conditions)
 
 
 def _by_handler(request: HttpRequest, rows: QuerySet[Task], term: str) -> Match | None:

@@ -29,6 +29,8 @@ SENTENCES: Final = (
     gettext_noop("only an UNKNOWN task can be reconciled; this one is %(state)s"),
     gettext_noop("only a FAILED task can be dismissed; this one is %(state)s"),
     gettext_noop("the task was already replayed"),
+    gettext_noop("the task ended during this request: replay it again"),
+    gettext_noop("the task is a replay that was undone: replay the original task instead"),
     gettext_noop("an application with this name already exists"),
     gettext_noop("a namespace with this name already exists"),
     gettext_noop("a queue with this name already exists"),

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from django.test import Client
 
+from tasks_app.admin.task_actions import bulk_selection
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.tasks import replays, steps
 from tasks_app.domain.tasks.inheritance import Edits, SignalCorrection
@@ -15,7 +16,7 @@ from tasks_app.models import AuditEntry, Step, Task
 from tasks_app.rules.attempt_items import StepEvent
 from tasks_app.rules.endings import Report
 from tasks_app.states import Steps
-from tests.admin.world import World, address, detail, form_of, send, task, text
+from tests.admin.world import World, address, detail, form_of, send, task, text, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 
@@ -163,6 +164,17 @@ class TestEditAndReplay:
 
         assert records(order.pk).keys() - records(replay_of(order).pk).keys() == {"price", "label"}
 
+    def test_a_result_that_resembles_the_record_of_a_wait_is_a_repeatable_step(self, world: World, operator: Client):
+        offer = world.started()
+        f.step(offer, "offer", result='{"until": "Friday"}')
+        f.step(offer, "family", result='{"parent": "Ann", "children": "Bo"}')
+        f.finish(offer, Report.FAILED)
+        source = task(f.id_of(offer))
+
+        send(operator, "task.edit-and-replay", source, steps="repeatable")
+
+        assert records(replay_of(source).pk) == {}
+
     def test_a_payload_over_the_limit_is_refused(self, world: World, operator: Client):
         response = send(operator, "task.edit-and-replay", world.failed(), payload=json.dumps("x" * PAYLOAD_BYTES_MAX))
         assert errors(response) == {"payload"}
@@ -200,6 +212,43 @@ def test_each_replay_form_warns_about_an_interrupted_step(world: World, operator
 
     for name in ("task.replay", "task.edit-and-replay", "task.correct-signal"):
         assert "“charge the card” was interrupted" in operator.get(address(name, source)).context["form"].caution
+
+
+def test_replaying_many_warns_about_interrupted_steps(world: World, operator: Client, monkeypatch):
+    send(operator, "task.decide", world.half_done(), decision="FAILED", result="")
+    world.failed()
+
+    for form_tasks_max in (10, 0):
+        monkeypatch.setattr(bulk_selection, "FORM_TASKS_MAX", form_tasks_max)
+        assert "1 task has a once-only step that was interrupted" in text(operator.get(url("bulk", "replay")))
+
+
+def test_an_undone_replay_cannot_be_replayed_in_addition_to_its_original(world: World, operator: Client):
+    source, principal = world.failed(), world.tenant.principal
+    undone = replays.replay(principal, source.pk, key="first").task_id
+    replays.undo(principal, source.pk, actor=SYSTEM)
+
+    assert address("task.replay", task(undone)) not in text(operator.get(detail(task(undone))))
+    with pytest.raises(FailedPrecondition, match="undone"):
+        replays.replay(principal, undone, key="second")
+    replays.replay(principal, source.pk, key="third")
+    with pytest.raises(FailedPrecondition, match="undone"):
+        replays.replay(principal, undone, key="second")
+
+
+def test_a_step_that_completes_during_the_request_is_not_lost(world: World, monkeypatch):
+    offer, accept = world.started(), replays.accept
+
+    def finish_and_accept(*arguments: Any) -> Any:
+        once(offer, "charge")
+        f.finish(offer, Report.FAILED)
+        return accept(*arguments)
+
+    with monkeypatch.context() as patch, pytest.raises(FailedPrecondition, match="replay it again"):
+        patch.setattr(replays, "accept", finish_and_accept)
+        replays.replay(world.tenant.principal, f.id_of(offer), key="k")
+
+    assert "charge" in records(replays.replay(world.tenant.principal, f.id_of(offer), key="k").task_id)
 
 
 def test_the_replay_form_warns_that_published_children_are_submitted_again(world: World, operator: Client):

@@ -34,7 +34,7 @@ from tasks_app.errors import IdempotencyConflict, OrbitError
 from tasks_app.instants import to_datetime
 from tasks_app.limits import STRICT_PRIORITY_MAX, STRICT_PRIORITY_MIN
 from tasks_app.models import BulkVerb, Child, Handler, Queue, Task
-from tasks_app.states import REPLAYABLE, TaskState
+from tasks_app.states import REPLAYABLE, Steps, TaskState
 
 FORM_TASKS_MAX: Final = 5000  # the most task IDs that a form carries
 FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
@@ -214,10 +214,18 @@ class BulkSelectionPages(OrbitModelAdmin):
             "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
             "samples": task_ids[:SAMPLES_SHOWN],
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
+            "interrupted": self._count_interrupted(request, listing, selection) if form.verb is BulkVerb.REPLAY else 0,
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         return self.render(request, "select.html", TITLES[form.verb], **context)
+
+    def _count_interrupted(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> int:
+        """Counts the selected tasks with an interrupted once-only step, which a replay runs again."""
+        if selection.query is not None:
+            return self._eligible(request, listing, BulkVerb.REPLAY).filter(steps=Steps.OPEN).count()
+        marks = bulk.columns_of([task_id for task_id, _revision in selection.revisions], "steps")
+        return sum(mark == Steps.OPEN for (mark,) in marks)
 
 
 def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:

@@ -33,7 +33,7 @@ class EditingReplay(AdminAction):
 
 
 def _is_replayable(task: Task) -> bool:
-    return task.replayed_as is None and task.state in REPLAYABLE
+    return task.replayed_as is None and task.state in REPLAYABLE and not replays.was_undone(task)
 
 
 @ACTIONS.add(

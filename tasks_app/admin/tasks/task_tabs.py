@@ -9,11 +9,11 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from tasks_app.admin.tasks import step_records
 from tasks_app.admin.tasks.reasons import waiting_for
-from tasks_app.admin.tasks.step_records import Entry, Kind
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
+from tasks_app.domain.tasks import step_records
+from tasks_app.domain.tasks.step_records import Entry, Kind
 from tasks_app.models import Attempt, Event, Task, TaskLog
 from tasks_app.states import EventType, TaskState
 

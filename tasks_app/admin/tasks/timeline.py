@@ -12,9 +12,7 @@ from django.db.models import Count, Max, Q
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.json_viewer import Excerpt, excerpt
-from tasks_app.admin.tasks import step_records
 from tasks_app.admin.tasks.reasons import utc_text
-from tasks_app.admin.tasks.step_records import Entry, Kind
 from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
 from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
@@ -24,6 +22,8 @@ from tasks_app.admin.tasks.task_summary import (
     state_words,
     task_address,
 )
+from tasks_app.domain.tasks import step_records
+from tasks_app.domain.tasks.step_records import Entry, Kind
 from tasks_app.instants import duration_text
 from tasks_app.models import Attempt, Step, Task, Wait
 from tasks_app.states import ENDS, NOT_STARTED, AttemptState, StepState, TaskState

@@ -106,7 +106,7 @@ def replay(
         action=Action.TASKS_REPLAY,
         replayed_from=source_id,
         traceparent=traceparent,
-        before_rows=lambda tx, task: _mark_replayed(tx, principal, source_id, task, author, reason, changes),
+        before_rows=lambda tx, task: _mark_replayed(tx, principal, source, task, author, reason, changes),
         after_rows=inherit,
         handler_ref=handler_ref,
     )
@@ -144,14 +144,15 @@ def _lock_with_parent(tx: Tx, task_id: str) -> dict[str, TaskRow]:
 def _mark_replayed(
     tx: Tx,
     principal: Principal,
-    source_id: str,
+    source: Task,
     task: TaskView,
     actor: Actor,
     reason: str | None,
     changes: dict[str, Any],
 ) -> None:
-    family = _lock_with_parent(tx, source_id)
-    row = family.get(source_id)
+    """`source` is the task as it was before its steps were read, without a lock."""
+    family = _lock_with_parent(tx, source.task_id)
+    row = family.get(source.task_id)
     if row is None:
         raise errors.NotFound("no such task")
     if row.replayed_as is not None:
@@ -160,6 +161,13 @@ def _mark_replayed(
     if row.state not in REPLAYABLE:
         message = f"a task that is {row.state.value} cannot be replayed"
         raise wrong_state(row, "must be FAILED, EXPIRED or CANCELED", message)
+    if source.state not in REPLAYABLE:
+        # It may have completed a once-only step since, which the replay would not inherit.
+        message = "the task ended during this request: replay it again"
+        raise errors.FailedPrecondition.about("task_id", "was still unfinished", message)
+    if was_undone(source):
+        message = "the task is a replay that was undone: replay the original task instead"
+        raise errors.FailedPrecondition.about("task_id", "was undone", message, task_id=source.replayed_from)
     # The replay becomes a child of an unfinished parent, which then waits for it.
     if any(one.state not in ENDS and not principal.in_scope(one.queue_id) for one in family.values()):
         message = "the task has an unfinished parent in a queue outside the credential's scope"
@@ -169,6 +177,13 @@ def _mark_replayed(
     ledger.note(row, event=EventType.REPLAYED, data=data, changes=data)
     ledger.write_audit(actor, "task.replayed", row, revision=row.revision - 1, reason=reason, data=data | changes)
     ledger.flush()
+
+
+def was_undone(task: Task) -> bool:
+    """Whether `undo` canceled this task. Replaying both it and its original would do their work twice."""
+    if task.replayed_from is None or task.state != TaskState.CANCELED:
+        return False
+    return Task.objects.filter(task_id=task.replayed_from).exclude(replayed_as=task.task_id).exists()
 
 
 def _inherit_parent(tx: Tx, source_id: str, task_id: str) -> None:

@@ -16,7 +16,7 @@ import contextlib
 import json
 import re
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
@@ -59,6 +59,11 @@ def entries(task: Task, awaited_signals: list[str]) -> list[Entry]:
     if not task.steps:
         return []
     steps = Step.objects.filter(task_id=task.task_id).exclude(state=StepState.UNDONE).order_by("number")
+    return decode(steps, awaited_signals)
+
+
+def decode(steps: Iterable[Step], awaited_signals: Collection[str] = ()) -> list[Entry]:
+    """Group the records of one task into entries, keeping their order."""
     records = {step.name: step for step in steps}
     found = [_entry(step, records, awaited_signals) for step in records.values() if not is_result_marker(step.name)]
     endings = {entry.last.name for entry in found if entry.last is not None and entry.last is not entry.first}
@@ -69,7 +74,7 @@ def is_result_marker(name: str) -> bool:
     return _RESULT_MARKER.fullmatch(name) is not None
 
 
-def _entry(step: Step, records: Mapping[str, Step], awaited_signals: list[str]) -> Entry:
+def _entry(step: Step, records: Mapping[str, Step], awaited_signals: Collection[str]) -> Entry:
     if step.state == StepState.SIGNAL:
         return Entry(Kind.SIGNAL, step.name.removeprefix(SIGNAL_PREFIX), step, step)
     members = _wait_members(step, records)
@@ -95,6 +100,8 @@ def _entry(step: Step, records: Mapping[str, Step], awaited_signals: list[str]) 
 
 def _wait_members(step: Step, records: Mapping[str, Step]) -> dict[str, str]:
     """Return the members of a result that may be the record of a wait, or nothing."""
+    if step.begun_at is not None:  # Only a once-only step has a beginning.
+        return {}
     text = step.result or ""
     if not text.startswith("{") or not ('"until"' in text or '"children"' in text):
         return {}

@@ -23,6 +23,7 @@ TICK_SECONDS = 0.5  # how often these timeouts are checked
 UPLOADS_BYTES_MAX = 128 * 1024 * KIB  # all request bodies that are being received, together
 RESPONSE_CHUNK_BYTES = 64 * KIB
 RESPONSE_MEMORY_BYTES = 1024 * KIB  # a longer response is spooled to a temporary file
+STREAM_FLUSH_SECONDS = 0.1  # how often the new part of a streamed response is passed to the event loop
 RESPONSE_BYTES_MAX = 2 * 1024 * 1024 * KIB
 
 # -- Work that waits

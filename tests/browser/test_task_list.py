@@ -1,6 +1,7 @@
 """The task list in a browser: searching, filtering by payload, exporting, and long values."""
 
 import csv
+import json
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,15 @@ def test_an_operator_finds_dead_letters_by_prefix_and_payload_and_exports_them(
     assert [(row["idempotency_key"], row["payload"]) for row in rows] == [
         (key, '{"customer": "customer-1"}') for key in ("order-1", "order-3")
     ]
+    page.get_by_label("JSON Lines").check()
+    with page.expect_download() as started:
+        page.click("button:text-is('Download')")
+    lines = Path(started.value.path()).read_text().splitlines()
+    assert [json.loads(line)["payload"] for line in lines] == [{"customer": "customer-1"}] * 2
+
+    page.goto(TASKS + "?q=order-&attention=DEAD")
+    page.click("a:has-text('Replay all that match')")
+    page.wait_for_selector("text=4 tasks are selected")
     assert page.faults == []
 
 

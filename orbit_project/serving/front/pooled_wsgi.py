@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import sys
 import tempfile
+import time
 from collections import Counter
-from collections.abc import Mapping
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from functools import partial
+from http import HTTPStatus
 from io import BytesIO
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from django.core.handlers.wsgi import WSGIHandler
@@ -24,13 +28,43 @@ from tasks_app.api.context import CLIENT_GONE, REPEATED_HEADERS
 if TYPE_CHECKING:
     from orbit_project.serving.sockets.http_channel import OrbitRequest
 
+InLoop = Callable[[Callable[[], None]], None]  # runs a function in the event loop's thread
+
 
 class ResponseTooLong(Exception):
     """A view's response exceeds the node's size limit."""
 
+    def __init__(self) -> None:
+        super().__init__(f"more than {server_limits.RESPONSE_BYTES_MAX} bytes")
+
 
 def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None = None) -> Answer:
     """Returns the application's complete response. `wait` is set when a long poll is rerun (`long_polls.py`)."""
+    with _called(application, exchange, wait) as (answer, chunks):
+        answer.body, answer.file, answer.size = _collect(chunks, exchange)
+    return answer
+
+
+def run_or_stream_wsgi(application: WSGIHandler, exchange: OrbitRequest, in_loop: InLoop) -> Answer | None:
+    """Like `run_wsgi`, but starts to send a response of unknown length, such as an export, while it is produced.
+
+    Returns None in that case, and the caller must end the stream. A proxy would not wait minutes for the first byte.
+    """
+    with _called(application, exchange, None) as (answer, chunks):
+        has_length = any(name.lower() == "content-length" for name, _ in answer.headers)
+        allows_chunks = exchange.head.http_version == "1.1" and exchange.head.method != "HEAD"
+        if chunks.streaming and answer.status == HTTPStatus.OK and allows_chunks and not has_length:
+            _stream(answer, chunks, exchange, in_loop)
+            return None
+        answer.body, answer.file, answer.size = _collect(chunks, exchange)
+    return answer
+
+
+@contextmanager
+def _called(
+    application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str, Any] | None
+) -> Iterator[tuple[Answer, Any]]:
+    """Calls the application. Yields its response without a body, and the chunks of the body."""
     environ = _environ(exchange.head, exchange.body)
     environ[CLIENT_GONE] = lambda: exchange.gone
     environ[long_polling.ENVIRON_WAIT] = wait
@@ -40,10 +74,28 @@ def run_wsgi(application: WSGIHandler, exchange: OrbitRequest, wait: Mapping[str
         started[:] = [status, headers]
 
     with closing(application(environ, start_response)) as chunks:
-        body, file, size = _collect(chunks, exchange)
-    status, headers = started
-    code, _, reason = status.partition(" ")
-    return Answer(int(code), reason, list(headers), body, file, size)
+        status, headers = started
+        code, _, reason = status.partition(" ")
+        yield Answer(int(code), reason, list(headers)), chunks
+
+
+def _stream(answer: Answer, chunks: Iterable[bytes], exchange: OrbitRequest, in_loop: InLoop) -> None:
+    """Appends the body to a file that the event loop sends as it grows, so that a slow reader never holds a thread."""
+    with tempfile.NamedTemporaryFile() as file:
+        answer.file = Path(file.name).open("rb", buffering=0)  # noqa: SIM115  # closed by whoever sends it
+        answer.is_streamed = True
+        in_loop(partial(exchange.respond, answer))
+        size, flush_at = 0, time.monotonic()
+        for chunk in chunks:
+            size += file.write(chunk)
+            if size > server_limits.RESPONSE_BYTES_MAX:
+                raise ResponseTooLong
+            if exchange.gone:
+                break
+            if time.monotonic() >= flush_at:
+                file.flush()
+                in_loop(exchange.send_more)
+                flush_at = time.monotonic() + server_limits.STREAM_FLUSH_SECONDS
 
 
 def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | None, int]:
@@ -56,7 +108,7 @@ def _collect(chunks: Any, exchange: OrbitRequest) -> tuple[bytes, IO[bytes] | No
         if size > server_limits.RESPONSE_BYTES_MAX:
             if file is not None:
                 file.close()
-            raise ResponseTooLong(f"more than {server_limits.RESPONSE_BYTES_MAX} bytes")
+            raise ResponseTooLong
         if file is not None:
             file.write(chunk)
         elif size > server_limits.RESPONSE_MEMORY_BYTES and parts:

@@ -18,7 +18,7 @@ from orbit_project.serving import server_limits
 from orbit_project.serving.admission.callers import Callers
 from orbit_project.serving.admission.throttle import Kind, Throttle
 from orbit_project.serving.front.long_polls import LongPolls, parse_wait
-from orbit_project.serving.front.pooled_wsgi import run_wsgi
+from orbit_project.serving.front.pooled_wsgi import run_or_stream_wsgi, run_wsgi
 from orbit_project.serving.http import refusals
 from orbit_project.serving.http.messages import Answer
 from tasks_app import limits
@@ -120,21 +120,30 @@ class HttpFront:
     def _start(self, exchange: OrbitRequest, key: str, pool: BoundedPool) -> None:
         """Runs Django in a thread. A disconnect cancels a waiting request, but not a running one."""
         loop = asyncio.get_running_loop()
-        future = pool.submit(partial(run_wsgi, self._django, exchange), key=key)
+
+        def in_loop(work: Callable[[], None]) -> None:
+            # The loop is closed only at shutdown, when no client is waiting for this response.
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(work)
+
+        run = partial(run_or_stream_wsgi, in_loop=in_loop) if pool is self.pages_pool else run_wsgi
+        future = pool.submit(partial(run, self._django, exchange), key=key)
         exchange.on_gone(future.cancel)
 
         def done(_: object) -> None:
-            # The loop is closed only at shutdown, when no client is waiting for this response.
-            if not future.cancelled() and not loop.is_closed():
-                loop.call_soon_threadsafe(self._answered, exchange, key, future)
+            if not future.cancelled():
+                in_loop(partial(self._answered, exchange, key, future))
 
         future.add_done_callback(done)
 
-    def _answered(self, exchange: OrbitRequest, key: str, future: Future[Answer]) -> None:
+    def _answered(self, exchange: OrbitRequest, key: str, future: Future[Answer | None]) -> None:
         if (error := future.exception()) is not None:
             exchange.fail(error)
             return
         answer = future.result()
+        if answer is None:
+            exchange.end_stream()
+            return
         header = answer.pop_header(long_polling.HEADER)
         if header is None or exchange.gone:
             self._respond(exchange, key, answer)

@@ -34,7 +34,7 @@ class Head:
 
 @dataclass
 class Answer:
-    """A whole response. Its body is in memory, or spooled to a rewound file of `size` bytes."""
+    """A response. Its body is in memory, or spooled to a rewound file of `size` bytes."""
 
     status: int
     reason: str
@@ -43,6 +43,7 @@ class Answer:
     file: IO[bytes] | None = None
     size: int = 0
     close: bool = False  # the connection is not used again
+    is_streamed: bool = False  # the file is still being written, so the body is sent in chunks
 
     def pop_header(self, name: str) -> str | None:
         """Remove a header that is spelled exactly so, and return its value."""

@@ -46,6 +46,7 @@ class OrbitRequest(http.Request):
         self._body_bytes = 0  # taken from the server's budget for uploads
         self._gone_callbacks: list[Callable[[], object]] = []
         self._file: IO[bytes] | None = None
+        self._is_file_growing = False
 
     # -- Receiving
 
@@ -107,9 +108,12 @@ class OrbitRequest(http.Request):
         self._gone_callbacks.append(callback)
 
     def fail(self, error: BaseException) -> None:
-        """Log an unexpected error and answer 500."""
+        """Log an unexpected error and answer 500, or abort a streamed response so that it does not look complete."""
         telemetry.front_failed(error)
-        self.respond(Refusal(500, Internal(), close=False))
+        if self._is_file_growing and not self.gone:
+            self.channel.transport.abortConnection()
+        else:
+            self.respond(Refusal(500, Internal(), close=False))
 
     def respond(self, answer: Answer) -> None:
         """Send the answer, unless the client has left or was answered already."""
@@ -123,6 +127,7 @@ class OrbitRequest(http.Request):
         self.code, self.startedWriting = answer.status, 1
         self.channel.write(self._head_of(answer))
         self._file = answer.file
+        self.chunked = self._is_file_growing = answer.is_streamed
         if self.method == b"HEAD" or answer.status in NO_BODY_STATUSES:
             self._close_file()
         else:
@@ -134,7 +139,9 @@ class OrbitRequest(http.Request):
 
     def _head_of(self, answer: Answer) -> bytes:
         own = {"Date": _http_date(int(time.time()))}  # these replace what the application may have set
-        if answer.status not in NO_BODY_STATUSES:
+        if answer.is_streamed:
+            own["Transfer-Encoding"] = "chunked"
+        elif answer.status not in NO_BODY_STATUSES:
             own["Content-Length"] = str(len(answer.body) if answer.file is None else answer.size)
         if not self.channel.persistent:
             own["Connection"] = "close"
@@ -146,10 +153,16 @@ class OrbitRequest(http.Request):
         while self._file is not None and not self.gone and not self.channel.is_write_paused:
             chunk = self._file.read(server_limits.RESPONSE_CHUNK_BYTES)
             if not chunk:
-                self._close_file()
-                self.finish()
+                if not self._is_file_growing:
+                    self._close_file()
+                    self.finish()
                 return
             self.write(chunk)
+
+    def end_stream(self) -> None:
+        """The file of the streamed response is complete. Sends the rest of it."""
+        self._is_file_growing = False
+        self.send_more()
 
     def finish(self) -> None:
         transport = self.channel.transport

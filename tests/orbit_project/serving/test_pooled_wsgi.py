@@ -1,6 +1,10 @@
 """Django behind the bounded pool: answers, saturation, clients that leave."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection, IncompleteRead
+
+import pytest
 
 from tests.orbit_project.serving.conftest import StartNode, TinyNode, head
 from tests.support.waiting import eventually
@@ -47,6 +51,22 @@ def test_slow_reader_of_a_long_answer_holds_no_thread(start_node: StartNode) -> 
     node = start_node(threads=1)
     node.connect(head("GET /v1/long/100"), receive_buffer=4096).read_reply(head_only=True)
     assert node.get("/v1/echo").status == 200
+
+
+def test_an_export_is_sent_while_it_is_produced_and_never_ends_as_if_complete(start_node: StartNode) -> None:
+    node = start_node()
+    with closing(HTTPConnection("127.0.0.1", node.port, timeout=20)) as connection:
+        connection.request("GET", "/admin/export")
+        response = connection.getresponse()
+        assert response.readline() == b"first\n"
+        node.release()
+        assert len(response.read()) == 100 * 65536
+
+        connection.request("GET", "/admin/export?fail")
+        with pytest.raises((IncompleteRead, ConnectionError)):
+            connection.getresponse().read()
+    # HTTP/1.0 has no chunks, so only the length can show that the body is complete.
+    assert len(node.ask(b"GET /admin/export HTTP/1.0\r\nHost: localhost\r\n\r\n").body) == 6 + 100 * 65536
 
 
 def test_busy_pool_with_a_full_queue_answers_503_with_retry_after(start_node: StartNode) -> None:

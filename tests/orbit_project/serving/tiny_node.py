@@ -13,6 +13,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,19 @@ def hold(request: HttpRequest) -> HttpResponse:
     State.calls += 1
     State.released.wait(30)
     return JsonResponse({"held": True})
+
+
+def export(request: HttpRequest) -> StreamingHttpResponse:
+    """Produces one line, and the rest once SIGUSR1 has come."""
+
+    def chunks() -> Iterator[bytes]:
+        yield b"first\n"
+        State.released.wait(30)
+        yield from [PAGE] * 100
+        if "fail" in request.GET:
+            raise RuntimeError("an export that fails")
+
+    return StreamingHttpResponse(chunks())
 
 
 def compute(request: HttpRequest) -> HttpResponse:
@@ -123,6 +137,7 @@ urlpatterns = [
     path("change", change),
     path("state", state),
     path("admin/", echo),
+    path("admin/export", export),
 ]
 
 

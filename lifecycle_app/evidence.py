@@ -8,7 +8,7 @@ NODE_ERROR   a storage node could not do what it was told
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -37,6 +37,11 @@ def with_entry(evidence: str | None, kind: Kind, at_us: int, facts: Facts) -> st
     for oldest in same[: -_KEPT.get(kind, len(same))]:
         entries.remove(oldest)
     return json.dumps(entries, ensure_ascii=False, separators=(",", ":"))
+
+
+def may_have_lost_entries(entries: Sequence[Facts]) -> bool:
+    """Whether a kind has reached its limit, so that older entries of it may have been dropped."""
+    return any(sum(entry["kind"] == kind for entry in entries) >= kept for kind, kept in _KEPT.items())
 
 
 def entries_of(evidence: str | None) -> list[dict[str, Any]]:

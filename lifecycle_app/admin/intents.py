@@ -14,7 +14,8 @@ from lifecycle_app.admin.evidence import line
 from lifecycle_app.admin.pages import status_shown
 from lifecycle_app.domain.reconciliation import Right as LifecycleRight
 from lifecycle_app.domain.upkeep import unknown_intents
-from lifecycle_app.evidence import entries_of
+from lifecycle_app.evidence import entries_of, may_have_lost_entries
+from lifecycle_app.limits import EVIDENCE_LOOKUPS_MAX, EVIDENCE_REPORTS_MAX
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import IntentState
 from lifecycle_app.statuses import DisplayStatus
@@ -130,11 +131,15 @@ class OperationIntentAdmin(OrbitModelAdmin):
     def panel(self, target: OperationIntent, operator: Operator) -> dict[str, Any]:
         # An operator who decides about the intent needs all of the evidence.
         may_read = operator.may(Right.READ_PAYLOAD) or operator.may(LifecycleRight.RECONCILE)
+        entries = entries_of(target.evidence)
         return {
             "heading": str(target.gid),
             "intent": target,
             "state": state_badge(target),
             "status": self.shown_status(target),
             "node": node_name(target),
-            "evidence": [line(entry, may_read_payload=may_read) for entry in entries_of(target.evidence)],
+            "evidence": [line(entry, may_read_payload=may_read) for entry in entries],
+            "may_have_lost_entries": may_have_lost_entries(entries),
+            "lookups_kept": EVIDENCE_LOOKUPS_MAX,
+            "reports_kept": EVIDENCE_REPORTS_MAX,
         }

@@ -5,11 +5,11 @@ from typing import Any
 
 from django.test import Client
 
-from tasks_app.admin.task_actions import submit
+from tasks_app.admin.task_actions import task_forms
 from tasks_app.domain.audit import SYSTEM
 from tasks_app.domain.operators import rights
 from tasks_app.models import AuditEntry, Task
-from tests.admin.world import TASKS, World, detail, text
+from tests.admin.world import TASKS, World, detail, text, url
 from tests.support.in_turn import in_turn
 from tests.tasks_app import factories as f
 
@@ -108,9 +108,10 @@ def test_a_restricted_operator_gets_only_their_own_queues_and_handlers(world: Wo
     assert response.context["form"].suggestions == ["ours"]
 
 
-def test_a_shortened_list_of_suggestions_says_so(world: World, operator: Client, monkeypatch):
-    monkeypatch.setattr(submit, "SUGGESTIONS_MAX", 1)
+def test_a_shortened_list_of_suggestions_says_so(world: World, operator: Client, administrator: Client, monkeypatch):
+    monkeypatch.setattr(task_forms, "SUGGESTIONS_MAX", 1)
     world.ready(handler="a")
     world.ready(handler="b")
 
     assert "Only the first 1 handlers are suggested" in text(operator.get(PAGE, {"queue": "😀", "handler": "\0"}))
+    assert "Only the first 1 handlers are suggested" in text(administrator.get(url("plan_create", "add")))

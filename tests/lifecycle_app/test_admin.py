@@ -20,6 +20,7 @@ from lifecycle_app.admin.decisions import DECISION_ACTIONS
 from lifecycle_app.admin.intents import OperationIntentAdmin
 from lifecycle_app.domain import operations, storage_nodes
 from lifecycle_app.domain.upkeep import away_storage_nodes
+from lifecycle_app.evidence import Kind, with_entry
 from lifecycle_app.models import OperationIntent, StorageNode
 from lifecycle_app.states import DECISIONS, AckResult, Decision, IntentState
 from tasks_app.admin.actions import AdminAction
@@ -181,6 +182,13 @@ class TestLooking:
         assert "Storage node report" in page
         for decision in Decision:
             assert (decide_address(intent, decision) in page) == (decision in DECISIONS[IntentState.UNKNOWN])
+
+    def test_the_page_says_when_older_evidence_was_dropped(self, intent: OperationIntent, client: Client):
+        assert "Only the latest" not in text(client.get(detail_address(intent)))
+        for at_us in range(6):
+            intent.evidence = with_entry(intent.evidence, Kind.LOOKUP, at_us, {"found": False})
+        OperationIntent.objects.filter(pk=intent.pk).update(evidence=intent.evidence)
+        assert "Only the latest 5 upstream checks" in text(client.get(detail_address(intent)))
 
     def test_statuses_and_evidence_are_shown_in_the_readers_language(self, site: Site, operator: User):
         intent = site.unknown(GID, "slow:3000", upstream=dataclasses.replace(site.play.adapter, timeout_ms=1000))

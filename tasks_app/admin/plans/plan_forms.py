@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from typing import Any, ClassVar, Final
 
 from django import forms
-from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
@@ -14,7 +13,13 @@ from tasks_app.admin import fields
 from tasks_app.admin.actions import ActionForm, FormData, operator_of_request
 from tasks_app.admin.creation import CreateForm
 from tasks_app.admin.plans.plan_schedule import CRON, INTERVAL, Duration, ScheduleForm, preview
-from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority
+from tasks_app.admin.task_actions.task_forms import (
+    DEFAULT_VERSION,
+    BoundedJson,
+    check_priority,
+    handler_versions,
+    suggest_handlers,
+)
 from tasks_app.admin.tenant_scope import only_own
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.plans import plans
@@ -30,8 +35,6 @@ MISFIRE_LABELS: Final = {
     Misfire.SKIP.value: _("Skip them all"),
     Misfire.CATCH_UP.value: _("Catch up, to a limit"),
 }
-DEFAULT_VERSION: Final = "v1"  # as in the SDK
-HANDLER_SUGGESTIONS_MAX: Final = 1_000  # The field accepts any other name too.
 # Members of a plan's task that have a form field of the same name.
 _TASK_MEMBERS: Final = (
     *("handler", "handler_version", "payload_version", "priority", "resource_key"),
@@ -117,7 +120,10 @@ class PlanForm(ScheduleForm, ActionForm):
 
     def prepare(self) -> None:
         self.fields["queue"] = fields.queue(self.request)
-        self.fields["handler"].widget.attrs.update(list="orbit-handlers", autocomplete="off")
+        known = only_own(self.request, Handler.objects.all(), "namespace_id")
+        if self.target is not None:
+            known = known.filter(namespace_id=self.target.namespace_id)
+        self.suggestions = suggest_handlers(self.fields["handler"], known)
 
     def clean(self) -> None:
         super().clean()
@@ -130,8 +136,7 @@ class PlanForm(ScheduleForm, ActionForm):
             check_priority(data.get("priority"), queue.namespace)
 
     def _infer_handler_version(self, queue: Queue) -> None:
-        known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=self.cleaned_data["handler"])
-        versions = sorted(set(known.values_list("handler_version", flat=True))) or [DEFAULT_VERSION]
+        versions = handler_versions(queue, self.cleaned_data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             self.cleaned_data["handler_version"] = versions[0]
         else:
@@ -165,12 +170,6 @@ class PlanForm(ScheduleForm, ActionForm):
 
     def time_zones(self) -> list[str]:
         return zone_names()
-
-    def handler_suggestions(self) -> QuerySet[Handler, str]:
-        handlers = only_own(self.request, Handler.objects.all(), "namespace_id")
-        if self.target is not None:
-            handlers = handlers.filter(namespace_id=self.target.namespace_id)
-        return handlers.order_by("handler").values_list("handler", flat=True).distinct()[:HANDLER_SUGGESTIONS_MAX]
 
 
 class AddPlanForm(PlanForm, CreateForm):

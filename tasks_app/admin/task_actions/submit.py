@@ -11,7 +11,14 @@ from tasks_app import limits
 from tasks_app.admin import fields
 from tasks_app.admin.actions import AdminActions, FormData, Outcome
 from tasks_app.admin.creation import CreateForm, CreatingAdmin
-from tasks_app.admin.task_actions.task_forms import BoundedJson, check_priority, listed, sentences
+from tasks_app.admin.task_actions.task_forms import (
+    DEFAULT_VERSION,
+    BoundedJson,
+    check_priority,
+    handler_versions,
+    listed,
+    suggest_handlers,
+)
 from tasks_app.admin.tenant_scope import only_own
 from tasks_app.domain.operators.rights import Operator, Right, allowed
 from tasks_app.domain.tasks.submission import Submission, accept
@@ -21,18 +28,10 @@ from tasks_app.rules.retries import NEVER, RetryPolicy
 from tasks_app.rules.submission_request import SubmitRequest, check_idempotency_key, digest
 from tasks_app.states import RetryMode
 
-DEFAULT_VERSION: Final = "v1"  # as in the SDK
-SUGGESTIONS_MAX: Final = 500
 _MS_PER_SECOND: Final = 1000
 _HORIZON_SECONDS_MAX: Final = limits.HORIZON_MS_MAX // _MS_PER_SECOND
 
 ACTIONS = AdminActions()
-
-
-def _versions(queue: Queue, handler: str) -> list[str]:
-    """Returns the versions of a handler that workers or tasks have used in the queue's namespace."""
-    known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=handler)
-    return sorted(set(known.values_list("handler_version", flat=True)))
 
 
 def _milliseconds(seconds: int | None) -> int | None:
@@ -101,14 +100,8 @@ class SubmitForm(CreateForm):
         self.fields["max_attempts"].widget.attrs["placeholder"] = limits.RETRY_ATTEMPTS_DEFAULT
         self.fields["payload_version"].widget.attrs["placeholder"] = DEFAULT_VERSION
         self.has_queues = only_own(self.request, Queue.objects.all(), "application_id").exists()
-        handler = self.fields["handler"]
-        handler.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
-        known = only_own(self.request, Handler.objects.all(), "namespace_id").order_by("handler")
-        names = list(known.values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
-        self.suggestions = names[:SUGGESTIONS_MAX]
-        if len(names) > SUGGESTIONS_MAX:
-            note = _("Only the first %(count)s handlers are suggested. You can type any name.")
-            handler.help_text = sentences(handler.help_text, note % {"count": SUGGESTIONS_MAX})
+        known = only_own(self.request, Handler.objects.all(), "namespace_id")
+        self.suggestions = suggest_handlers(self.fields["handler"], known)
 
     def clean_idempotency_key(self) -> str:
         key: str = self.cleaned_data["idempotency_key"]
@@ -131,7 +124,7 @@ class SubmitForm(CreateForm):
         check_priority(data.get("priority"), data["queue"].namespace)
 
     def _choose_version(self, data: dict[str, Any]) -> None:
-        versions = _versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
+        versions = handler_versions(data["queue"], data["handler"]) or [DEFAULT_VERSION]
         if len(versions) == 1:
             data["handler_version"] = versions[0]
         else:
@@ -170,7 +163,7 @@ def _submit(operator: Operator, target: None, data: FormData) -> Outcome:
     principal = allowed(operator, Right.SUBMIT_TASK, data["queue"])
     request = _request(data)
     key = check_idempotency_key([data["idempotency_key"] or f"admin-{data['key']}"])
-    is_known = request.handler_version in _versions(data["queue"], request.handler)
+    is_known = request.handler_version in handler_versions(data["queue"], request.handler)
     receipt = accept(principal, Submission(key, request, digest(request, principal.policy), operator.actor)).receipt
     page = reverse("admin:tasks_app_task_change", args=[receipt.task_id])
     if receipt.deduplicated:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from django import forms
+from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from unfold.widgets import UnfoldAdminTextareaWidget
 
@@ -12,12 +13,14 @@ from tasks_app.admin.actions import FormData, Words
 from tasks_app.domain.operators.rights import Operator
 from tasks_app.errors import InvalidArgument
 from tasks_app.limits import JSON_DEPTH_MAX
-from tasks_app.models import Namespace, Step, Task
+from tasks_app.models import Handler, Namespace, Queue, Step, Task
 from tasks_app.rules.submission_request import priority_range
 from tasks_app.states import Policy, Steps, StepState, TaskState
 from tasks_app.wire.strict_json import parse_document
 
 NAMES_LISTED_MAX: Final = 5
+SUGGESTIONS_MAX: Final = 500
+DEFAULT_VERSION: Final = "v1"  # as in the SDK
 
 
 class BoundedJson(fields.Json):
@@ -81,3 +84,19 @@ def open_step(task: Task) -> str | None:
     if task.steps != Steps.OPEN:
         return None
     return Step.objects.filter(task_id=task.task_id, state=StepState.OPEN).values_list("name", flat=True).first()
+
+
+def suggest_handlers(field: forms.Field, handlers: QuerySet[Handler]) -> list[str]:
+    """Returns the names for the field's `orbit-handlers` list. If some are left out, its help text says so."""
+    field.widget.attrs |= {"list": "orbit-handlers", "autocomplete": "off"}
+    names = list(handlers.order_by("handler").values_list("handler", flat=True).distinct()[: SUGGESTIONS_MAX + 1])
+    if len(names) > SUGGESTIONS_MAX:
+        note = _("Only the first %(count)s handlers are suggested. You can type any name.")
+        field.help_text = sentences(field.help_text, note % {"count": SUGGESTIONS_MAX})
+    return names[:SUGGESTIONS_MAX]
+
+
+def handler_versions(queue: Queue, handler: str) -> list[str]:
+    """Returns the versions of a handler that workers or tasks have used in the queue's namespace."""
+    known = Handler.objects.filter(namespace_id=queue.namespace_id, handler=handler)
+    return sorted(set(known.values_list("handler_version", flat=True)))

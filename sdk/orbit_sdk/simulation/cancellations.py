@@ -27,7 +27,7 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
     for task in changed:
         store.cancel(task.task_id, str(task.revision))
         if document.get("children") or task.document["handler"] == FLOW_HANDLER:
-            children_canceled += _cancel_descendants(store, task)
+            children_canceled += store.cancel_children(task)
     return {
         "matched": len(selected),
         "canceled": sum(task.state is TaskState.CANCELED for task in changed),
@@ -38,14 +38,3 @@ def cancel_matching(store: Store, matching: Sequence[TaskRow], document: Mapping
         "created_to": created_to.strftime("%Y-%m-%dT%H:%M:%S.%fZ"),
         "next_cursor": None,
     }
-
-
-def _cancel_descendants(store: Store, task: TaskRow) -> int:
-    count, left = 0, list(store.children(task))
-    while left:
-        child = left.pop()
-        left += store.children(child)
-        if child.state in _CANCELABLE:
-            store.cancel(child.task_id, str(child.revision))
-            count += 1
-    return count

@@ -313,12 +313,16 @@ class Store:
             self.move(task, TaskState.CANCELED)
         return task
 
-    def cancel_children(self, task: TaskRow) -> None:
-        """Cancel the unfinished descendants, except those that are UNKNOWN."""
-        for child in self.children(task):
+    def cancel_children(self, task: TaskRow) -> int:
+        """Cancel the unfinished descendants, except those that are UNKNOWN. Return their number."""
+        count, left = 0, self.children(task)
+        while left:
+            child = left.pop(0)
+            left += self.children(child)
             if child.state not in ENDS and child.state is not TaskState.UNKNOWN:
                 self.cancel(child.task_id, str(child.revision))
-            self.cancel_children(child)
+                count += 1
+        return count
 
     def reconcile(self, task_id: str, document: dict[str, Any]) -> TaskRow:
         task = self.task(task_id)

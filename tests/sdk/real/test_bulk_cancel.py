@@ -54,6 +54,17 @@ def test_the_async_client_needs_a_filter_or_all_tasks() -> None:
     assert canceled(memory, "mail") == {task_id}
 
 
+def test_the_command_says_that_an_interrupted_run_is_partly_done(node, monkeypatch, capsys) -> None:
+    def lose_connection(*arguments: Any, **options: Any) -> None:
+        raise errors.ConnectionLost("the connection was closed")
+
+    monkeypatch.setenv("ORBIT_URL", node.url)
+    monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(node.aged.path))
+    monkeypatch.setattr(OrbitClient, "cancel_tasks", lose_connection)
+    assert run(["task", "cancel-all", "--all", "--yes"]) == 3
+    assert "run the command again" in capsys.readouterr().err
+
+
 def test_the_command_cancels_only_what_was_confirmed(node, orbit: OrbitClient, queue: str, monkeypatch, capsys) -> None:
     monkeypatch.setenv("ORBIT_URL", node.url)
     monkeypatch.setenv("ORBIT_CREDENTIALS_FILE", str(node.aged.path))

@@ -172,6 +172,11 @@ def test_a_family_is_canceled_together(place: Place) -> None:
     place.orbit.cancel_task(task_id, waiting.revision, children=True)
     assert {one.state for one in place.orbit.list_tasks(parent_task_id=task_id)} == {TaskState.CANCELED}
 
+    waiting = place.until(place.submit(parent), TaskState.SCHEDULED)
+    result = place.orbit.cancel_tasks(queue=waiting.queue_id, handler=waiting.handler, children=True)
+    assert (result.matched, result.canceled, result.children_canceled) == (1, 1, 3)
+    assert {one.state for one in place.orbit.list_tasks(parent_task_id=waiting.task_id)} == {TaskState.CANCELED}
+
 
 def test_branches_of_a_coroutine_wait_together_and_finish_what_they_began(place: Place) -> None:
     """Otherwise a charge would go on beside an attempt that has ended, and nobody would hear of it."""

@@ -10,8 +10,11 @@ from typer import BadParameter, Exit, Option, confirm
 from orbit_sdk.cli.options import Queue, normalized_id
 from orbit_sdk.cli.session import ExitCode, session
 from orbit_sdk.cli.times import as_rfc3339
+from orbit_sdk.errors import ConfigError, InvalidArgument, InvalidRequest, OrbitError
 from orbit_sdk.models.cancellations import CancelResult
 from orbit_sdk.states import TaskState
+
+_REJECTED_AT_ONCE = (ConfigError, InvalidArgument, InvalidRequest)  # the first request would fail in the same way
 
 
 def cancel_all(
@@ -63,8 +66,13 @@ def cancel_all(
             session.warn("nothing was canceled")
             raise Exit(ExitCode.REFUSED)
         filters["created_to"] = counted.created_to  # tasks accepted during the prompt were not confirmed
-    with session.spinner("canceling"):
-        result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
+    try:
+        with session.spinner("canceling"):
+            result = session.client.cancel_tasks(**filters, all_tasks=all_, children=children, reason=reason)
+    except (OrbitError, KeyboardInterrupt) as error:
+        if not isinstance(error, _REJECTED_AT_ONCE):
+            session.warn("some tasks may already be canceled; run the command again to cancel the rest")
+        raise
     session.show(_summary(result), data=_as_json(result))
     for task_id in result.refused:
         session.warn(f"{task_id} was not canceled: a descendant is in a queue that the credential cannot access")

@@ -8,6 +8,8 @@ from django.contrib.auth.models import Group, User
 from django.http import HttpRequest
 from django_otp.plugins.otp_static.models import StaticDevice
 from django_otp.plugins.otp_totp.models import TOTPDevice
+from unfold.admin import ModelAdmin
+from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
 
 from tasks_app.admin.tenant_scope import application_ids
 
@@ -32,10 +34,14 @@ class GlobalAdmin(admin.ModelAdmin):
 
 
 @admin.register(User)
-class GlobalUserAdmin(GlobalAdmin, UserAdmin):
-    """Django's pages for users."""
+class GlobalUserAdmin(GlobalAdmin, UserAdmin, ModelAdmin):
+    """Django's pages for users, with the theme's form controls."""
+
+    form = UserChangeForm
+    add_form = UserCreationForm
+    change_password_form = AdminPasswordChangeForm
 
 
 @admin.register(Group)
-class GlobalGroupAdmin(GlobalAdmin, GroupAdmin):
-    """Django's pages for groups."""
+class GlobalGroupAdmin(GlobalAdmin, GroupAdmin, ModelAdmin):
+    """Django's pages for groups, with the theme's form controls."""

@@ -23,7 +23,7 @@ def process_now_us() -> int:
 
 
 def duration_text(us: int) -> str:
-    """`35 ms`, `3.4 s`, `0:21:13`, or `1 d 3:02` where days make seconds pointless: the same in every language."""
+    """Formats a duration in at most two units: `35 ms`, `3.4 s`, `21 min 13 s`, `2 h 5 min` or `1 d 3 h`."""
     if us < US_PER_SECOND:
         return f"{us // US_PER_MS} ms"
     if us < 60 * US_PER_SECOND:
@@ -31,7 +31,9 @@ def duration_text(us: int) -> str:
     minutes, seconds = divmod(us // US_PER_SECOND, 60)
     hours, minutes = divmod(minutes, 60)
     days, hours = divmod(hours, 24)
-    return f"{days} d {hours}:{minutes:02}" if days else f"{hours}:{minutes:02}:{seconds:02}"
+    if days:
+        return f"{days} d {hours} h"
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min {seconds} s"
 
 
 def parse_rfc3339(text: str) -> int:

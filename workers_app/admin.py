@@ -195,6 +195,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
     list_filter_submit = True
     list_select_related = ("namespace__application",)
     search_fields = ("=session_id", "=worker_name", "=node_id")
+    search_help_text = _("Exact worker name, session ID or node ID")
     panel_template = "orbit/session.html"
     object_actions = (DRAIN,)
 
@@ -239,7 +240,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
     def handler_names(self, session: WorkerSession) -> str:
         handlers = _handlers(session)
         shown = handlers[:HANDLERS_IN_LIST_MAX]
-        lines = format_html_join("", "{}", ((columns.clipped(f"{name} {version}"),) for name, version in shown))
+        lines = format_html_join("", "{}", ((columns.clipped(f"{name} @{version}"),) for name, version in shown))
         rest = len(handlers) - len(shown)
         more = ngettext("and %(count)s more handler", "and %(count)s more handlers", rest) % {"count": rest}
         return _with_note(lines, more if rest else "")

@@ -73,6 +73,11 @@ def clipped(text: object) -> SafeString:
     return format_html('<span class="orbit-truncate orbit-clip" title="{0}">{0}</span>', text)
 
 
+def badge(tone: str, label: object) -> SafeString:
+    """Renders a status. `tone` is neutral, info, success, warning or danger."""
+    return format_html('<span class="orbit-badge orbit-badge-{}">{}</span>', tone, label)
+
+
 def two_lines(first: str | None, second: str | None) -> SafeString:
     """Renders a clipped value with a smaller, optional line below it."""
     lines = format_html('<span class="orbit-line-main">{}</span>', clipped(first))

@@ -8,15 +8,19 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import models
-from tasks_app.admin import filters
+from tasks_app.admin import columns, filters
 from tasks_app.admin.actions import AdminActions
 from tasks_app.admin.base import OrbitModelAdmin
 from tasks_app.admin.tenant_scope import NOBODYS
 from tasks_app.domain.operators.rights import Operator
+from tasks_app.domain.reports.attention import SILENT_NODE_SECONDS
+from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.states import HOLDS_RESOURCE_KEY
 
 HOLDERS_SHOWN_MAX = 100
 NAMESPACE_ACTIONS = AdminActions()  # filled by the modules of namespaces, credentials and webhooks
+_RUN_TONES = {"ACCEPTED": "success", "REFUSED": "danger"}
+_NODE_TONES = {"STARTING": "info", "SERVING": "success", "DRAINING": "warning", "STOPPED": "neutral"}
 
 
 @admin.register(models.CredentialQueue)
@@ -30,6 +34,7 @@ class CredentialQueueAdmin(OrbitModelAdmin):
 class HandlerAdmin(OrbitModelAdmin):
     list_display = ("handler", "handler_version", "namespace")
     search_fields = ("^handler",)
+    search_help_text = _("The start of a handler name")
 
 
 class HeldFilter(filters.OnlyFilter):
@@ -43,6 +48,7 @@ class ResourceKeyAdmin(OrbitModelAdmin):
     list_display = ("resource_key", "namespace", "held", "recheck_at")
     list_filter = (HeldFilter,)
     search_fields = ("=resource_key",)
+    search_help_text = _("Exact resource key")
     panel_template = "orbit/resource_key.html"
 
     def panel(self, target: models.ResourceKey, operator: Operator) -> dict[str, Any]:
@@ -66,8 +72,12 @@ class PlanVersionAdmin(OrbitModelAdmin):
 @admin.register(models.PlanFiring)
 class PlanFiringAdmin(OrbitModelAdmin):
     tenant_path = "plan__namespace_id"
-    list_display = ("plan", "fire_time", "status", "version", "task_id")
+    list_display = ("plan", "fire_time", "shown_status", "version", "task_id")
     list_filter = ("status",)
+
+    @admin.display(description=_("Status"))
+    def shown_status(self, run: models.PlanFiring) -> str:
+        return columns.badge(_RUN_TONES.get(run.status, "warning"), run.get_status_display())
 
 
 class SilentNodeFilter(filters.SilentFilter):
@@ -78,11 +88,21 @@ class SilentNodeFilter(filters.SilentFilter):
 @admin.register(models.Node)
 class NodeAdmin(OrbitModelAdmin):
     tenant_path = NOBODYS
-    list_display = ("node_id", "last_sign", "state", "roles", "version", "connections", "started_at")
+    list_display = ("node_id", "status", "last_sign", "roles", "version", "connections", "started")
     list_filter = (SilentNodeFilter,)
+
+    started = columns.time_column("started_at", _("started at"))
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[models.Node]:
         return filters.looked_at(super().get_queryset(request))
+
+    @admin.display(description=_("Status"))
+    def status(self, node: Any) -> str:
+        """A node that has crashed cannot update its state, so an overdue heartbeat overrides it."""
+        is_overdue = node.looked_at_us - from_datetime(node.heartbeat_at) > SILENT_NODE_SECONDS * US_PER_SECOND
+        if is_overdue and node.state != models.NodeState.STOPPED:
+            return columns.badge("danger", _("Unresponsive"))
+        return columns.badge(_NODE_TONES[node.state], node.get_state_display())
 
     @admin.display(description=_("Last heartbeat"))
     def last_sign(self, node: Any) -> str:

@@ -2,10 +2,14 @@
 
 import re
 
+import pytest
+from django.contrib.auth.models import User
 from django.core.management import call_command
+from django.test import Client
 
+from tasks_app.instants import US_PER_SECOND, duration_text
 from tasks_app.models import Event
-from tests.admin.world import World, detail, text, url
+from tests.admin.world import World, detail, pages, text, url
 
 TASKS = url("task_changelist")
 
@@ -35,6 +39,7 @@ def test_an_empty_list_blames_filters_only_if_there_are_some(world: World, clien
     client, path = client_of("admin"), url("planfiring_changelist")
     unfiltered, filtered = text(client.get(path)), text(client.get(path, {"status__exact": "MISSED"}))
     assert "nothing to show yet" in unfiltered and "Clear search and filters" not in unfiltered
+    assert "Show oldest first" not in unfiltered
     assert "Nothing matches" in filtered and "Clear search and filters" in filtered
 
 
@@ -51,3 +56,24 @@ def test_raw_fields_start_collapsed_below_a_panel(world: World, client_of):
 def test_labels_need_no_migration(database: None):
     assert Event(type="STEP_DONE").get_type_display() == "Step completed"
     call_command("makemigrations", check=True, dry_run=True, verbosity=0)
+
+
+def test_every_search_box_says_what_it_matches():
+    assert [page.opts.label for page in pages() if page.search_fields and not page.search_help_text] == []
+
+
+@pytest.mark.parametrize(
+    ("seconds", "shown"), [(59, "59.0 s"), (97, "1 min 37 s"), (7500, "2 h 5 min"), (97_320, "1 d 3 h")]
+)
+def test_a_duration_names_its_units(seconds: int, shown: str):
+    assert duration_text(seconds * US_PER_SECOND) == shown
+
+
+def test_a_superuser_can_add_a_user_in_a_themed_form(world: World):
+    client, add = Client(), "/admin/auth/user/add/"
+    client.force_login(User.objects.create_superuser("root"))
+    assert f'href="{add}"' in text(client.get("/admin/auth/user/"))
+    assert "border" in client.get(add).context["adminform"].form.fields["username"].widget.attrs["class"].split()
+    password = "a long enough password"  # noqa: S105
+    client.post(add, {"username": "ann", "password1": password, "password2": password, "usable_password": "true"})
+    assert User.objects.get(username="ann").check_password(password)

@@ -117,6 +117,7 @@ class PlanAdmin(CreatingAdmin):
     list_display = ("name", "status", "namespace", "schedule", "next_run", "last_run", "missed_runs")
     list_filter = ("paused",)
     search_fields = ("=name", "=plan_id")
+    search_help_text = _("Exact name or ID")
     panel_template = "orbit/plan.html"
     object_actions = ACTIONS
     create_actions = CREATE_ACTIONS

@@ -42,6 +42,7 @@ class BulkOperationAdmin(OrbitModelAdmin):
     list_display = ("shown_action", "shown_progress", "shown_refused", "shown_user", "shown_reason", "shown_created")
     list_filter = ("verb",)
     search_fields = ("=bulk_id", "=actor")
+    search_help_text = _("Exact username or ID")
     unindexed_search = ("=actor",)
     # The counters cover only the first part of an operation. The panel shows the totals.
     hidden_fields = (

@@ -105,6 +105,7 @@ class ApplicationAdmin(CreatingAdmin, FairnessPage):
     tenant_path = "application_id"
     list_display = ("name", "running_tasks", "unfinished_tasks", "rate", "created")
     search_fields = ("=name", "=application_id")
+    search_help_text = _("Exact name or ID")
     panel_template = "orbit/application.html"
     object_actions = ACTIONS
     create_actions = CREATE_ACTIONS

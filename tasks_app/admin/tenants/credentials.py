@@ -189,6 +189,7 @@ def _status_of(credential: Credential) -> tuple[str, Words]:
 class CredentialAdmin(CreatingAdmin):
     list_display = ("label", "namespace", "access", "status", "last_used", "expires")
     search_fields = ("=credential_id", "^token_prefix", "=name")
+    search_help_text = _("Exact name or ID, or the start of a token")
     hidden_fields = ("token_digest",)
     panel_template = "orbit/credential.html"
     object_actions = ACTIONS

@@ -165,6 +165,7 @@ class QueueAdmin(CreatingAdmin, BacklogPage):
     list_display = ("name", "namespace", "status", "running_tasks", "unfinished_tasks", "rate")
     list_filter = ("paused", FullFilter)
     search_fields = ("=name", "=queue_id")
+    search_help_text = _("Exact name or ID")
     panel_template = "orbit/queue.html"
     evidence_template = "orbit/queue_status.html"
     object_actions = QUEUE_ACTIONS

@@ -104,7 +104,11 @@ def _test(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     return Outcome(f"{words} {_answer(delivery)}", is_bad=not delivery.is_taken)
 
 
-@ACTIONS.add("change", _("Edit webhook"), _("Your changes apply to all future deliveries."), form=WebhookForm)
+class EditWebhookForm(WebhookForm):
+    submit_label = _("Save")
+
+
+@ACTIONS.add("change", _("Edit webhook"), _("Your changes apply to all future deliveries."), form=EditWebhookForm)
 def _change(operator: Operator, hook: Webhook, data: FormData) -> Outcome:
     webhooks.change(operator, hook, _subscription(data))
     return Outcome(_("The webhook was saved."))
@@ -162,6 +166,7 @@ class WebhookAdmin(OrbitModelAdmin):
     list_display = ("name", "status", "namespace", "host", "ends")
     list_filter = (FailingFilter,)
     search_fields = ("=name", "=webhook_id")
+    search_help_text = _("Exact name or ID")
     # The path or query of a URL is often a secret. Only the form that changes a webhook shows it.
     hidden_fields = ("url", "secret", "old_secret", "recent", "states")
     panel_template = "orbit/webhook.html"

@@ -7,7 +7,10 @@ import json
 import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
+from copy import copy
 from datetime import datetime
+from functools import reduce
+from operator import or_
 from typing import Any
 
 from django.contrib import admin
@@ -55,7 +58,7 @@ def within_keys(request: HttpRequest, key_range: Q) -> Q:
 
 
 class ConditionFilter(PlainLabel, DropdownFilter):
-    """A drop-down list in which each value has a label and a condition."""
+    """A drop-down list in which each value has a label and a condition. Repeated in a URL, it matches any value."""
 
     options: dict[str, tuple[Any, Q | Callable[[HttpRequest], Q]]]
 
@@ -63,13 +66,19 @@ class ConditionFilter(PlainLabel, DropdownFilter):
         return [(value, label) for value, (label, _condition) in self.options.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
-        if not self.value():
+        values = set(request.GET.getlist(self.parameter_name)) - {""}
+        if not values:
             return queryset
-        if self.value() not in self.options:
+        if not values <= self.options.keys():
             message = gettext("%(filter)s: choose one of the values under Filters.")
             return queryset.filter(reject(request, message % {"filter": capfirst(self.title)}))
-        _label, condition = self.options[self.value()]
-        return queryset.filter(condition(request) if callable(condition) else condition)
+        if len(values) > 1:
+            # What one value's condition tells the scan, such as its range of keys, does not hold for the others.
+            request = copy(request)
+            vars(request).pop("orbit_scan", None)
+        options = [self.options[value] for value in sorted(values)]
+        conditions = [condition(request) if callable(condition) else condition for _label, condition in options]
+        return queryset.filter(reduce(or_, conditions))
 
 
 class NameFilter(PlainLabel, TextFilter):

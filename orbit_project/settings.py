@@ -37,9 +37,9 @@ INSTALLED_APPS = [
     "tasks_app",
     "workers_app",
     "lifecycle_app",
-    "unfold",  # before the admin, whose templates it replaces
+    "unfold.apps.BasicAppConfig",  # before the admin, whose templates it replaces
     "unfold.contrib.filters",
-    "django.contrib.admin",
+    "orbit_project.operators_site.apps.OperatorsSiteConfig",  # django.contrib.admin
     "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",

@@ -67,3 +67,10 @@ def english() -> Iterator[None]:
     """A request leaves its language active in the thread."""
     with translation.override("en"):
         yield
+
+
+@pytest.fixture(autouse=True)
+def lasting_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The menu's counts are cached for the whole test, so that queries and pages do not depend on the clock."""
+    monkeypatch.setattr("tasks_app.admin.dashboard.index.CACHE_SECONDS", 600)
+    cache.clear()

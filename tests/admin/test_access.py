@@ -36,7 +36,7 @@ def test_a_viewer_sees_no_task_contents_on_any_page(world: World, viewer, operat
     step(offer, "price", result=json.dumps(SECRET))
     finish(offer, Report.FAILED, error_message=SECRET)
     assert pages_with_secret(viewer) == set()
-    assert "40 %" in text(viewer.get(detail(task(offer.task.task_id))))
+    assert "40%" in text(viewer.get(detail(task(offer.task.task_id))))
     for row in (task(offer.task.task_id), Attempt.objects.get(), Event.objects.get(type="PROGRESS")):
         assert f"charging {SECRET}" in text(operator.get(detail(row)))
 

@@ -10,7 +10,6 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from tasks_app.admin import paging
-from tasks_app.admin.dashboard import index
 from tasks_app.admin.tasks.task_admin import TaskAdmin
 from tasks_app.ids import new_id
 from tasks_app.instants import to_datetime
@@ -207,9 +206,8 @@ def test_queues_at_their_limit_are_found(world: World, viewer):
 
 
 @pytest.mark.parametrize("name", ["task", "queue"])
-def test_a_list_says_whose_rows_they_are_without_a_query_for_each(world: World, viewer, name: str, monkeypatch):
+def test_a_list_says_whose_rows_they_are_without_a_query_for_each(world: World, viewer, name: str):
     """Ten tenants call their namespace `main`."""
-    monkeypatch.setattr(index, "CACHE_SECONDS", 600)  # the menu counts once, however slow the machine is
     submit(world.tenant)
     listed(viewer, model=name)
     with CaptureQueriesContext(connection) as of_one:

@@ -1,0 +1,62 @@
+"""Measures the server time of admin pages, and exits with status 1 if a median exceeds the limit.
+
+Use a scratch database that `manage.py orbit_example_week` has filled: the benchmark adds users to it.
+"""
+
+import argparse
+import os
+import sys
+
+import django
+
+USERS = ("superuser", "largest", "smallest")
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.admin_pages", description=__doc__)
+    parser.add_argument("database_url", help="for example mysql://orbit@127.0.0.1:3306/orbit")
+    parser.add_argument(
+        "--user",
+        choices=USERS,
+        action="append",
+        help="a superuser, or an operator of the largest or the smallest application (default: all three)",
+    )
+    parser.add_argument("--only", default="", metavar="REGEX", help="only pages whose kind or URL matches")
+    parser.add_argument("--samples", type=int, default=3, help="requests per page (default: 3)")
+    parser.add_argument("--limit-ms", type=float, default=300, help="the limit for a page's median (default: 300)")
+    parser.add_argument("--sql", action="store_true", help="print the slowest statement of each page over the limit")
+    parser.add_argument(
+        "--add-extremes",
+        action="store_true",
+        help="first add 100,000 ready tasks to the largest queue, and 10,000 children to a task. They are not removed.",
+    )
+    options = parser.parse_args()
+    if options.samples < 1:
+        parser.error("--samples must be at least 1")
+
+    os.environ.update(
+        DJANGO_SETTINGS_MODULE="orbit_project.settings",
+        ORBIT_DATABASE_URL=options.database_url,
+        ORBIT_DEBUG="0",
+        ORBIT_SECRET_KEY="a-long-key-that-only-benchmarks-ever-use",
+        ORBIT_ALLOWED_HOSTS="testserver",
+        ORBIT_LOG_LEVEL="ERROR",
+    )
+    django.setup()
+    from bench.admin_pages import extremes, timing
+
+    if options.add_extremes:
+        extremes.add()
+    results = []
+    for user in options.user or USERS:
+        for result in timing.measure(user, options.only, options.samples):
+            results.append(result)
+            if result.median_ms > options.limit_ms:
+                print(timing.describe(result, with_sql=options.sql), flush=True)
+    if not results:
+        parser.error("--only matches no page")
+    return 0 if timing.report(results, options.limit_ms) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -43,6 +43,7 @@ class ActorKindFilter(admin.SimpleListFilter):
 
 @admin.register(AuditEntry)
 class AuditEntryAdmin(OrbitModelAdmin):
+    is_large = True
     list_display = ("time", "shown_action", "shown_object", "shown_actor", "reason")
     list_select_related = ("namespace__application",)
     list_filter = (ActorKindFilter, filters.MadeFilter)

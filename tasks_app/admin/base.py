@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Final
 
 from django.contrib import admin, messages
 from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.db import models
 from django.db.models import Q, QuerySet
@@ -28,9 +29,10 @@ from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Outcome, 
 from tasks_app.admin.dashboard.index import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
-from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator
+from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned
 from tasks_app.admin.search import SearchMixin
-from tasks_app.admin.tenant_scope import only_own
+from tasks_app.admin.tenant_scope import application_ids, only_own
+from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Operator, Right
 from tasks_app.errors import OrbitError, RevisionConflict
 from tasks_app.errors import PermissionDenied as RightMissing
@@ -58,9 +60,11 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     paginator = KeysetPaginator
     show_facets = admin.ShowFacets.NEVER
     list_fullwidth = True
+    empty_value_display = "–"
     actions: tuple[str, ...] | None = None
     keyset = "pk"  # the unique, time-ordered field that lists are sorted and paged by
     is_oldest_first = False
+    is_large = False  # the table grows with the number of tasks, and no index sorts one tenant's rows
     tenant_path = "namespace_id"  # the lookup for a row's namespace or application ID, or NOBODYS if it has none
     hidden_fields: tuple[str, ...] = ()  # fields that are never shown, such as digests
     rare_fields: tuple[str, ...] = ()  # fields that start collapsed on a page without a panel
@@ -110,9 +114,13 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
             return operator_of_request(request).may(Right.READ_PAYLOAD)
         return column not in self.hidden_fields and super().lookup_allowed(lookup, value, request)
 
-    def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Returns the part of `rows` that a page scans, in index order, when no index answers its filters."""
-        return rows
+    def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
+        """Returns what a page scans when no index answers its filters. `rows` are those that the user may see."""
+        if not self.is_large:
+            return Scanned(rows)
+        # Finding `LOOKED_MAX` rows of a small tenant would read the whole table, so every tenant's rows count.
+        all_rows = self.model._default_manager.all()
+        return Scanned(all_rows, PRIMARY, has_other_tenants=application_ids(request) is not None)
 
     def complete(self, rows: list[Any]) -> None:
         """Adds data from other tables to the rows of one page."""
@@ -171,7 +179,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def change_view(
         self, request: HttpRequest, object_id: str, form_url: str = "", extra_context: dict[str, Any] | None = None
     ) -> HttpResponse:
-        target = self.get_object(request, object_id)
+        target = self.get_object(request, unquote(object_id))
         if target is not None and self.has_view_permission(request, target):
             operator = operator_of_request(request)
             buttons = [

@@ -4,7 +4,7 @@ Primary keys are time-ordered, so a page is a range of them: its URL can be shar
 index answers a filter, a page scans the next `LOOKED_MAX` rows, says so, and links to the rest.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from unfold.paginator import InfinitePaginator
 from unfold.views import ChangeList
 
 from tasks_app.admin.columns import relative_text
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.fields import AsciiField
 from tasks_app.ids import is_id
@@ -31,6 +32,7 @@ OLDEST: Final = "_oldest"  # "1" lists the oldest rows first
 SEARCH_MODE: Final = "_by"  # how to interpret the search term (see `search.py`)
 LOOKED_MAX: Final = 20_000
 BATCH_ROWS: Final = 500
+_ID_TIME_DIGITS: Final = 16  # the rest of an ID is random
 
 _COMPARISONS: Final = frozenset({"exact", "in", "gt", "gte", "lt", "lte", "isnull"})
 _TEXT_LOOKUPS: Final = frozenset(
@@ -52,6 +54,17 @@ class Scan:
     search_in_range: RangeCondition | None = None
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
+
+
+@dataclass(frozen=True, slots=True)
+class Scanned:
+    """The rows that a list reads, `LOOKED_MAX` at a time, when no index answers its filters."""
+
+    rows: QuerySet[Any]
+    index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
+    scope: Q = field(default_factory=Q)  # the condition on the index's first column
+    parts: Sequence[Q] = ()  # conditions that divide `rows`, if the index sorts each part separately
+    has_other_tenants: bool = False
 
 
 def scan_of(request: HttpRequest) -> Scan:
@@ -206,17 +219,19 @@ class KeysetChangeList(ChangeList):
         order = key if ascending else f"-{key}"
         beyond, within = (f"{key}__gt", f"{key}__lte") if ascending else (f"{key}__lt", f"{key}__gte")
         window = Q() if cursor is None else Q((beyond, cursor))
-        edge = None
+        edge, index, scope = None, None, Q()
         if not scan.is_indexed or scan.search_in_range:
-            scanned = self.model_admin.scanned(request, self.root_queryset).filter(window, scan.key_range)
-            edge = scanned.order_by(order).values_list(key, flat=True)[LOOKED_MAX - 1 : LOOKED_MAX].first()
+            scanned = self.model_admin.scanned(request, self.root_queryset)
+            edge = _edge(scanned, window & scan.key_range, key, ascending=ascending)
+            if not scan.is_indexed:
+                index, scope = scanned.index, scanned.scope
         if edge is not None:
             window &= Q((within, edge))
         found = self.queryset
         if scan.search_in_range and scan.unsearched is not None:
             lowest, highest = (cursor, edge) if ascending else (edge, cursor)
             found = scan.unsearched.filter(scan.search_in_range(lowest, highest))
-        return found.filter(window).order_by(order), edge
+        return using_index(found.filter(scope, window).order_by(order), index), edge
 
     def _key(self, request: HttpRequest, name: str) -> Any | None:
         text = request.GET.get(name)
@@ -231,6 +246,22 @@ class KeysetChangeList(ChangeList):
         except (ValidationError, ValueError) as error:
             raise IncorrectLookupParameters(error) from error
         return value
+
+
+def _edge(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
+    """Returns the key at which a scan of `LOOKED_MAX` rows ends, or None if there are fewer rows."""
+    order, within = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")
+    rows = using_index(scanned.rows, scanned.index).filter(scanned.scope, key_range)
+    keys = rows.order_by(order).values_list(key, flat=True)
+    last = slice(LOOKED_MAX - 1, LOOKED_MAX)
+    # Several parts must be sorted together. No part contributes keys beyond its own edge, which bounds that sort.
+    for part in scanned.parts:
+        if (part_edge := keys.filter(part)[last].first()) is not None:
+            keys = keys.filter(Q((within, part_edge)))
+    edge = keys[last].first()
+    if scanned.has_other_tenants and is_id(edge):  # The edge appears in links, so it must not be another tenant's ID.
+        return edge[:_ID_TIME_DIGITS].ljust(len(edge), "f" if ascending else "0")
+    return edge
 
 
 def _creation_time(key: Any, now_us: int) -> str | None:

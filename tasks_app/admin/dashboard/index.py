@@ -3,6 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final
 
 from django.core.cache import cache
@@ -108,18 +109,21 @@ def _shown(tile: Tile, need: Need, now_us: int) -> dict[str, Any]:
     }
 
 
-def badge_of(name: str) -> Callable[[HttpRequest], str]:
-    """Returns a callback for a menu badge: the tile's count, or "" if it is zero."""
+def badge_of(name: str, find: Callable[[Tenants], Need] | None = None) -> Callable[[HttpRequest], str]:
+    """Returns a callback for a menu badge: the tile's count, or "" if it is zero.
+
+    Every page shows the badges, so `find` can replace the tile's function with one that only counts.
+    """
 
     def count(request: HttpRequest) -> str:
-        need = need_of(name, request)
+        need = need_of(name, request) if find is None else _cached(f"{name} badge", find, request)
         return need.count_text if need.count else ""
 
     return count
 
 
-unknown_badge = badge_of("unknown")
-dead_badge = badge_of("dead")
+unknown_badge = badge_of("unknown", partial(attention.count_needing, "UNKNOWN"))
+dead_badge = badge_of("dead", partial(attention.count_needing, "DEAD"))
 
 
 def forget_needs() -> None:
@@ -129,11 +133,15 @@ def forget_needs() -> None:
 
 def need_of(name: str, request: HttpRequest) -> Need:
     """Returns what the named tile finds in the user's applications. The result is cached for `CACHE_SECONDS`."""
+    return _cached(name, _tiles[name].find, request)
+
+
+def _cached(name: str, find: Callable[[Tenants], Need], request: HttpRequest) -> Need:
     tenants = application_ids(request)
     cached = cache.get(_CACHE_KEY) or {}
     found_at, need = cached.get((name, tenants), (0.0, None))
     if need is None or time.monotonic() - found_at > CACHE_SECONDS:
-        need = _tiles[name].find(tenants)
+        need = find(tenants)
         cached[name, tenants] = (time.monotonic(), need)
         cache.set(_CACHE_KEY, cached, CACHE_SECONDS)
     return need

@@ -28,6 +28,7 @@ class TaskAdmin(SubmitPage, TaskExport, TaskList, TaskPage, DeadLetterPages):
 class _TaskRecordAdmin(OrbitModelAdmin):
     """A list whose rows belong to a task."""
 
+    is_large = True
     created = columns.time_column("created_at", _("Created"))
 
     @admin.display(description=_("task"))
@@ -54,8 +55,8 @@ class AttemptAdmin(_TaskRecordAdmin):
     payload_fields = ("result", "error", "late_report", "progress_message")
 
     worker = columns.text_column("worker_name", _("Worker name"))
-    started = columns.time_column("started_at", _("Started"))
-    finished = columns.time_column("finished_at", _("Finished"))
+    started = columns.time_column("started_at", _("started at"))
+    finished = columns.time_column("finished_at", _("finished at"))
 
     @admin.display(description=_("attempt"))
     def attempt(self, row: Attempt) -> str:

@@ -29,9 +29,10 @@ from tasks_app.admin.filters import (
 from tasks_app.admin.paging import mark_indexed, scan_of
 from tasks_app.admin.search import few_values
 from tasks_app.admin.tenant_scope import OwnRelatedFilter, application_ids, namespace_ids
+from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Right
 from tasks_app.domain.reports.attention import LATE_SECONDS, seconds_ago
-from tasks_app.ids import id_floor
+from tasks_app.ids import id_floor, is_id
 from tasks_app.instants import US_PER_SECOND, from_datetime
 from tasks_app.models import Application, Queue, Task
 from tasks_app.states import LEASED, TaskState
@@ -41,14 +42,28 @@ PAYLOAD_RANGE_SECONDS: Final = 86_400
 _ID_LEAD_US: Final = 2 * US_PER_SECOND  # the timestamp in an ID can be later than `created_at` (see `ids.new_id`)
 
 
+def listed_namespace_ids(request: HttpRequest) -> list[str] | None:
+    """Returns the namespaces that the filters and the user's applications limit the list to. None means all."""
+    chosen = request.GET.getlist("namespace__namespace_id__exact")
+    if not any(chosen):
+        queues = Queue.objects.filter(queue_id__in=list(filter(is_id, request.GET.getlist("queue__queue_id__exact"))))
+        chosen = list(queues.values_list("namespace_id", flat=True))
+    if chosen:
+        return [one for one in namespace_ids(request) if one in chosen]
+    return None if application_ids(request) is None else namespace_ids(request)
+
+
 def _queue_ids(request: HttpRequest) -> list[str]:
     """The claim index starts with the queue and the state, so conditions on the state must name the queues."""
-    return list(Queue.objects.filter(namespace_id__in=namespace_ids(request)).values_list("queue_id", flat=True))
+    listed = listed_namespace_ids(request)
+    queues = Queue.objects.all() if listed is None else Queue.objects.filter(namespace_id__in=listed)
+    return list(queues.values_list("queue_id", flat=True))
 
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
-        task_ids = few_values(Task.objects.filter(queue_id__in=_queue_ids(request), state=state), "pk")
+        in_state = Task.objects.filter(queue_id__in=_queue_ids(request), state=state)
+        task_ids = few_values(using_index(in_state, "task_to_claim"), "pk")
         if task_ids is None:
             return Q(state=state)
         mark_indexed(request)  # A scan could take many pages to reach a few old tasks.

@@ -3,7 +3,7 @@
 from typing import Any, Final
 
 from django.contrib import admin
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import reverse
@@ -13,12 +13,13 @@ from django.utils.translation import gettext_lazy as _
 from tasks_app.admin import columns, filters
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin
-from tasks_app.admin.paging import KeysetChangeList
+from tasks_app.admin.paging import KeysetChangeList, Scanned
 from tasks_app.admin.search import SearchMode
 from tasks_app.admin.tasks import reasons, task_filters, task_search
 from tasks_app.admin.tasks.task_summary import error_message, state_badge
+from tasks_app.databases.index_hints import PRIMARY
 from tasks_app.domain.operators.rights import Right
-from tasks_app.models import Queue, Task
+from tasks_app.models import Task
 from tasks_app.states import LEASED, REPLAYABLE, UNFINISHED, TaskState
 
 _TOOLTIP_CHARACTERS_MAX: Final = 500
@@ -68,13 +69,13 @@ class TaskList(OrbitModelAdmin):
     def search_modes(self, request: HttpRequest) -> list[SearchMode]:
         return task_search.search_modes(request)
 
-    def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> QuerySet[Any]:
-        """Scans only one namespace if the list is filtered by it or by a queue. An index has its tasks in order."""
-        namespace_ids = request.GET.getlist("namespace__namespace_id__exact")
-        if not any(namespace_ids):
-            queues = Queue.objects.filter(queue_id__in=request.GET.getlist("queue__queue_id__exact"))
-            namespace_ids = list(queues.values_list("namespace_id", flat=True))
-        return rows.filter(namespace_id__in=namespace_ids) if namespace_ids else rows
+    def scanned(self, request: HttpRequest, rows: QuerySet[Any]) -> Scanned:
+        """Scans only the namespaces that can match. An index has the tasks of each one in order."""
+        namespaces = task_filters.listed_namespace_ids(request)
+        if namespaces is None:
+            return Scanned(rows, PRIMARY)
+        parts = [Q(namespace_id=one) for one in namespaces] if len(namespaces) > 1 else []
+        return Scanned(rows, "task_in_namespace", Q(namespace_id__in=namespaces), parts)
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         response: HttpResponse = super().changelist_view(request, extra_context)
@@ -87,7 +88,7 @@ class TaskList(OrbitModelAdmin):
     # -- Columns
 
     created = columns.time_column("created_at", _("Created"))
-    started = columns.time_column("started_at", _("Started"))
+    started = columns.time_column("started_at", _("started at"))
     updated = columns.time_column("updated_at", _("Updated"))
 
     def get_list_display(self, request: HttpRequest) -> tuple[str, ...]:

@@ -12,6 +12,8 @@ from typing import Any, Final, TypeVar
 
 from django.db.models import F, Min, Model, Q, QuerySet
 
+from tasks_app.databases import dialect
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.reports import statistics
 from tasks_app.domain.tasks.rows import due_by_application
@@ -71,17 +73,27 @@ def tasks_needing(kind: str, tenants: Tenants = None) -> Need:
     oldest: list[int] = []
     latest: list[int] = []
     namespaces = only_of(Namespace.objects.all(), "application_id", tenants)
-    for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
-        needing = Task.objects.filter(namespace_id=namespace_id, attention=kind)
-        count = needing.order_by("task_id")[: COUNTED_MAX + 1].count()
-        if not count:
-            continue
-        found[application] += count
-        for order, times in (("task_id", oldest), ("-task_id", latest)):
-            rows = needing.order_by(order).values_list("updated_at", flat=True)
-            times += [from_datetime(at) for at in rows[:AGED_MAX]]
+    with reading() as tx:
+        index = dialect.force_index(tx.connection, "task_needing_attention")
+        needing = f"FROM orbit_task{index} WHERE namespace_id = %s AND attention = %s"
+        for namespace_id, application in namespaces.values_list("namespace_id", "application__name"):
+            params = [namespace_id, kind]
+            [(count,)] = tx.rows(f"SELECT COUNT(*) FROM (SELECT 1 {needing} LIMIT {COUNTED_MAX + 1}) counted", params)
+            if not count:
+                continue
+            found[application] += count
+            for order, times in (("ASC", oldest), ("DESC", latest)):
+                rows = tx.rows(f"SELECT updated_at {needing} ORDER BY task_id {order} LIMIT {AGED_MAX}", params)
+                times += [at for (at,) in rows]
     names = tuple(name for name, _count in found.most_common())
     return Need(min(found.total(), COUNTED_MAX + 1), min(oldest, default=None), names, sorted(latest)[-AGED_MAX:])
+
+
+def count_needing(kind: str, tenants: Tenants = None) -> Need:
+    """Like `tasks_needing`, but only counts. It reads no task row, and the number of queries is constant."""
+    namespaces = only_of(Namespace.objects.all(), "application_id", tenants).values_list("namespace_id", flat=True)
+    needing = Task.objects.filter(namespace_id__in=list(namespaces), attention=kind)
+    return Need(using_index(needing, "task_needing_attention").order_by()[: COUNTED_MAX + 1].count(), None)
 
 
 unknown_tasks = partial(tasks_needing, "UNKNOWN")

@@ -1,0 +1,38 @@
+"""Adds an index hint to a queryset. Django has no API for that."""
+
+from typing import Any, Final, TypeVar
+
+from django.db.models import Model, QuerySet
+from django.db.models.sql.datastructures import BaseTable
+
+from tasks_app.databases import dialect
+
+PRIMARY: Final = "PRIMARY"
+
+M = TypeVar("M", bound=Model)
+
+
+def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
+    """Makes MariaDB and MySQL read the model's table through `index`. With None, or on SQLite, nothing changes."""
+    if index is None:
+        return rows
+    hinted = rows.all()
+    query: Any = hinted.query
+    alias = query.get_initial_alias()
+    query.alias_map[alias] = _HintedTable(query.alias_map[alias].table_name, alias, index)
+    return hinted
+
+
+class _HintedTable(BaseTable):
+    def __init__(self, table_name: str, alias: str, index: str) -> None:
+        super().__init__(table_name, alias)
+        self.index = index
+
+    def as_sql(self, compiler: Any, connection: Any) -> Any:
+        sql, params = super().as_sql(compiler, connection)
+        hint = dialect.force_index(connection, self.index) if dialect.is_mysql(connection) else ""
+        return sql + hint, params
+
+    def relabeled_clone(self, change_map: Any) -> "_HintedTable":
+        """Keeps the hint when the queryset becomes a subquery."""
+        return _HintedTable(self.table_name, change_map.get(self.table_alias, self.table_alias), self.index)

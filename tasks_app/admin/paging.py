@@ -42,11 +42,23 @@ _TEXT_LOOKUPS: Final = frozenset(
 RangeCondition = Callable[[Any, Any], Q]  # (lowest key or None, highest key or None) -> condition
 
 
+@dataclass(frozen=True, slots=True)
+class Scanned:
+    """The rows that a list reads, `LOOKED_MAX` at a time, to find those that match its filters."""
+
+    rows: QuerySet[Any]
+    index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
+    scope: Q = field(default_factory=Q)  # the condition on the index's first column
+    parts: Sequence[Q] = ()  # conditions that divide `rows`, if the index sorts each part separately
+    has_other_tenants: bool = False
+
+
 @dataclass(slots=True)
 class Scan:
     """What the filters and the search of one request tell the list about reading its rows."""
 
     is_indexed: bool = False  # an index finds the rows, so the scan needs no limit
+    narrowed: Scanned | None = None  # the part of an index that has every match; other filters are applied to it
     key_range: Q = field(default_factory=Q)  # no row outside this range of primary keys matches
     search_mode: str | None = None
     search_modes: dict[str, Any] = field(default_factory=dict)  # name -> label
@@ -54,17 +66,6 @@ class Scan:
     search_in_range: RangeCondition | None = None
     notes: list[str] = field(default_factory=list)  # limits that the page must state
     errors: list[str] = field(default_factory=list)  # invalid filter values; the list is empty
-
-
-@dataclass(frozen=True, slots=True)
-class Scanned:
-    """The rows that a list reads, `LOOKED_MAX` at a time, when no index answers its filters."""
-
-    rows: QuerySet[Any]
-    index: str | None = None  # forced, because the optimizer may read past the range or sort all matches
-    scope: Q = field(default_factory=Q)  # the condition on the index's first column
-    parts: Sequence[Q] = ()  # conditions that divide `rows`, if the index sorts each part separately
-    has_other_tenants: bool = False
 
 
 def scan_of(request: HttpRequest) -> Scan:
@@ -225,6 +226,8 @@ class KeysetChangeList(ChangeList):
             edge = _edge(scanned, window & scan.key_range, key, ascending=ascending)
             if not scan.is_indexed:
                 index, scope = scanned.index, scanned.scope
+        elif scan.narrowed is not None:
+            edge, index = _edge(scan.narrowed, window & scan.key_range, key, ascending=ascending), scan.narrowed.index
         if edge is not None:
             window &= Q((within, edge))
         found = self.queryset

@@ -61,7 +61,8 @@ class SearchMixin:
         for mode in requested or modes:
             scan.search_mode = mode.name
             if match := mode.find(request, queryset, term):
-                scan.is_indexed |= match.is_indexed
+                if match.is_indexed:
+                    scan.is_indexed, scan.narrowed = True, None
                 scan.key_range &= match.key_range
                 scan.unsearched, scan.search_in_range = queryset.filter(match.key_range), match.in_range
                 return queryset.filter(match.condition, match.key_range), False

@@ -81,3 +81,16 @@ def test_menu_badges_cost_the_same_for_any_number_of_namespaces(world: World, vi
     with CaptureQueriesContext(connection) as queries:
         assert index.dead_badge(request) == "4"
     assert len(queries) <= 2
+
+
+def test_a_filter_on_dead_letters_reads_a_bounded_number_of_them(world: World, viewer, monkeypatch):
+    monkeypatch.setattr(paging, "LOOKED_MAX", 2)
+    dead = [world.failed().task_id for _ in range(3)]
+    world.ready()
+
+    pages = all_pages(viewer, "task", "?attention=DEAD&_oldest=1")
+
+    assert [([task.pk for task in page.result_list], page.looked) for page in pages] == [
+        (dead[:2], 2),
+        (dead[2:], None),
+    ]

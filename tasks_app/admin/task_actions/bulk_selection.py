@@ -195,14 +195,15 @@ class BulkSelectionPages(OrbitModelAdmin):
         self, request: HttpRequest, listing: KeysetChangeList, form: BulkForm, selection: Selection
     ) -> HttpResponse:
         is_cancel = form.verb is BulkVerb.CANCEL
-        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code",)))
+        columns = ("queue_id", "handler_id", "state", *(() if is_cancel else ("error_code", "steps")))
         task_ids = [task_id for task_id, _revision in selection.revisions]
         if selection.query is None:
-            groups = Counter(bulk.columns_of(task_ids, *columns))
+            counts = Counter(bulk.columns_of(task_ids, *columns))
         else:
             # The time limit is left out here, so that an index alone can count a backlog.
             counted = self._eligible(request, listing, form.verb).values_list(*columns).annotate(tasks=Count("*"))
-            groups = Counter({tuple(group): tasks for *group, tasks in counted})
+            counts = Counter({tuple(group): tasks for *group, tasks in counted})
+        groups, interrupted = (counts, 0) if is_cancel else _without_steps(counts)
         shown = groups.most_common(GROUPS_SHOWN_MAX)
         context = {
             "form": form,
@@ -214,18 +215,19 @@ class BulkSelectionPages(OrbitModelAdmin):
             "in_other_groups": groups.total() - sum(tasks for _group, tasks in shown),
             "samples": task_ids[:SAMPLES_SHOWN],
             "other_children": _count_other_children(task_ids) if is_cancel else 0,
-            "interrupted": self._count_interrupted(request, listing, selection) if form.verb is BulkVerb.REPLAY else 0,
+            "interrupted": interrupted if form.verb is BulkVerb.REPLAY else 0,
             "listing": listing,
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         return self.render(request, "select.html", TITLES[form.verb], **context)
 
-    def _count_interrupted(self, request: HttpRequest, listing: KeysetChangeList, selection: Selection) -> int:
-        """Counts the selected tasks with an interrupted once-only step, which a replay runs again."""
-        if selection.query is not None:
-            return self._eligible(request, listing, BulkVerb.REPLAY).filter(steps=Steps.OPEN).count()
-        marks = bulk.columns_of([task_id for task_id, _revision in selection.revisions], "steps")
-        return sum(mark == Steps.OPEN for (mark,) in marks)
+
+def _without_steps(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int]:
+    """Merges groups that differ only in their last column, `steps`. Also counts the tasks with an interrupted step."""
+    groups: Counter[tuple[Any, ...]] = Counter()
+    for group, tasks in counts.items():
+        groups[group[:-1]] += tasks
+    return groups, sum(tasks for group, tasks in counts.items() if group[-1] == Steps.OPEN)
 
 
 def _named(groups: list[tuple[tuple[Any, ...], int]]) -> list[dict[str, Any]]:

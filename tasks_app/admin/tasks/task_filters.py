@@ -26,7 +26,7 @@ from tasks_app.admin.filters import (
     sessions_named,
     within_keys,
 )
-from tasks_app.admin.paging import mark_indexed, scan_of
+from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
 from tasks_app.admin.search import few_values
 from tasks_app.admin.tenant_scope import OwnRelatedFilter, application_ids, namespace_ids
 from tasks_app.databases.index_hints import using_index
@@ -60,6 +60,13 @@ def _queue_ids(request: HttpRequest) -> list[str]:
     return list(queues.values_list("queue_id", flat=True))
 
 
+def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
+    """Returns `scope`, a condition on the first columns of `index`, and makes the list scan only those entries."""
+    mark_indexed(request)
+    scan_of(request).narrowed = Scanned(Task.objects.all(), index, scope)
+    return scope
+
+
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
         in_state = Task.objects.filter(queue_id__in=_queue_ids(request), state=state)
@@ -80,8 +87,8 @@ class StateFilter(ConditionFilter):
 
 def _needing(attention: str) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
-        mark_indexed(request)  # The index starts with the namespace.
-        return Q(namespace_id__in=namespace_ids(request), attention=attention)
+        namespaces = listed_namespace_ids(request) or namespace_ids(request)
+        return _in_index(request, "task_needing_attention", Q(namespace_id__in=namespaces, attention=attention))
 
     return condition
 
@@ -93,8 +100,7 @@ class AttentionFilter(ConditionFilter):
 
 
 def _leased(request: HttpRequest) -> Q:
-    mark_indexed(request)
-    return Q(queue_id__in=_queue_ids(request), state__in=sorted(LEASED))
+    return _in_index(request, "task_to_claim", Q(queue_id__in=_queue_ids(request), state__in=sorted(LEASED)))
 
 
 def _slow(request: HttpRequest) -> Q:
@@ -106,9 +112,9 @@ def _late(request: HttpRequest) -> Q:
 
 
 def _overdue(request: HttpRequest) -> Q:
-    mark_indexed(request)  # The index starts with the application.
     applications = application_ids(request) or Application.objects.values_list("application_id", flat=True)
-    return Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
+    overdue = Q(application_id__in=sorted(applications), wake_at__lt=seconds_ago(LATE_SECONDS))
+    return _in_index(request, "task_to_wake", overdue)
 
 
 def _stopping(request: HttpRequest) -> Q:

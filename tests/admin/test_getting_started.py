@@ -61,3 +61,12 @@ def test_a_restricted_user_sees_the_steps_of_their_own_application(world: World,
     addresses = [step.address for step in steps(administrator)]
     assert addresses[:2] == [None, None]
     assert world.tenant.queue_id in addresses[-1]
+
+
+def test_the_steps_follow_a_new_application_although_another_is_set_up(world: World, administrator):
+    add(administrator, "application", name="shop")
+    assert next_step(administrator) == "Add namespace"
+    assert [step.subject for step in steps(administrator)[:3]] == ["shop", "", ""]
+    add(administrator, "queue", name="mail", **owners(world))
+    namespace = world.namespace()
+    assert [step.subject for step in steps(administrator)[:3]] == [namespace.application.name, namespace.name, "mail"]

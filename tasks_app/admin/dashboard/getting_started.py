@@ -43,6 +43,7 @@ class Step:
     is_done: bool
     is_possible: bool  # the objects that it needs exist
     address: str | None = None  # None if the step has no form, or the operator lacks the permission
+    subject: str = ""  # the name of the object that completed the step
     code: tuple[str, ...] = ()
     is_next: bool = False
 
@@ -59,9 +60,7 @@ def steps(request: HttpRequest) -> list[Step]:
 
 def _steps_of(operator: Operator) -> list[Step]:
     own = operator.application_ids
-    application = only_of(Application.objects.order_by("-pk"), "application_id", own).first()
-    namespace = only_of(Namespace.objects.order_by("-pk"), "application_id", own).first()
-    queue = _queues_of(operator).order_by("-unfinished", "-pk").first()
+    application, namespace, queue = _being_set_up(operator)
     credentials = _worker_credentials(queue)
     has_credential = credentials.exists()
 
@@ -76,6 +75,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             _("Add application"),
             _("The project or customer that the tasks belong to."),
             is_done=application is not None,
+            subject=application.name if application else "",
             is_possible=True,
             address=form(Right.CREATE_TENANTS, "application", "add"),
         ),
@@ -83,6 +83,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             _("Add namespace"),
             _("A separate set of queues and tasks, such as one environment."),
             is_done=namespace is not None,
+            subject=namespace.name if namespace else "",
             is_possible=application is not None,
             address=form(Right.CREATE_TENANTS, "namespace", "add", application=application),
         ),
@@ -90,6 +91,7 @@ def _steps_of(operator: Operator) -> list[Step]:
             _("Add queue"),
             _("It holds tasks until a worker runs them."),
             is_done=queue is not None,
+            subject=queue.name if queue else "",
             is_possible=namespace is not None,
             address=form(Right.CREATE_QUEUE, "queue", "add", namespace=namespace, name="default"),
         ),
@@ -117,6 +119,20 @@ def _steps_of(operator: Operator) -> list[Step]:
             address=form(Right.SUBMIT_TASK, "task", "submit", queue=queue, handler=EXAMPLE_HANDLER),
         ),
     ]
+
+
+def _being_set_up(operator: Operator) -> tuple[Application | None, Namespace | None, Queue | None]:
+    """The objects that the steps refer to: those of a waiting task, or else the newest one and its owners."""
+    own = operator.application_ids
+    application = only_of(Application.objects.order_by("-pk"), "application_id", own).first()
+    namespace = only_of(Namespace.objects.order_by("-pk"), "application_id", own).first()
+    queue = _queues_of(operator).order_by("-unfinished", "-pk").first()
+    newest_id = max((found.pk for found in (application, namespace, queue) if found), default=None)  # IDs sort by time
+    if queue and (queue.unfinished or queue.pk == newest_id):
+        return queue.namespace.application, queue.namespace, queue
+    if namespace and namespace.pk == newest_id:
+        return namespace.application, namespace, None
+    return application, None, None
 
 
 def next_page(operator: Operator, model: type[Model], new_id: str) -> str:

@@ -40,7 +40,12 @@ class LimitsForm(ActionForm):
     max_unfinished = optional_limit(
         _("Unfinished task limit"), _("At this many waiting and running tasks, new tasks are rejected.")
     )
-    starts = optional_limit(_("Start rate (tasks)"), "", highest=limits.START_RATE_STARTS_MAX, lowest=1)
+    starts = optional_limit(
+        _("Start rate (tasks)"),
+        _("How many tasks can start in each period."),
+        highest=limits.START_RATE_STARTS_MAX,
+        lowest=1,
+    )
     period = fields.Integer(label=_("Per"), required=False, min_value=1, initial=1)
     period_unit = fields.Select(
         label=_("Unit"), required=False, choices=[(ms, name) for ms, name, _text in _UNITS[::-1]], initial=SECOND_MS

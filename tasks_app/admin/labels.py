@@ -13,6 +13,7 @@ from django.utils.translation import get_language, gettext, gettext_noop
 
 # Singular and plural, by model name.
 MODELS: Final = {
+    "attempt": (gettext_noop("attempt"), gettext_noop("Attempts")),  # "attempts" is a task's number of attempts
     "auditentry": (gettext_noop("audit log entry"), gettext_noop("audit log")),
     "credentialqueue": (gettext_noop("credential queue permission"), gettext_noop("credential queue permissions")),
     "eventhead": (gettext_noop("event stream position"), gettext_noop("event stream positions")),

@@ -45,6 +45,6 @@ def test_a_cron_expression_in_words(expression: str):
 
 def test_in_chinese():
     with override("zh-hans"):
-        assert in_words("0 3 * * *") == "在 03:00，每天"
+        assert in_words("0 3 * * *") == "每天 03:00"
         assert in_words("*/5 * * * *") == "每 5 分钟"
-        assert in_words("0 9 * * 1-5") == "在 09:00，工作日（周一至周五）"
+        assert in_words("0 9 * * 1-5") == "工作日（周一至周五） 09:00"

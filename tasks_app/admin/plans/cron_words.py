@@ -24,7 +24,7 @@ def in_words(expression: str) -> str:
     minute, hour, day, month, weekday = standard_form(expression).split()
     minute, hour = _uneven_step_as_list(minute, 60), _uneven_step_as_list(hour, 24)
     hour = _written_out(hour) if minute.isdecimal() else hour
-    parts = [_time(minute, hour)]
+    parts: list[str] = []
     on = _("weekdays (Monday to Friday)") if weekday in ("1-5", "MON-FRI") else _named(weekday, _DAY_NAMES, _DAYS)
     if not (day.startswith("*") or weekday.startswith("*")):
         # If both fields are restricted, cron runs when either one matches.
@@ -40,7 +40,9 @@ def in_words(expression: str) -> str:
         parts.append(_("in %(months)s") % {"months": _named(month, _MONTH_NAMES, list(MONTHS.values()), first=1)})
     elif day == weekday == "*" and _are_times(minute, hour):
         parts.append(_("every day"))
-    return _(", ").join(parts)
+    time = _time(minute, hour)
+    # Chinese puts the days before the time.
+    return _("%(time)s, %(days)s") % {"time": time, "days": _(", ").join(parts)} if parts else time
 
 
 def _time(minute: str, hour: str) -> str:

@@ -14,6 +14,7 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from tasks_app import limits
+from tasks_app.admin import search
 from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.filters import (
     ConditionFilter,
@@ -27,7 +28,6 @@ from tasks_app.admin.filters import (
     within_keys,
 )
 from tasks_app.admin.paging import Scanned, mark_indexed, scan_of
-from tasks_app.admin.search import few_values
 from tasks_app.admin.tenant_scope import OwnRelatedFilter, application_ids, namespace_ids
 from tasks_app.databases.index_hints import using_index
 from tasks_app.domain.operators.rights import Right
@@ -69,12 +69,11 @@ def _in_index(request: HttpRequest, index: str, scope: Q) -> Q:
 
 def _in_state(state: TaskState) -> Callable[[HttpRequest], Q]:
     def condition(request: HttpRequest) -> Q:
-        in_state = Task.objects.filter(queue_id__in=_queue_ids(request), state=state)
-        task_ids = few_values(using_index(in_state, "task_to_claim"), "pk")
-        if task_ids is None:
+        in_state = Q(queue_id__in=_queue_ids(request), state=state)
+        entries = using_index(Task.objects.filter(in_state), "task_to_claim").order_by()
+        if entries[: search.INLINE_MAX + 1].count() > search.INLINE_MAX:
             return Q(state=state)
-        mark_indexed(request)  # A scan could take many pages to reach a few old tasks.
-        return Q(state=state, pk__in=task_ids)
+        return _in_index(request, "task_to_claim", in_state)  # A scan could take many pages to reach a few old tasks.
 
     return condition
 

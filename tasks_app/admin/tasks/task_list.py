@@ -45,6 +45,7 @@ _BULK_ACTIONS: Final = (
 
 
 class TaskList(OrbitModelAdmin):
+    list_per_page = 25  # The theme renders two widget templates per row, which takes longer than the queries.
     list_select_related = ("queue__namespace__application", "handler")
     list_filter = (
         task_filters.StateFilter,

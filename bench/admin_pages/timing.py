@@ -1,5 +1,6 @@
 """Requests pages through Django's middleware, without a network, and prints their times."""
 
+import gc
 import re
 import statistics
 import sys
@@ -15,6 +16,7 @@ from django.db import connection
 from django.test import Client
 
 from bench.admin_pages import pages
+from orbit_project.serving.node import COLLECTOR_THRESHOLDS
 from tasks_app.domain.reports import statistics as queue_statistics
 from tasks_app.models import Application, OperatorTenant
 
@@ -37,6 +39,8 @@ def measure(user_name: str, only: str, samples: int) -> Iterator[Result]:
     client = Client()
     client.force_login(user)
     client.get("/admin/", secure=True)  # The first request loads templates and translations.
+    gc.freeze()  # A node configures the garbage collector in the same way.
+    gc.set_threshold(*COLLECTOR_THRESHOLDS)
     for kind, url in pages.of(user, application):
         if re.search(only, f"{kind} {url}"):
             requests = sorted(_request(client, url) for _ in range(samples))

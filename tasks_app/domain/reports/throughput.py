@@ -151,10 +151,8 @@ def overview(
             chosen, params = f"{chosen} AND {column} = %s", [*params, value]
     identity, name, join = _GROUPS[by]
     sums = ", ".join(f"SUM(t.{column})" for column in NUMBER_COLUMNS)
-    source = (
-        f"FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id {join}"
-        f" WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
-    )
+    source = "FROM orbit_throughput t JOIN orbit_queue q ON q.queue_id = t.queue_id"
+    where = f"WHERE t.span_seconds = %s AND t.began_at >= %s AND t.began_at < %s{chosen}"
     span_us, hour_us = period.span_seconds * US_PER_SECOND, 3600 * US_PER_SECOND
     with reading() as tx:
         end = tx.now_us - tx.now_us % span_us
@@ -163,8 +161,8 @@ def overview(
         week_ago = [at - WEEK_SECONDS * US_PER_SECOND for at in (begin, end)]
         week_ago = [week_ago[0] - week_ago[0] % hour_us, week_ago[1] + -week_ago[1] % hour_us]
         spans = [period.span_seconds, begin, end, *params]
-        points = tx.rows(f"SELECT t.began_at, {sums} {source} GROUP BY t.began_at", spans)
-        grouped = f"SELECT {identity}, {name}, {sums} {source} GROUP BY {identity}, {name}"
+        points = tx.rows(f"SELECT t.began_at, {sums} {source} {where} GROUP BY t.began_at", spans)
+        grouped = f"SELECT {identity}, {name}, {sums} {source} {join} {where} GROUP BY {identity}, {name}"
         groups = tx.rows(grouped, spans)
         old_groups = tx.rows(grouped, [3600, *week_ago, *params])
     empty, old = Figures(period.seconds / 60), Figures((week_ago[1] - week_ago[0]) / hour_us * 60)

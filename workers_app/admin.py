@@ -34,10 +34,25 @@ from workers_app.operators import STARTS_LOOKED_AT, Right, drain_session, lost_l
 
 HELD_SHOWN_MAX: Final = 50
 HANDLERS_IN_LIST_MAX: Final = 2
+_FLOW_NOTE: Final = _("built in, runs task workflows")
 _APP_VERSION_MARK: Final = " app/"  # in the `sdk` member of `hello`; see the worker protocol
 
-add_tile("workers", _("Unresponsive workers"), silent_workers, "workers_app.workersession", "?silent=1")
-add_tile("stranded", _("Handlers without a worker"), stranded, "tasks_app.queue", url="tasks_app_queue_backlog")
+add_tile(
+    "workers",
+    _("Unresponsive workers"),
+    silent_workers,
+    "workers_app.workersession",
+    "?silent=1",
+    explanation=_("These workers are listed as connected, but their heartbeats have stopped."),
+)
+add_tile(
+    "stranded",
+    _("Handlers without a worker"),
+    stranded,
+    "tasks_app.queue",
+    url="tasks_app_queue_backlog",
+    explanation=_("Tasks are waiting for these handlers, but no connected worker can run them."),
+)
 
 
 def _sessions_of(worker_name: str, namespace_ids: list[str]) -> list[str]:
@@ -181,6 +196,10 @@ def _handlers(session: WorkerSession) -> list[tuple[str, str]]:
     return sorted(pairs, key=lambda pair: (pair[0] == FLOW_HANDLER, pair))
 
 
+def _handler_line(name: str, version: str) -> str:
+    return columns.clipped(f"{name} ({_FLOW_NOTE})" if name == FLOW_HANDLER else f"{name} @{version}")
+
+
 def _with_note(content: str, note: str) -> str:
     return format_html('<div>{}<div class="orbit-muted">{}</div></div>', content, note)
 
@@ -240,7 +259,7 @@ class WorkerSessionAdmin(OrbitModelAdmin):
     def handler_names(self, session: WorkerSession) -> str:
         handlers = _handlers(session)
         shown = handlers[:HANDLERS_IN_LIST_MAX]
-        lines = format_html_join("", "{}", ((columns.clipped(f"{name} @{version}"),) for name, version in shown))
+        lines = format_html_join("", "{}", ((_handler_line(name, version),) for name, version in shown))
         rest = len(handlers) - len(shown)
         more = ngettext("and %(count)s more handler", "and %(count)s more handlers", rest) % {"count": rest}
         return _with_note(lines, more if rest else "")
@@ -270,6 +289,8 @@ class WorkerSessionAdmin(OrbitModelAdmin):
             "versions": Versions.parse(target.sdk),
             "queues": list(queues),
             "handlers": [(name, version, self._workers_address(name, version)) for name, version in _handlers(target)],
+            "flow_handler": FLOW_HANDLER,
+            "flow_note": _FLOW_NOTE,
             "held": list(shown),
             "held_count": len(held_ids),
             "last_sign": self.last_sign(target),

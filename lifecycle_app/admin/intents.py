@@ -25,7 +25,13 @@ from tasks_app.admin.dashboard import index
 from tasks_app.admin.tenant_scope import only_own
 from tasks_app.domain.operators.rights import Operator, Right
 
-index.add_tile("intents", _("Operations with an unknown outcome"), unknown_intents, "lifecycle_app.operationintent")
+index.add_tile(
+    "intents",
+    _("Operations with an unknown outcome"),
+    unknown_intents,
+    "lifecycle_app.operationintent",
+    explanation=_("These download operations may or may not have reached their storage node."),
+)
 unknown_badge = index.badge_of("intents")
 # Domain error messages, marked for translation. They must match the domain's wording exactly.
 REFUSALS = (

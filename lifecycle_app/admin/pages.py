@@ -41,7 +41,14 @@ class LifecycleTaskAdmin(OrbitModelAdmin):
 
 
 _AWAY = _("Offline storage nodes with unfinished downloads")
-index.add_tile("storage_nodes", _AWAY, away_storage_nodes, "lifecycle_app.storagenode", "?away=1")
+index.add_tile(
+    "storage_nodes",
+    _AWAY,
+    away_storage_nodes,
+    "lifecycle_app.storagenode",
+    "?away=1",
+    explanation=_("These storage nodes are disconnected, so the status of their downloads may be out of date."),
+)
 
 
 class AwayFilter(filters.OnlyFilter):

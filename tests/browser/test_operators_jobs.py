@@ -95,7 +95,7 @@ def test_the_keyboard_alone_reaches_an_action(world: World, log_in):
     page.keyboard.type("known and harmless")
     page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    page.wait_for_selector("text=it is no dead letter any more")
+    page.wait_for_selector("text=The task was removed from the dead letters.")
     assert task(seen.task_id).dismissed_at is not None
 
 

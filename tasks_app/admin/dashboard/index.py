@@ -37,18 +37,26 @@ class Tile:
     url_name: str
     query: str
     right: str
+    explanation: Words
 
 
 _tiles: dict[str, Tile] = {}
 
 
 def add_tile(
-    name: str, title: Words, find: Callable[[Tenants], Need], model: str, query: str = "", url: str = ""
+    name: str,
+    title: Words,
+    find: Callable[[Tenants], Need],
+    model: str,
+    query: str = "",
+    url: str = "",
+    *,
+    explanation: Words = "",
 ) -> None:
     """Adds a tile for users who may view `model` ("app.model"). It links to that list, or to the URL named `url`."""
     app, model_name = model.split(".")
     url_name = f"admin:{url}" if url else f"admin:{app}_{model_name}_changelist"
-    _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}")
+    _tiles[name] = Tile(name, title, find, url_name, query, f"{app}.view_{model_name}", explanation)
 
 
 _TASK, _QUEUE = "tasks_app.task", "tasks_app.queue"
@@ -97,7 +105,7 @@ def _shown(tile: Tile, need: Need, now_us: int) -> dict[str, Any]:
     return {
         "name": tile.name,
         "title": tile.title,
-        "explanation": _EXPLANATIONS.get(tile.name, ""),
+        "explanation": tile.explanation or _EXPLANATIONS.get(tile.name, ""),
         "tone": "danger" if tile.name in _TASK_ERRORS else "warning",
         "count": need.count_text,
         "is_clear": need.count == 0,

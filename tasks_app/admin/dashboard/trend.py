@@ -34,12 +34,13 @@ def current_trend(tenants: Tenants, unknown_times: Sequence[int], now_us: int) -
 
 def trend(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> dict[str, Any]:
     """Compares two consecutive windows. `unknown` counts the new unknown outcomes in each."""
-    direction = _direction(now, before, unknown)
+    direction, reasons = _direction(now, before, unknown)
     events = (EventType.ACCEPTED, EventType.STARTED, EventType.FAILED)
     rows = [(COUNTS[event], f"{now.count_of(event):,}", f"{before.count_of(event):,}") for event in events]
     rows.append((_("Unknown outcomes"), str(unknown[0]), str(unknown[1])))
     rows.append((WAITS[95], wait_text(now.waited_ms(95)), wait_text(before.waited_ms(95))))
-    return {"direction": direction, "label": _LABELS[direction], "minutes": round(now.minutes), "rows": rows}
+    label = _LABELS[direction]
+    return {"direction": direction, "label": label, "reasons": reasons, "minutes": round(now.minutes), "rows": rows}
 
 
 def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tuple[Count, Count]:
@@ -53,7 +54,8 @@ def _recent_counts(times: Sequence[int], *, now_us: int, minutes: float) -> tupl
     return between(0, minutes), between(minutes, 2 * minutes)
 
 
-def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> str:
+def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> tuple[str, list[str]]:
+    """Returns the direction and, if it is "worse", the reasons."""
     errors = now.count_of(EventType.FAILED) + unknown[0].value
     errors_before = before.count_of(EventType.FAILED) + unknown[1].value
     # A change of less than one standard deviation is noise: 1 after 0 counts, but 13 after 10 does not.
@@ -62,6 +64,14 @@ def _direction(now: Figures, before: Figures, unknown: tuple[Count, Count]) -> s
     is_stalled = now.count_of(EventType.ACCEPTED) > 0 and now.count_of(EventType.STARTED) == 0
     is_slower = waited is not None and waited > 2 * max(HARMLESS_WAIT_MS, waited_before)
     is_faster = waited is not None and waited_before > 2 * max(HARMLESS_WAIT_MS, waited)
-    if is_stalled or is_slower or (errors_changed and errors > errors_before):
-        return "worse"
-    return "better" if errors_changed or is_faster else "stable"
+    reasons = []
+    if is_stalled:
+        reasons.append(str(_("Tasks are submitted, but none start.")))
+    if is_slower:
+        reasons.append(str(_("Queue wait (p95) has more than doubled.")))
+    if errors_changed and errors > errors_before:
+        counts = {"now": Count(errors, unknown[0].is_minimum), "before": Count(errors_before, unknown[1].is_minimum)}
+        reasons.append(_("Failures and unknown outcomes rose from %(before)s to %(now)s.") % counts)
+    if reasons:
+        return "worse", reasons
+    return "better" if errors_changed or is_faster else "stable", []

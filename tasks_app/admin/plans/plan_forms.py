@@ -63,8 +63,8 @@ class PlanForm(ScheduleForm, ActionForm):
         level=3,  # definition.task.payload
         initial='{"args": [], "kwargs": {}}',
         help_text=_(
-            'JSON. An App task needs {"args": [], "kwargs": {}}. '
-            'A Django task needs {"args": [], "kwargs": {}, "priority": 0}.'
+            'JSON. A function decorated with @app.task needs {"args": [], "kwargs": {}}. '
+            'One decorated with Django’s @task needs {"args": [], "kwargs": {}, "priority": 0}.'
         ),
     )
     overlap = fields.Select(

@@ -33,7 +33,7 @@ def _describe(found: Unfinished) -> str:
     else:
         text = ngettext(
             "This task has %(count)s unfinished child task.",
-            "This task has %(count)s unfinished child tasks, including all descendants.",
+            "This task has %(count)s unfinished child tasks. This number includes children of children, at any depth.",
             count,
         )
     return sentences(text % {"count": count}, _unknown_note(found))

@@ -54,8 +54,8 @@ class SubmitForm(CreateForm):
         label=_("Payload (JSON)"),
         required=False,
         help_text=_(
-            'Leave empty for null. An App task needs {"args": [], "kwargs": {}}. '
-            'A Django task needs {"args": [], "kwargs": {}, "priority": 0}.'
+            'Leave empty for null. A function decorated with @app.task needs {"args": [], "kwargs": {}}. '
+            'One decorated with Django’s @task needs {"args": [], "kwargs": {}, "priority": 0}.'
         ),
         bytes_max=limits.PAYLOAD_BYTES_MAX,
         rows=6,

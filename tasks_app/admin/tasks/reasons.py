@@ -47,6 +47,13 @@ def waiting_for(tasks: Sequence[Task]) -> dict[str, str]:
     return {task.task_id: _phrase(task, waits.get(task.task_id)) for task in scheduled}
 
 
+def suspended_ids(tasks: Sequence[Task]) -> set[str]:
+    """Return the IDs of the tasks that wait for a signal, child tasks or a sleep. Makes at most one query."""
+    attempts = {task.task_id: task.attempts for task in tasks if task.state == TaskState.SCHEDULED and task.attempts}
+    waits = Wait.objects.filter(pk__in=list(attempts)).values_list("pk", "attempt")
+    return {task_id for task_id, attempt in waits if attempt == attempts[task_id]}
+
+
 def utc_text(moment: datetime) -> str:
     return f"{moment:%Y-%m-%d %H:%M:%S} UTC"
 

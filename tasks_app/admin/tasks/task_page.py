@@ -62,6 +62,7 @@ class TaskPage(OrbitModelAdmin):
         now = to_datetime(database_now_us())
         children = Children(target, now)
         unresolved_step = open_step(target) if is_unknown else None
+        is_suspended = bool(reasons.suspended_ids([target]))
         blocker_ids = [] if why is None else [*why.detail.get("holders", ()), *why.detail.get("unknown_children", ())]
         return {
             "has_own_header": True,
@@ -69,7 +70,8 @@ class TaskPage(OrbitModelAdmin):
             "is_live": not has_ended or target.replayed_as is not None or not children.counts.keys() <= ENDS,
             "may_read": may_read,
             "now": now,
-            "shown_state": state_badge(target),
+            "shown_state": state_badge(target, is_suspended=is_suspended),
+            "is_suspended": is_suspended,
             "submitted_key": idempotency_keys([target.task_id]).get(target.task_id),
             "elapsed": elapsed_text((target.finished_at or now) - target.created_at),
             "why": None if why is None else reasons.sentence(why),

@@ -12,16 +12,24 @@ from tasks_app.models import Task
 from tasks_app.states import TaskState
 
 ERROR_SHOWN_MAX = 160
+_RESERVED = _("A worker has been offered this task but has not started it yet.")
+_SUSPENDED = _("Suspended until a signal arrives, child tasks finish or a sleep ends. The API state is SCHEDULED.")
 
 
-def state_badge(task: Task) -> SafeString:
+def state_badge(task: Task, *, is_suspended: bool = False) -> SafeString:
     """Render the task's state. A failed task that was replayed or dismissed looks different from a dead letter."""
     is_handled = task.state == TaskState.FAILED and not is_dead_letter(task)
     kind = "dealt" if is_handled else task.state.lower()
-    return format_html('<span class="orbit-state orbit-state-{}">{}</span>', kind, state_words(task))
+    words = state_words(task, is_suspended=is_suspended)
+    if is_suspended or task.state == TaskState.RESERVED:
+        hint = _SUSPENDED if is_suspended else _RESERVED
+        return format_html('<span class="orbit-state orbit-state-{}" title="{}">{}</span>', kind, hint, words)
+    return format_html('<span class="orbit-state orbit-state-{}">{}</span>', kind, words)
 
 
-def state_words(task: Task) -> str:
+def state_words(task: Task, *, is_suspended: bool = False) -> str:
+    if is_suspended:
+        return str(_("Waiting"))
     if task.state == TaskState.FAILED and not is_dead_letter(task):
         return str(_("Failed, replayed") if task.replayed_as else _("Failed, dismissed"))
     return str(task.get_state_display())

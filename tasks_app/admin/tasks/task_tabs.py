@@ -9,7 +9,7 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from tasks_app.admin.tasks.reasons import waiting_for
+from tasks_app.admin.tasks.reasons import suspended_ids, waiting_for
 from tasks_app.admin.tasks.task_children import Children, child_caption
 from tasks_app.admin.tasks.task_summary import error_summary, state_badge
 from tasks_app.domain.tasks import step_records
@@ -46,11 +46,12 @@ def children_tab(children: Children, query: Mapping[str, Any], *, may_read: bool
     state = query.get("state") if query.get("state") in TaskState.values else None
     page, tasks = children.page(query.get("page"), state)
     waits = waiting_for(tasks)
+    suspended = suspended_ids(tasks)
     rows = [
         {
             "task": task,
             "caption": child_caption(task, may_read=may_read),
-            "state": state_badge(task),
+            "state": state_badge(task, is_suspended=task.task_id in suspended),
             "waiting_for": waits.get(task.task_id),
             "error": task.error_code and (error_summary(task) if may_read else task.error_code),
         }

@@ -12,7 +12,7 @@ from django.db.models import Count, Max, Q
 from django.utils.translation import gettext as _
 
 from tasks_app.admin.json_viewer import Excerpt, excerpt
-from tasks_app.admin.tasks.reasons import utc_text
+from tasks_app.admin.tasks.reasons import suspended_ids, utc_text
 from tasks_app.admin.tasks.task_children import Children, child_caption, children_address
 from tasks_app.admin.tasks.task_summary import (
     ERROR_SHOWN_MAX,
@@ -151,6 +151,10 @@ class Timeline:
         """When the latest attempt ended, or when the task was submitted if it has none."""
         latest = self._attempts.get(self.task.attempts)
         return self.task.created_at if latest is None else latest.finished_at or self.end
+
+    @cached_property
+    def _suspended_children(self) -> set[str]:
+        return suspended_ids(self.shown_children)
 
     def _attempt_row(self, attempt: Attempt) -> Row:
         name = _("Attempt %(number)s") % {"number": attempt.number}
@@ -292,7 +296,8 @@ class Timeline:
 
     def _child_row(self, child: Task) -> Row:
         tone = _TONES.get(child.state, "neutral")
-        row = Row("child", child.handler.handler, state_words(child), tone, child.created_at)
+        status = state_words(child, is_suspended=child.task_id in self._suspended_children)
+        row = Row("child", child.handler.handler, status, tone, child.created_at)
         row.end, row.address = child.finished_at or self.children.now, task_address(child.task_id)
         row.notes.append(child_caption(child, may_read=self.may_read))
         if child.error_code and child.state != TaskState.SUCCEEDED:

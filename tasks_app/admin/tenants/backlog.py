@@ -76,4 +76,4 @@ class FairnessPage(OrbitModelAdmin):
                 for kind in retention.kinds()
             ],
         }
-        return self.render(request, "fairness.html", _("Fairness and health"), opts=None, **context)
+        return self.render(request, "fairness.html", _("Share per application"), opts=None, **context)

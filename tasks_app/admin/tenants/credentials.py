@@ -111,9 +111,9 @@ class RotateForm(ActionForm):
     expires_in_days = _days(_("Leave empty to keep the expiry date of the old credential."))
 
 
-def _shown_once(message: Words, issued: IssuedCredential) -> Outcome:
+def _shown_once(message: Words, name: str, issued: IssuedCredential) -> Outcome:
     file = file_members(*scope_of(issued.credential_id), issued)
-    return Outcome(message % {"id": issued.credential_id}, issued.token, file)
+    return Outcome(message % {"name": name}, issued.token, file)
 
 
 def _seen(credential: Credential) -> str:
@@ -140,7 +140,7 @@ def _create_in(operator: Operator, namespace: Namespace, data: FormData) -> Outc
         queue_ids=data["queues"] or None,
         expires_in_seconds=None if days is None else days * DAY_SECONDS,
     )
-    return _shown_once(_("Credential %(id)s was created."), issued)
+    return _shown_once(_("The credential “%(name)s” was created."), data["name"], issued)
 
 
 @CREATE_ACTIONS.add("add", _("Create credential"), _CREATE_EFFECT, form=AddCredentialForm)
@@ -159,7 +159,7 @@ def _create(operator: Operator, _target: None, data: FormData) -> Outcome:
 def _rotate(operator: Operator, credential: Credential, data: FormData) -> Outcome:
     expiry = Expiry.KEPT if data["expires_in_days"] is None else data["expires_in_days"] * DAY_SECONDS
     issued = rights.rotate(operator, credential, overlap_seconds=data["overlap_seconds"], expires_in_seconds=expiry)
-    return _shown_once(_("The replacement is credential %(id)s."), issued)
+    return _shown_once(_("The credential “%(name)s” has a new token."), credential.name, issued)
 
 
 @ACTIONS.add(

@@ -1,0 +1,20 @@
+"""The admin site explains its states and checks where it shows them."""
+
+from django.urls import reverse
+
+from tests.admin import workflows
+from tests.admin.world import World, detail, text
+
+
+def test_a_suspended_task_is_shown_as_waiting(world: World, operator):
+    workflow = workflows.awaiting_approval(world)
+    page = operator.get(detail(workflow))
+    assert 'The API state is SCHEDULED.">Waiting</span>' in page.content.decode()
+    assert "State in the API" in text(page)
+
+
+def test_the_dashboard_explains_its_checks_and_a_worsening_trend(world: World, operator):
+    world.unknown()
+    response = operator.get(reverse("admin:index"))
+    assert [need["name"] for need in response.context["needs"] if not need["explanation"]] == []
+    assert "Failures and unknown outcomes rose from 0 to 1." in text(response)

@@ -9,7 +9,9 @@ from tests.admin.world import World, detail, text
 def test_a_suspended_task_is_shown_as_waiting(world: World, operator):
     workflow = workflows.awaiting_approval(world)
     page = operator.get(detail(workflow))
-    assert 'The API state is SCHEDULED.">Waiting</span>' in page.content.decode()
+    listed = operator.get(reverse("admin:tasks_app_task_changelist"), {"state__exact": "SCHEDULED"})
+    for response in (page, listed):
+        assert 'The API state is SCHEDULED.">Waiting</span>' in response.content.decode()
     assert "State in the API" in text(page)
 
 

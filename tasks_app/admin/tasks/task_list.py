@@ -27,7 +27,7 @@ _LEASED_CONDITIONS: Final = ("held", "slow", "stopping")
 _TAB_PARAMETERS: Final = ("state__exact", "attention", "question")
 _TABS: Final[tuple[tuple[Any, dict[str, str]], ...]] = (
     (_("All"), {}),
-    (_("Scheduled"), {"state__exact": TaskState.SCHEDULED}),
+    (_("Scheduled or waiting"), {"state__exact": TaskState.SCHEDULED}),
     (_("Ready"), {"state__exact": TaskState.READY}),
     (_("Running"), {"question": "held"}),
     (_("Succeeded"), {"state__exact": TaskState.SUCCEEDED}),
@@ -108,16 +108,18 @@ class TaskList(OrbitModelAdmin):
     def complete(self, rows: list[Any]) -> None:
         keys = task_search.idempotency_keys([task.task_id for task in rows])
         waits = reasons.waiting_for(rows)
+        suspended = reasons.suspended_ids(rows)
         for task in rows:
             task.submitted_key, task.waiting_for = keys.get(task.task_id), waits.get(task.task_id)
+            task.is_suspended = task.task_id in suspended
 
     @admin.display(description=_("task"))
     def handler_and_key(self, task: Any) -> SafeString:
         return columns.two_lines(task.handler.handler, task.submitted_key or task.task_id)
 
     @admin.display(description=_("state"))
-    def shown_state(self, task: Task) -> SafeString:
-        return state_badge(task)
+    def shown_state(self, task: Any) -> SafeString:
+        return state_badge(task, is_suspended=task.is_suspended)
 
     @admin.display(description=_("Details"))
     def details(self, task: Any) -> SafeString:
@@ -148,8 +150,9 @@ def _details(task: Any, *, message: str) -> SafeString:
     """Shows what a task is waiting for, and its last error."""
     if len(message) > _TOOLTIP_CHARACTERS_MAX:
         message = message[:_TOOLTIP_CHARACTERS_MAX] + "…"
-    if task.waiting_for:
-        return columns.two_lines(task.waiting_for, ": ".join(filter(None, (task.error_code, message))))
+    is_reserved = task.state == TaskState.RESERVED
+    if reason := str(_("Offered to a worker, not started yet")) if is_reserved else task.waiting_for:
+        return columns.two_lines(reason, ": ".join(filter(None, (task.error_code, message))))
     return columns.two_lines(task.error_code, message)
 
 

@@ -261,7 +261,7 @@ def _edge(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
     for part in scanned.parts:
         if (part_edge := keys.filter(part)[last].first()) is not None:
             keys = keys.filter(Q((within, part_edge)))
-    edge = keys[last].first()
+    edge: Any = keys[last].first()
     if scanned.has_other_tenants and is_id(edge):  # The edge appears in links, so it must not be another tenant's ID.
         return edge[:_ID_TIME_DIGITS].ljust(len(edge), "f" if ascending else "0")
     return edge

@@ -216,7 +216,7 @@ BROKEN: dict[str, list[Row]] = {
     "event_state_known": [{"state": "LOST"}],
     "event_revision_positive": [{"revision": 0}],
     "audit_actor_kind_known": [{"actor_kind": "GHOST"}],
-    "bulk_verb_known": [{"verb": "CANCEL"}],
+    "bulk_verb_known": [{"verb": "DELETE"}],
     "bulk_selected_positive": [{"selected": 0}],
     "bulk_results_within_selection": [{"done": 2, "refused": 1}, {"done": -1}, {"refused": -1}],
     "plan_revision_positive": [{"revision": 0}],

@@ -137,6 +137,7 @@ def test_no_action_alone_reveals_contents_that_it_could_not_read(site: Site):
     requests = requests_of(tenant, tenant.queue_id) + requests_of_namespace(site)
     needed = {(method, route): action for method, route, action in operations("")}
     assert {request.operation for request in requests} == needed.keys()
+    needed[Request("POST", "/v1/tasks:cancel").operation] = None  # It needs two actions, so each alone is refused.
     callers = {action: Caller.of(tenant, actions=[action]) for action in Action}
     seen: set[tuple[Action, Action]] = set()
     for request in requests:

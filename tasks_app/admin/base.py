@@ -29,7 +29,7 @@ from tasks_app.admin.actions import ActionForm, AdminAction, FormData, Outcome, 
 from tasks_app.admin.dashboard.index import forget_needs
 from tasks_app.admin.json_viewer import with_member_hidden
 from tasks_app.admin.labels import apply_labels
-from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned
+from tasks_app.admin.paging import KeysetChangeList, KeysetPaginator, Scanned, UnpagedChangeList
 from tasks_app.admin.search import SearchMixin
 from tasks_app.admin.tenant_scope import application_ids, only_own
 from tasks_app.databases.index_hints import PRIMARY
@@ -44,6 +44,8 @@ _RELATED: Final = {
     "queue": "queue__namespace__application",
     "plan": "plan__namespace__application",
 }
+
+_UNPAGED: Final = "orbit_unpaged"  # an attribute of the request, because Django passes nothing else to `get_changelist`
 
 Route = tuple[str, Callable[..., Any], str]  # path, view, URL name
 
@@ -99,7 +101,7 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
         return super().changelist_view(request, titled)
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[KeysetChangeList]:
-        return KeysetChangeList
+        return UnpagedChangeList if _UNPAGED in vars(request) else KeysetChangeList
 
     def get_sortable_by(self, request: HttpRequest) -> tuple[str, ...]:
         return ()
@@ -125,19 +127,19 @@ class OrbitModelAdmin(SearchMixin, ModelAdmin):
     def complete(self, rows: list[Any]) -> None:
         """Adds data from other tables to the rows of one page."""
 
-    def listed(self, request: HttpRequest) -> QuerySet[Any]:
-        """Returns all rows that match the search and filters in the request's query string."""
-        return self.change_list(request).queryset
-
     def matching(self, request: HttpRequest, *columns: str, where: Q | None = None) -> Iterator[list[dict[str, Any]]]:
         """Yields `columns` of all rows that match the request's search and filters, oldest first, in batches."""
         return self.change_list(request).batches(request, *columns, where=where)
 
     def change_list(self, request: HttpRequest) -> KeysetChangeList:
+        """Applies the request's search and filters, without loading a page of rows."""
+        vars(request)[_UNPAGED] = True
         try:
             change_list: KeysetChangeList = self.get_changelist_instance(request)
         except IncorrectLookupParameters as error:
             raise Http404 from error
+        finally:
+            del vars(request)[_UNPAGED]
         return change_list
 
     # -- Rows are read-only

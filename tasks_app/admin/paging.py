@@ -251,6 +251,13 @@ class KeysetChangeList(ChangeList):
         return value
 
 
+class UnpagedChangeList(KeysetChangeList):
+    """The search and filters of a list, for exports and bulk actions. They cover all matches, so no page is loaded."""
+
+    def get_results(self, request: HttpRequest) -> None:
+        self.result_list = []
+
+
 def _edge(scanned: Scanned, key_range: Q, key: str, *, ascending: bool) -> Any:
     """Returns the key at which a scan of `LOOKED_MAX` rows ends, or None if there are fewer rows."""
     order, within = (key, f"{key}__lte") if ascending else (f"-{key}", f"{key}__gte")

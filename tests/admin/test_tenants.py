@@ -78,6 +78,16 @@ def test_tiles_groups_and_matrix_count_only_ones_own(world: World, other: World,
     assert [share.application.pk for share, *_waits in shares] == [world.tenant.application_id]
 
 
+def test_a_bulk_confirmation_selects_and_searches_only_ones_own_tasks(world: World, other: World, operator):
+    world.ready(), world.failed()
+    theirs = {"cancel": other.ready(), "replay": other.failed(), "dismiss": other.failed()}
+    client = tied(operator, world)
+    for action, foreign in theirs.items():
+        assert client.get(url("bulk", action)).context["count"] == 1
+        searched = client.get(url("bulk", action), {"q": foreign.task_id}).context
+        assert searched["count"] == 0 and not searched["listing"].root_queryset.filter(pk=foreign.pk).exists()
+
+
 def test_the_overview_names_no_queue_or_application_of_others(world: World, other: World, viewer):
     client = tied(viewer, world)
     for name, row_of in (("queue", World.queue), ("application", World.application)):

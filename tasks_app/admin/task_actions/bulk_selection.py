@@ -24,7 +24,7 @@ from tasks_app.admin.actions import operator_of_request
 from tasks_app.admin.base import OrbitModelAdmin, Route
 from tasks_app.admin.paging import KeysetChangeList
 from tasks_app.admin.task_actions.bulk_operations import TITLES
-from tasks_app.admin.tenant_scope import namespace_ids
+from tasks_app.admin.tenant_scope import application_ids, namespace_ids
 from tasks_app.databases.transactions import database_now_us
 from tasks_app.domain.operators import bulk
 from tasks_app.domain.operators.rights import Right
@@ -41,6 +41,7 @@ FORM_SECONDS_MAX: Final = 3600  # an older confirmation page is rendered again
 SALT: Final = "orbit.admin.bulk"
 SAMPLES_SHOWN: Final = 5
 GROUPS_SHOWN_MAX: Final = 20
+_CONFIRMATION: Final = "tasks_app_bulk"  # the name of its URL
 
 
 class Selection(NamedTuple):
@@ -107,8 +108,15 @@ class BulkSelectionPages(OrbitModelAdmin):
     def has_cancel_many_permission(self, request: HttpRequest) -> bool:
         return operator_of_request(request).may(Right.CANCEL_MANY)
 
+    def get_queryset(self, request: HttpRequest) -> QuerySet[Task]:
+        """Restricts a confirmation page by queue, not by namespace, so that an index alone can count a backlog."""
+        is_confirmation = request.resolver_match is not None and request.resolver_match.url_name == _CONFIRMATION
+        if is_confirmation and application_ids(request) is not None:
+            return Task.objects.filter(queue_id__in=_queue_ids(request))
+        return super().get_queryset(request)
+
     def routes(self) -> list[Route]:
-        return [("bulk/<slug:action>/", self.confirm_view, "tasks_app_bulk"), *super().routes()]
+        return [("bulk/<slug:action>/", self.confirm_view, _CONFIRMATION), *super().routes()]
 
     def confirm_view(self, request: HttpRequest, action: str) -> HttpResponse:
         """GET shows what the task list's query string selects. POST stores that and redirects to the operation."""
@@ -156,10 +164,10 @@ class BulkSelectionPages(OrbitModelAdmin):
 
     def _eligible(self, request: HttpRequest, listing: KeysetChangeList, verb: BulkVerb) -> QuerySet[Task]:
         """The listed tasks that the action applies to. Each branch names the first columns of an index."""
-        listed, namespaces = listing.queryset.order_by(), namespace_ids(request)
+        listed = listing.queryset.order_by()
         if verb is BulkVerb.DISMISS or (verb is BulkVerb.REPLAY and request.GET.get("attention")):
-            return listed.filter(namespace_id__in=namespaces, attention="DEAD")
-        queue_ids = list(Queue.objects.filter(namespace_id__in=namespaces).values_list("queue_id", flat=True))
+            return listed.filter(namespace_id__in=namespace_ids(request), attention="DEAD")
+        queue_ids = _queue_ids(request)
         if verb is BulkVerb.CANCEL:
             return listed.filter(queue_id__in=queue_ids, state__in=sorted(CANCELABLE))
         return listed.filter(queue_id__in=queue_ids, state__in=sorted(REPLAYABLE), replayed_as__isnull=True)
@@ -220,6 +228,10 @@ class BulkSelectionPages(OrbitModelAdmin):
             "back": f"{self.address('changelist')}?{request.GET.urlencode()}",
         }
         return self.render(request, "select.html", TITLES[form.verb], **context)
+
+
+def _queue_ids(request: HttpRequest) -> list[str]:
+    return list(Queue.objects.filter(namespace_id__in=namespace_ids(request)).values_list("queue_id", flat=True))
 
 
 def _without_steps(counts: Counter[tuple[Any, ...]]) -> tuple[Counter[tuple[Any, ...]], int]:

@@ -108,7 +108,10 @@ def test_an_unknown_name_is_refused_with_a_near_one():
 
 @pytest.mark.parametrize(
     "name",
-    ["ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE", "ORBIT_TEST_X", "ORBIT_EXAMPLE_X", "ORBIT_BENCH_X", "HOME"],
+    [
+        *("ORBIT_URL", "ORBIT_TOKEN", "ORBIT_CREDENTIALS_FILE", "ORBIT_APP_VERSION"),
+        *("ORBIT_TEST_X", "ORBIT_EXAMPLE_X", "ORBIT_BENCH_X", "HOME"),
+    ],
 )
 def test_variables_of_clients_tests_and_others_are_ignored(name):
     assert load({**PRODUCTION, name: "anything"}) == load(PRODUCTION)

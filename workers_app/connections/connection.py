@@ -15,6 +15,7 @@ releases the unstarted attempts. All code here runs on the event loop.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
@@ -104,9 +105,9 @@ class WorkerConnection:
         self._is_silent_since_lost_lease = False
 
         # Outgoing offers.
-        self._slots = FreedSlots(self._update_claim_request)
+        self._slots = FreedSlots(self.held, self._update_claim_request)
         self._offers = OfferQueue(
-            send=self._send_offer, may_send=lambda: self._takes_offers, on_stopped=self._slots.taken
+            send=self._send_offer, may_send=lambda: self._takes_offers, on_stopped=self._slots.request_now
         )
 
     @property
@@ -244,8 +245,10 @@ class WorkerConnection:
         await self._outlet.send(answer)
         if isinstance(message, client_messages.Drain) and self._worker_drain is WorkerDrain.REQUESTED:
             self._worker_drain = WorkerDrain.ANSWERED
-        may_delay = isinstance(message, client_messages.Finish) and not self._capacity.reserve
-        self._slots.changed(after_finish=may_delay, holds_others=len(self.held) > 0)
+        if isinstance(message, client_messages.Finish) and not self._capacity.reserve:
+            self._slots.finish_committed()
+        else:
+            self._slots.request_now()
         self._close_if_drained()
 
     async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
@@ -260,6 +263,7 @@ class WorkerConnection:
             case client_messages.Step():
                 return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
             case client_messages.Finish():
+                self._slots.finish_received(item.attempt_id for item in message.items)
                 return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))
             case client_messages.Release():
                 return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
@@ -359,7 +363,7 @@ class WorkerConnection:
         held = len(self.held) - ended
         if not self._takes_offers or self._offers or self._capacity.normal_reserved_slots:
             return 0
-        if held and not self._capacity.reserve and self._slots.more_will_finish:
+        if not self._capacity.reserve and self._slots.more_will_finish(besides=ended):
             return 0
         return self._capacity.worth_claiming(held)
 
@@ -395,7 +399,7 @@ class WorkerConnection:
         attempt = self.held.get(offer.task.attempt_id or "")
         if attempt is None:
             return  # It was revoked or expired while it was queued.
-        attempt.is_delivered = True
+        attempt.is_delivered, attempt.offered_at = True, time.monotonic()
         telemetry.OFFERS.inc()
         if attempt.is_running:
             telemetry.attempt_started(self._attempts.starter.session_id, attempt.attempt_id, attempt.task_id)

@@ -9,7 +9,7 @@
 import asyncio
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from django.conf import settings
 
@@ -26,6 +26,7 @@ from workers_app.claiming.rounds import Pacing
 from workers_app.claiming.scheduler import ClaimScheduler, SchedulerLimits
 from workers_app.connections.commit_queues import CommitQueues
 from workers_app.connections.connection import Outlet, WorkerConnection
+from workers_app.connections.session import Session
 from workers_app.database_clock import DatabaseClock
 from workers_app.event_tail import EventTail
 from workers_app.hint_relay import HintRelay
@@ -105,8 +106,8 @@ class WorkersHub:
     def begin_drain(self) -> None:
         self.is_draining = True
         self.dispatcher.shut_down()
-        for connection in list(self._connections.values()):
-            connection.drain_for_shutdown()
+        for session in self._sessions():
+            session.drains.for_shutdown()
 
     @property
     def is_drained(self) -> bool:
@@ -114,7 +115,7 @@ class WorkersHub:
 
     @property
     def attempts_running(self) -> int:
-        return sum(connection.held.running for connection in self._connections.values())
+        return sum(session.held.running for session in self._sessions())
 
     async def stop(self) -> None:
         self.begin_drain()
@@ -148,7 +149,7 @@ class WorkersHub:
             return False
         closing = min(
             (one for one in reversed(connections) if one.principal.application_id == most),
-            key=lambda one: len(one.held),
+            key=lambda one: 0 if one.session is None else len(one.session.held),
         )
         closing.end(
             CloseCode.NODE_FULL,
@@ -163,8 +164,6 @@ class WorkersHub:
         self._connections[connection.connection_id] = connection
         self._by_namespace[principal.namespace_id][connection.connection_id] = connection
         telemetry.CONNECTIONS.set(len(self._connections))
-        if self.is_draining:
-            connection.drain_for_shutdown()
         return connection
 
     def take_over(self, session_id: str, connection: WorkerConnection) -> None:
@@ -178,17 +177,20 @@ class WorkersHub:
         del neighbours[connection.connection_id]
         if not neighbours:
             del self._by_namespace[connection.principal.namespace_id]
-        if connection.claimant is not None and self._by_session.get(connection.claimant.session_id) is connection:
-            del self._by_session[connection.claimant.session_id]
+        if connection.session is not None and self._by_session.get(connection.session.session_id) is connection:
+            del self._by_session[connection.session.session_id]
         telemetry.CONNECTIONS.set(len(self._connections))
 
-    def _in_namespace(self, namespace_id: str) -> list[WorkerConnection]:
-        return list(self._by_namespace.get(namespace_id, {}).values())
+    def _sessions(self) -> list[Session]:
+        return _sessions_of(self._connections.values())
+
+    def _in_namespace(self, namespace_id: str) -> list[Session]:
+        return _sessions_of(self._by_namespace.get(namespace_id, {}).values())
 
     def _running_by_application(self) -> Counter[str]:
         running: Counter[str] = Counter()
-        for connection in self._connections.values():
-            running[connection.principal.application_id] += connection.held.running
+        for session in self._sessions():
+            running[session.offers.claimant.application_id] += session.held.running
         return running
 
     # -- Hints
@@ -199,11 +201,11 @@ class WorkersHub:
 
     def _act_on(self, hint: Hint) -> None:
         if hint.kind is HintKind.CANCEL_REQUESTED:
-            for connection, attempt_id in self._holders(hint):
-                connection.ask_to_stop(attempt_id, CancelReason.REQUESTED)
+            for session, attempt_id in self._holders(hint):
+                session.ask_to_stop(attempt_id, CancelReason.REQUESTED)
         elif hint.kind is HintKind.ATTEMPT_REVOKED:
-            for connection, attempt_id in self._holders(hint):
-                connection.on_attempt_revoked(attempt_id, RevokeReason(hint.detail))
+            for session, attempt_id in self._holders(hint):
+                session.on_attempt_revoked(attempt_id, RevokeReason(hint.detail))
         elif hint.kind is HintKind.CREDENTIAL_CHANGED:
             self._background.spawn(self._watch(), "watch")
         else:
@@ -211,18 +213,18 @@ class WorkersHub:
             if hint.kind is HintKind.WORK_ADDED:
                 self._yields.work_added(hint, self._in_namespace(hint.namespace_id))
 
-    def _holders(self, hint: Hint) -> list[tuple[WorkerConnection, str]]:
-        """The connections that hold the hint's attempt. Hints from other nodes name only the task."""
+    def _holders(self, hint: Hint) -> list[tuple[Session, str]]:
+        """The sessions that hold the hint's attempt. Hints from other nodes name only the task."""
         if hint.session_id:
             connection = self._by_session.get(hint.session_id)
-            candidates = [] if connection is None else [connection]
+            candidates = [] if connection is None else _sessions_of([connection])
         else:
             candidates = self._in_namespace(hint.namespace_id)
         found = []
-        for connection in candidates:
-            attempt = connection.held.get(hint.attempt_id) or connection.held.of_task(hint.task_id)
+        for session in candidates:
+            attempt = session.held.get(hint.attempt_id) or session.held.of_task(hint.task_id)
             if attempt is not None and (hint.attempt_id in ("", attempt.attempt_id)):
-                found.append((connection, attempt.attempt_id))
+                found.append((session, attempt.attempt_id))
         return found
 
     # -- Timers
@@ -231,10 +233,10 @@ class WorkersHub:
         self.dispatcher.measure()
         now_us = self.clock.now_us()
         running = reserved = 0
-        for connection in list(self._connections.values()):
-            connection.tick(now_us)
-            running += connection.held.running
-            reserved += len(connection.held) - connection.held.running
+        for session in self._sessions():
+            session.tick(now_us)
+            running += session.held.running
+            reserved += len(session.held) - session.held.running
         telemetry.RUNNING.labels(state="running").set(running)
         telemetry.RUNNING.labels(state="reserved").set(reserved)
         if self._connections:
@@ -246,32 +248,39 @@ class WorkersHub:
 
     async def _scan(self) -> None:
         """Makes room for urgent tasks, and scans the queues that were skipped in this cycle."""
-        self._yields.scan(self._connections.values())
+        self._yields.scan(self._sessions())
         await self.dispatcher.scan_skipped_queues()
 
     async def _watch(self) -> None:
         connections = self._connections.values()
         connected = [
-            sessions.Connected(one.connection_id, one.principal.credential_id, one.claimant)
+            sessions.Connected(one.connection_id, one.principal.credential_id, one.session.offers.claimant)
             for one in connections
-            if one.claimant is not None and not one.is_disconnected
+            if one.session is not None and not one.is_disconnected
         ]
         if not connected:
             return
-        queues = {attempt.queue_id for one in connections for attempt in one.held if not attempt.is_running}
+        queues = {attempt.queue_id for one in self._sessions() for attempt in one.held if not attempt.is_running}
         self._watches += 1
         mark_seen = self._watches % sessions.SEEN_EVERY_SECONDS == 0
         report = await self.watch_pool.run(lambda: sessions.watch(connected, held_queues=queues, mark_seen=mark_seen))
         self.clock.note(report.now_us)
         for connection in list(connections):
+            if connection.session is None:
+                continue
             if connection.connection_id in report.taken_over:
                 connection.end(CloseCode.TAKEN_OVER, TAKEN_OVER)
             elif connection.connection_id in report.unauthorised:
                 connection.end(CloseCode.CREDENTIAL, "the credential was revoked, has expired or has lost permissions")
             elif connection.connection_id in report.sent_away:
-                connection.drain_for_operator()
+                connection.session.drains.for_operator()
             elif report.paused_queues:
-                await connection.release_paused(report.paused_queues)
+                await connection.session.offers.revoke_paused(report.paused_queues)
+
+
+def _sessions_of(connections: Iterable[WorkerConnection]) -> list[Session]:
+    """A connection has no session until its `hello` has been accepted."""
+    return [connection.session for connection in connections if connection.session is not None]
 
 
 async def _every(seconds: float, work: Callable[[], Awaitable[None]], name: str) -> None:

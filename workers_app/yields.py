@@ -18,65 +18,65 @@ from tasks_app.runtime.threads import BoundedPool
 from tasks_app.states import Policy
 from workers_app.background import Background, logging_errors
 from workers_app.claiming.dispatcher import Dispatcher
-from workers_app.connections.connection import WorkerConnection
+from workers_app.connections.session import Session
 from workers_app.protocol.server_messages import RevokeReason
 
 
 class Yields:
-    """Belongs to the event loop; only the transactions run in the claim pool, one per connection at a time."""
+    """Belongs to the event loop; only the transactions run in the claim pool, one per session at a time."""
 
     def __init__(self, *, dispatcher: Dispatcher, pool: BoundedPool, load: Load = UNLOADED) -> None:
         self._load = load
         self._dispatcher = dispatcher
         self._pool = pool
         self._background = Background()
-        self._checking: set[WorkerConnection] = set()
-        self._check_again: set[WorkerConnection] = set()
+        self._checking: set[Session] = set()
+        self._check_again: set[Session] = set()
 
-    def work_added(self, hint: Hint, connections: Iterable[WorkerConnection]) -> None:
+    def work_added(self, hint: Hint, sessions: Iterable[Session]) -> None:
         """Checks the full sessions that could run the new task and hold a less urgent reservation."""
-        for connection in connections:
-            if connection.principal.policy is not Policy.STRICT:
+        for session in sessions:
+            claimant = session.offers.claimant
+            if claimant.policy is not Policy.STRICT:
                 return  # the others are of the same namespace
-            claimant = connection.claimant
-            if claimant is None or hint.queue_id not in claimant.queue_ids:
+            if hint.queue_id not in claimant.queue_ids:
                 continue
             if hint.handler_ref and hint.handler_ref not in claimant.handler_refs:
                 continue
             if any(
                 hint.priority is None or hint.priority - one.priority >= settings.ORBIT.yield_min_delta
-                for one in connection.reservations_that_could_yield()
+                for one in session.offers.reservations_that_could_yield()
             ):
-                self._check(connection)
+                self._check(session)
 
-    def scan(self, connections: Iterable[WorkerConnection]) -> None:
+    def scan(self, sessions: Iterable[Session]) -> None:
         """Checks every full session with a reservation: urgent work may have been accepted on another node."""
-        for connection in connections:
-            if connection.reservations_that_could_yield():
-                self._check(connection)
+        for session in sessions:
+            if session.offers.reservations_that_could_yield():
+                self._check(session)
 
-    def _check(self, connection: WorkerConnection) -> None:
-        if connection in self._checking:
-            self._check_again.add(connection)
+    def _check(self, session: Session) -> None:
+        if session in self._checking:
+            self._check_again.add(session)
         else:
-            self._checking.add(connection)
-            self._background.spawn(self._check_in_turn(connection))
+            self._checking.add(session)
+            self._background.spawn(self._check_in_turn(session))
 
-    async def _check_in_turn(self, connection: WorkerConnection) -> None:
+    async def _check_in_turn(self, session: Session) -> None:
         # After an error, the next scan checks again. A reservation that yielded unnoticed is dropped when its lease
         # expires.
-        await logging_errors(self._make_room(connection), "yield")
-        self._checking.remove(connection)
-        if connection in self._check_again:
-            self._check_again.remove(connection)
-            self.scan([connection])
+        await logging_errors(self._make_room(session), "yield")
+        self._checking.remove(session)
+        if session in self._check_again:
+            self._check_again.remove(session)
+            self.scan([session])
 
-    async def _make_room(self, connection: WorkerConnection) -> None:
-        claimant, unstarted = connection.claimant, connection.reservations_that_could_yield()
-        if claimant is None or not unstarted:
+    async def _make_room(self, session: Session) -> None:
+        claimant, unstarted = session.offers.claimant, session.offers.reservations_that_could_yield()
+        if not unstarted:
             return
         held = [one.as_held(claimant.namespace_id) for one in reversed(unstarted)]
-        slots = connection.free_urgent_slots
+        slots = session.offers.free_urgent_slots
         limit = min(len(held), settings.ORBIT.claim_batch)
         urgent = urgent_limit(slots, [one.priority for one in unstarted])
         order = ClaimOrder(claimant, claimant.queue_ids, limit, urgent)
@@ -84,7 +84,7 @@ class Yields:
             lambda: yields.give_way(order, held, free_urgent_slots=slots), key=claimant.application_id
         )
         for one in yielded:
-            connection.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
+            session.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)
         if yielded:
             self._background.spawn(self._bring_back(claimant.application_id), "requeueing yielded tasks")
             self._dispatcher.work_found(claimant.queue_ids)

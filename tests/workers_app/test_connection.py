@@ -87,7 +87,7 @@ async def accepted(commit_queues: Queues, outlet: Outlet) -> WorkerConnection:
     )
     node = SimpleNamespace(
         node_id="here", commit_queues=commit_queues, dispatcher=dispatcher, clock=DatabaseClock(), load=Load(),
-        take_over=lambda session_id, connection: None, forget=lambda connection: None,
+        take_over=lambda session_id, connection: None, forget=lambda connection: None, is_draining=False,
     )  # fmt: skip
     made = WorkerConnection(connection_id="e" * 32, principal=principal, address="", outlet=outlet, node=node)  # type: ignore[arg-type]
     made.opened()
@@ -112,7 +112,7 @@ async def settled() -> None:
 
 async def drain(connection: WorkerConnection, *offers: Offer) -> None:
     """The worker gets the offers, and then asks for a drain."""
-    connection.deliver(offers)
+    connection.session.offers.deliver(offers)
     await settled()
     await connection.received('{"type": "drain", "seq": 1}')
     await settled()
@@ -121,7 +121,7 @@ async def drain(connection: WorkerConnection, *offers: Offer) -> None:
 async def test_hello_that_comes_when_the_node_has_begun_to_drain_is_no_protocol_error(
     accepted: WorkerConnection, outlet: Outlet
 ) -> None:
-    accepted.drain_for_shutdown()
+    accepted._node.is_draining = True
     await accepted.received(json.dumps(hello()))
     await settled()
     assert (outlet.types, outlet.closed_with) == (["welcome", "drain"], None)
@@ -131,7 +131,7 @@ async def test_drain_ends_when_what_a_late_claim_brought_has_gone_back(
     connection: WorkerConnection, commit_queues: Queues, outlet: Outlet
 ) -> None:
     await drain(connection, offer("1"))
-    connection.deliver([offer("2")])  # the claim was under way when the worker asked for its end
+    connection.session.offers.deliver([offer("2")])  # the claim was under way when the worker asked for its end
     await settled()
     (first, first_commits), (late, late_commits) = commit_queues.releases
     assert (first, late) == (["1" * 32], ["2" * 32])
@@ -149,7 +149,7 @@ async def test_drained_never_comes_before_draining(
 ) -> None:
     await drain(connection, offer("1"))
     ((_, commits),) = commit_queues.releases
-    connection.tick(LEASE_END)  # the reservation runs out while it is being given back
+    connection.session.tick(LEASE_END)  # the reservation runs out while it is being given back
     await settled()
     assert "drained" not in outlet.types
     commits.set()
@@ -182,13 +182,28 @@ async def test_a_start_that_could_not_be_sent_goes_back(
 ) -> None:
     """The worker is gone, or drains, by the time that the claim has started something for it."""
     await drain(connection)
-    connection.deliver([offer("1", state=TaskState.RUNNING)])
+    connection.session.offers.deliver([offer("1", state=TaskState.RUNNING)])
     await settled()
     ((released, _),) = commit_queues.releases
     assert released == ["1" * 32]
     assert "offer" not in outlet.types
-    assert connection.held.running == 0
+    assert connection.session.held.running == 0
+
+
+async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues, outlet):
+    offers = connection.session.offers
+    offers.deliver([offer("1")])
+    await settled()
+    offers.deliver([offer("2")])
+    connection.session.drains.for_operator()  # before the second offer is sent
+    await settled()
+    ((released, commits),) = commit_queues.releases
+    commits.set()
+    await settled()
+    assert released == ["2" * 32, "1" * 32]
+    assert (outlet.types, outlet.closed_with) == (["welcome", "offer", "drain", "revoke", "error"], 1012)
+    assert outlet.frames[3]["attempt_id"] == "1" * 32
 
 
 async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:
-    assert connection._attempts.load is connection._node.load
+    assert connection.session._attempts.load is connection._node.load

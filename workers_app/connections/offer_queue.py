@@ -10,14 +10,11 @@ from workers_app.background import Background
 class OfferQueue:
     """The offers that have not been sent yet. Use it only from the event loop.
 
-    `may_send` is checked before each offer. `on_stopped` is called when sending stops, also after an error.
+    `on_stopped` is called when sending stops, also after an error.
     """
 
-    def __init__(
-        self, *, send: Callable[[Offer], Awaitable[None]], may_send: Callable[[], bool], on_stopped: Callable[[], None]
-    ) -> None:
+    def __init__(self, *, send: Callable[[Offer], Awaitable[None]], on_stopped: Callable[[], None]) -> None:
         self._send = send
-        self._may_send = may_send
         self._on_stopped = on_stopped
         self._offers: deque[Offer] = deque()
         self._is_sending = False
@@ -42,7 +39,7 @@ class OfferQueue:
 
     async def _send_all(self) -> None:
         try:
-            while self._offers and self._may_send():
+            while self._offers:
                 await self._send(self._offers.popleft())
         finally:
             self._is_sending = False

@@ -1,0 +1,187 @@
+"""Requests tasks for one session, offers them to its worker, and revokes the offers that cannot start.
+
+    request_tasks() -> the dispatcher claims tasks -> deliver(offers) -> one `offer` message for each
+
+Nothing here waits for a claim. All code runs on the event loop.
+
+- `capacity.py` calculates how many tasks the worker can take.
+- `freed_slots.py` decides whether a request waits for more free slots.
+- `offer_queue.py` sends the offers in order.
+"""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from tasks_app.domain.tasks.claims import Offer
+from tasks_app.rules.attempt_items import Starter
+from tasks_app.states import Policy
+from workers_app import telemetry
+from workers_app.background import Background
+from workers_app.claiming.dispatcher import Dispatcher
+from workers_app.connections import handshake
+from workers_app.connections.attempt_messages import AttemptMessages
+from workers_app.connections.capacity import Capacity
+from workers_app.connections.freed_slots import FreedSlots
+from workers_app.connections.held_attempts import HeldAttempt
+from workers_app.connections.offer_queue import OfferQueue
+from workers_app.protocol import server_messages
+from workers_app.protocol.client_messages import Hello
+from workers_app.protocol.server_messages import RevokeReason
+from workers_app.sessions import OpenedSession
+
+
+class Offers:
+    """Implements the dispatcher's `Claiming`. `on_released` is called after surplus tasks were released."""
+
+    def __init__(
+        self,
+        hello: Hello,
+        opened: OpenedSession,
+        *,
+        attempts: AttemptMessages,
+        dispatcher: Dispatcher,
+        send: Callable[[str], Awaitable[None]],
+        on_released: Callable[[], None],
+    ) -> None:
+        self.connection_id = attempts.connection_id
+        self.claimant = handshake.claimant(attempts.principal, hello, opened)
+        self.capacity = Capacity(total=hello.capacity, normal_reserved_slots=hello.normal_reserved_slots)
+        self.is_worker_silent = False  # It has lost a lease, and has sent no message since.
+        self.freed_slots = FreedSlots(attempts.held, self._update_request)
+        self._attempts = attempts
+        self._held = attempts.held
+        self._dispatcher = dispatcher
+        self._send = send
+        self._on_released = on_released
+        self._capabilities = opened.capabilities
+        self._is_strict = self.claimant.policy is Policy.STRICT
+        # In a STRICT namespace a reservation may have to yield until its worker starts it.
+        self._starts_on_offer = hello.start_on_offer and not self._is_strict
+        self._is_stopped = False
+        self._unsent = OfferQueue(send=self._send_offer, on_stopped=self.request_tasks)
+        self._background = Background()
+
+    async def start(self) -> None:
+        """Begins to request tasks, unless `stop` was called before."""
+        if not self._is_stopped:
+            self._dispatcher.register(self, self.claimant)
+            await self.revoke_excess()
+            self.request_tasks()
+
+    def stop(self) -> None:
+        """Stops the offers for good. The tasks of a claim that is still running are released by `deliver`."""
+        self._is_stopped = True
+        self._dispatcher.unregister(self.connection_id)
+        self._unsent.clear()
+
+    # -- Requests
+
+    def resize(self, total: int, reserve: int) -> None:
+        self.capacity = self.capacity._replace(total=total, reserve=reserve)
+        self.request_tasks()
+
+    def request_tasks(self, *, after_finish: bool = False) -> None:
+        """Tells the dispatcher how many tasks the worker can take. Call it whenever that number may have changed."""
+        if after_finish and not self.reserve:
+            self.freed_slots.finish_committed()
+        else:
+            self.freed_slots.request_now()
+
+    def _update_request(self) -> None:
+        wanted = 0 if self._unsent else self.capacity.worth_claiming(len(self._held))
+        self._dispatcher.want(self.connection_id, wanted, urgent_capacity=self.free_urgent_slots)
+
+    def slots_after(self, ended: int) -> int:
+        """The number of tasks to claim once `ended` attempts have finished; 0 if more are about to finish."""
+        if self._unsent or self.capacity.normal_reserved_slots:
+            return 0
+        if not self.reserve and self.freed_slots.more_will_finish(besides=ended):
+            return 0
+        return self.capacity.worth_claiming(len(self._held) - ended)
+
+    @property
+    def reserve(self) -> int:
+        """The part of the capacity that is beyond the worker's slots."""
+        return self.capacity.reserve
+
+    @property
+    def slow_keys(self) -> frozenset[tuple[str, str | None]]:
+        """The fairness keys, each with its queue, that a claim must keep from filling the reserve."""
+        if not self.reserve or self._is_strict:  # An urgent task must never be left behind.
+            return frozenset()
+        return self._attempts.slow_keys.current(self._attempts.clock.now_us())
+
+    @property
+    def free_urgent_slots(self) -> int | None:
+        """The free slots for priorities above 0, or None if `normal_reserved_slots` reserves no slots."""
+        return self.capacity.free_for_urgent(self._held.urgent)
+
+    @property
+    def starts_at_once(self) -> Starter | None:
+        """The worker, if a claim may start attempts for it instead of reserving them.
+
+        It may not for a silent worker. Its machine may be down, and each offer would use up an attempt.
+        """
+        return self._attempts.starter if self._starts_on_offer and not self.is_worker_silent else None
+
+    # -- Offers
+
+    def deliver(self, offers: Sequence[Offer]) -> None:
+        """Offers as many claimed tasks as the worker has free slots for, and releases the rest."""
+        free_slots = 0 if self._is_stopped else self.capacity.free(len(self._held))
+        attempts = [HeldAttempt.of(offer.task, is_delivered=False) for offer in offers]
+        for attempt in attempts:
+            self._held.add(attempt)
+        if surplus := attempts[free_slots:]:
+            telemetry.OFFERS_UNDELIVERED.inc(len(surplus))
+            self._background.spawn(self._release_surplus(surplus))
+        self._unsent.extend(offers[:free_slots])
+        if self._unsent.start_sending():
+            # This runs after sending has started, so a slow worker claims nothing until it has read these offers.
+            asyncio.get_running_loop().call_soon(self._update_request)
+
+    async def _release_surplus(self, surplus: Sequence[HeldAttempt]) -> None:
+        await self._attempts.release_unstarted(surplus)
+        self._on_released()
+
+    async def _send_offer(self, offer: Offer) -> None:
+        attempt = self._held.get(offer.task.attempt_id or "")
+        if attempt is None:
+            return  # It was revoked or expired while it was queued.
+        attempt.is_delivered, attempt.offered_at = True, time.monotonic()
+        telemetry.OFFERS.inc()
+        if attempt.is_running:
+            telemetry.attempt_started(self.claimant.session_id, attempt.attempt_id, attempt.task_id)
+        capability, principal = self._capabilities[offer.task.handler_ref], self._attempts.principal
+        await self._send(server_messages.offer(offer, capability, principal.policy, principal.queue_scope))
+
+    # -- Revoking
+
+    def reservations_that_could_yield(self) -> list[HeldAttempt]:
+        """The unstarted reservations of a full STRICT session. If a slot is free, an urgent task can use that."""
+        if not self._is_strict or self._is_stopped or self.capacity.free(len(self._held)):
+            return []
+        return self._held.unstarted_newest_first()
+
+    async def revoke_excess(self) -> None:
+        """Revokes unstarted reservations beyond the capacity, newest first."""
+        excess = self.capacity.excess(len(self._held))
+        await self.revoke(self._held.unstarted_newest_first()[:excess], RevokeReason.CAPACITY)
+
+    async def revoke_paused(self, queue_ids: frozenset[str]) -> None:
+        """Revokes the reservations in paused queues, because they cannot start."""
+        if unstarted := [one for one in self._held.unstarted_newest_first() if one.queue_id in queue_ids]:
+            await self.revoke(unstarted, RevokeReason.QUEUE_PAUSED)
+            self.request_tasks()
+
+    async def revoke(self, unstarted: Sequence[HeldAttempt], reason: RevokeReason) -> None:
+        """Releases the attempts, and sends `revoke` for those that the worker was offered."""
+        released = set(await self._attempts.release_unstarted(unstarted))
+        for attempt in unstarted:
+            if attempt.attempt_id in released and attempt.is_delivered:
+                await self.send_revoke(attempt.attempt_id, reason)
+
+    async def send_revoke(self, attempt_id: str, reason: RevokeReason) -> None:
+        telemetry.REVOKES.labels(reason=reason.value).inc()
+        await self._send(server_messages.revoke(attempt_id=attempt_id, reason=reason))

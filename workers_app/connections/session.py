@@ -1,0 +1,210 @@
+"""Serves a worker's session on one connection: answers its messages, and notifies it when an attempt must end.
+
+A session outlives a connection in the database (`workers_app/sessions.py`). A worker that reconnects gets a new
+`Session` object, with the attempts that it still holds. All code here runs on the event loop.
+
+- `attempt_messages.py` commits the messages about attempts.
+- `offers.py` requests tasks and offers them to the worker.
+- `drains.py` stops the offers and lets the running attempts finish.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from django.conf import settings
+
+from tasks_app.domain.tasks import logs
+from tasks_app.domain.tasks.rows import TaskRow
+from tasks_app.domain.tenants.credentials import Principal
+from tasks_app.rules.attempt_items import Result, Starter
+from tasks_app.runtime.overload import Load
+from workers_app import sessions, telemetry
+from workers_app.background import Background, logging_errors
+from workers_app.claiming.dispatcher import Dispatcher
+from workers_app.connections.attempt_messages import AttemptMessages
+from workers_app.connections.commit_queues import CommitQueues
+from workers_app.connections.drains import Closable, Drains
+from workers_app.connections.held_attempts import HeldAttempt, HeldAttempts
+from workers_app.connections.offers import Offers
+from workers_app.database_clock import DatabaseClock
+from workers_app.protocol import client_messages, server_messages
+from workers_app.protocol.server_messages import CancelReason, RevokeReason
+
+
+class Connection(Closable, Protocol):
+    """The parts of the connection that a session uses."""
+
+    connection_id: str
+    principal: Principal
+
+
+class Services(Protocol):
+    """The parts of the node that a session uses."""
+
+    commit_queues: CommitQueues
+    dispatcher: Dispatcher
+    clock: DatabaseClock
+    load: Load
+
+
+class Session:
+    def __init__(
+        self, hello: client_messages.Hello, opened: sessions.OpenedSession, *, connection: Connection, node: Services
+    ) -> None:
+        self.session_id = opened.session_id
+        self._connection = connection
+        self._node = node
+        self._background = Background()
+        self.held = HeldAttempts()
+        for task in opened.held:
+            self.held.add(HeldAttempt.of(task, is_delivered=True))
+        principal = connection.principal
+        self._attempts = AttemptMessages(
+            held=self.held,
+            queues=node.commit_queues,
+            clock=node.clock,
+            load=node.load,
+            principal=principal,
+            starter=Starter(principal.credential_id, self.session_id, hello.worker_name, knows_steps=hello.steps),
+            connection_id=connection.connection_id,
+        )
+        self.offers = Offers(
+            hello,
+            opened,
+            attempts=self._attempts,
+            dispatcher=node.dispatcher,
+            send=connection.send,
+            on_released=self._held_changed,
+        )
+        self.drains = Drains(connection, self._attempts, self.offers)
+
+    # -- Answers
+
+    async def answer(self, message: client_messages.SequencedMessage) -> None:
+        """Sends the answer to a message, or an `error` if it fails."""
+        kind = type(message).__name__.lower()
+        telemetry.MESSAGES.labels(type=kind).inc()
+        self.offers.is_worker_silent = False
+        try:
+            answer = await self._answer_to(message)
+        except Exception as error:
+            telemetry.failed(kind, error)
+            if telemetry.is_busy(error):
+                answer = server_messages.error(code="UNAVAILABLE", message="retry the same message", re=message.seq)
+            else:
+                answer = server_messages.error(code="INTERNAL", message="internal server error", re=message.seq)
+        await self._connection.send(answer)
+        if isinstance(message, client_messages.Drain):
+            self.drains.worker_was_answered()
+        self.offers.request_tasks(after_finish=isinstance(message, client_messages.Finish))
+        self.drains.close_if_done()
+
+    async def _answer_to(self, message: client_messages.SequencedMessage) -> str:
+        seq, attempts = message.seq, self._attempts
+        match message:
+            case client_messages.Heartbeat():
+                return server_messages.heartbeat_ack(re=seq, server_time=self._node.clock.now_us())
+            case client_messages.Start():
+                return server_messages.answer("started", re=seq, items=await attempts.start(message.items))
+            case client_messages.Renew():
+                return server_messages.answer("renewed", re=seq, items=await self._renew(message))
+            case client_messages.Step():
+                return server_messages.answer("stepped", re=seq, items=await attempts.step(message.items))
+            case client_messages.Finish():
+                self.offers.freed_slots.finish_received(item.attempt_id for item in message.items)
+                return server_messages.answer("finished", re=seq, items=await attempts.finish(message.items))
+            case client_messages.Release():
+                return server_messages.answer("released", re=seq, items=await attempts.release(message.items))
+            case client_messages.Log():
+                await self._append_logs(message)
+                return server_messages.logged(re=seq)
+            case client_messages.Resize():
+                await self._resize(message)
+                return server_messages.resized(re=seq, capacity=message.capacity)
+            case client_messages.Drain():
+                await self.drains.for_worker()
+                self._store_capacity()
+                return server_messages.draining(re=seq, running=self.held.running)
+
+    async def _renew(self, message: client_messages.Renew) -> list[Result]:
+        results = await self._attempts.renew(message.items)
+        for result in results:
+            if result.cancel_requested:
+                self.ask_to_stop(result.attempt_id, CancelReason.REQUESTED)
+        return results
+
+    async def _append_logs(self, message: client_messages.Log) -> None:
+        # A worker may only write to the logs of attempts that this connection holds.
+        own = [item for item in message.items if self.held.find(item.held)]
+        if own and settings.ORBIT.retain_task_logs_days:
+            lines = [logs.Lines(item.attempt_id, item.text, item.dropped) for item in own]
+            await self._in_db_thread(lambda: logs.append(lines))
+
+    async def _resize(self, message: client_messages.Resize) -> None:
+        slots_before = self.offers.capacity.slots
+        self.offers.resize(message.capacity, message.reserve)
+        if self.offers.capacity.slots != slots_before:
+            self._store_capacity()
+        await self.offers.revoke_excess()
+
+    def _store_capacity(self) -> None:
+        """Stores the capacity, without the reserve. It runs in the background, because only operators read it."""
+        connection_id = self._connection.connection_id
+        capacity, draining = self.offers.capacity.slots, self.drains.is_worker_draining
+        self._background.spawn(
+            self._in_db_thread(
+                lambda: sessions.announce(self.session_id, connection_id, capacity=capacity, draining=draining)
+            )
+        )
+
+    async def _in_db_thread(self, work: Callable[[], object]) -> None:
+        """Runs blocking database work in the control pool, counted against this application."""
+        await self._node.commit_queues.pool.run(work, key=self._connection.principal.application_id)
+
+    # -- Notices
+
+    def tick(self, now_us: int) -> None:
+        """Handles the leases, deadlines and timeouts that have expired by the database's clock."""
+        for attempt_id, reason in self.held.due(now_us):
+            if isinstance(reason, RevokeReason):
+                self.on_attempt_revoked(attempt_id, reason)
+            else:
+                self.ask_to_stop(attempt_id, reason)
+
+    def on_attempt_revoked(self, attempt_id: str, reason: RevokeReason) -> None:
+        """Handles an attempt whose reservation was revoked or whose lease expired."""
+        attempt = self.held.drop(attempt_id)
+        if attempt is not None and attempt.is_running:
+            self.offers.is_worker_silent = True
+        elif attempt is not None and attempt.is_delivered:
+            self._background.spawn(self.offers.send_revoke(attempt_id, reason))
+        self._held_changed()
+
+    def _held_changed(self) -> None:
+        self.offers.request_tasks()
+        self.drains.close_if_done()
+
+    def ask_to_stop(self, attempt_id: str, reason: CancelReason) -> None:
+        """Sends `cancel` for a running attempt, once for each reason."""
+        attempt = self.held.get(attempt_id)
+        if attempt is not None and attempt.is_running and reason not in attempt.cancels_sent:
+            attempt.cancels_sent |= {reason}
+            telemetry.CANCEL_NOTICES.labels(reason=reason.value).inc()
+            self._background.spawn(self._connection.send(server_messages.cancel(attempt_id=attempt_id, reason=reason)))
+
+    def repeat_cancel_requests(self, tasks: Iterable[TaskRow]) -> None:
+        """Sends the `cancel` messages that a resumed session may have missed while it was disconnected."""
+        for task in tasks:
+            if task.cancel_requested_at is not None:
+                self.ask_to_stop(task.attempt_id or "", CancelReason.REQUESTED)
+
+    # -- Disconnect
+
+    async def disconnected(self) -> None:
+        """Releases the unstarted attempts. Running attempts keep their leases, so that the worker can resume them."""
+        self.offers.stop()
+        connection_id, namespace_id = self._connection.connection_id, self._connection.principal.namespace_id
+        unstarted = [attempt.as_held(namespace_id) for attempt in self.held.unstarted_newest_first()]
+        telemetry.connection_lost(session_id=self.session_id, reserved=len(unstarted), running=self.held.running)
+        close = self._in_db_thread(lambda: sessions.close_session(self.session_id, connection_id, unstarted=unstarted))
+        await logging_errors(close, "closing a session")

@@ -29,6 +29,7 @@ class Database:
     def __init__(self) -> None:
         self.tasks = 0
         self.free: int | None = None
+        self.limit = EmptyReason.QUEUE_LIMIT  # the reason when nothing is free
         self.is_slow = False  # the tasks have a slow key
         self.orders: list[ClaimOrder] = []
         self.error: Exception | None = None
@@ -50,7 +51,7 @@ class Database:
             count = min(order.free_slots if self.is_slow else order.limit, self.tasks)
             if self.free is not None:
                 if self.free == 0:
-                    return ClaimOutcome((), EmptyReason.QUEUE_LIMIT)
+                    return ClaimOutcome((), self.limit)
                 count = min(count, self.free)
                 self.free -= count
             self.tasks -= count
@@ -125,6 +126,20 @@ async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
     database.tasks = 3
     await Connection(dispatcher, 3).has(3)
     assert database.orders == [ClaimOrder(claimant("a", "q"), ("q",), 3, free_slots=3)]
+
+
+async def test_permit_that_a_draining_worker_frees_wakes_another_namespace_of_its_application(dispatcher, database):
+    database.tasks, database.free, database.limit = 1, 0, EmptyReason.APPLICATION_LIMIT
+    draining = SimpleNamespace(connection_id="draining")
+    dispatcher.register(draining, claimant("a", "other", namespace="a/other"))
+    waiting = Connection(dispatcher, 1)
+    await claims_ended(dispatcher, database)
+    dispatcher.unregister("draining")
+
+    database.free = 1
+    dispatcher.hint(Hint(HintKind.PERMIT_FREED, namespace_id="a/other", queue_id="other", resource_key=False))
+
+    await waiting.has(1)
 
 
 async def test_connection_that_wants_nothing_makes_no_claim(dispatcher: Dispatcher, database: Database) -> None:

@@ -205,5 +205,17 @@ async def test_only_an_offer_that_was_sent_is_revoked(connection, commit_queues,
     assert outlet.frames[3]["attempt_id"] == "1" * 32
 
 
+async def test_a_message_from_before_a_lost_lease_does_not_show_that_the_worker_is_alive(connection):
+    session = connection.session
+    session.offers.deliver([offer("1", state=TaskState.RUNNING)])
+    await settled()
+    await connection.received('{"type": "heartbeat", "seq": 1}')
+    session.tick(LEASE_END)  # before the message is answered
+    await settled()
+    assert session.offers.is_worker_silent
+    await connection.received('{"type": "heartbeat", "seq": 2}')
+    assert not session.offers.is_worker_silent
+
+
 async def test_attempt_messages_get_the_load_of_the_node(connection: WorkerConnection) -> None:
     assert connection.session._attempts.load is connection._node.load

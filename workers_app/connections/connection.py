@@ -107,6 +107,7 @@ class WorkerConnection:
         except ProtocolError as error:
             self.end(CloseCode.PROTOCOL, error.message, re=error.seq)
             return
+        self.session.message_received()
         await self._in_flight.acquire()
         task = asyncio.create_task(self.session.answer(message))
         self._answering.add(task)

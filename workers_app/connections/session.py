@@ -80,11 +80,14 @@ class Session:
 
     # -- Answers
 
+    def message_received(self) -> None:
+        """Records that the worker is alive. The message may wait a long time for `answer`."""
+        self.offers.is_worker_silent = False
+
     async def answer(self, message: client_messages.SequencedMessage) -> None:
         """Sends the answer to a message, or an `error` if it fails."""
         kind = type(message).__name__.lower()
         telemetry.MESSAGES.labels(type=kind).inc()
-        self.offers.is_worker_silent = False
         try:
             answer = await self._answer_to(message)
         except Exception as error:

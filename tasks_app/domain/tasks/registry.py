@@ -24,24 +24,24 @@ class References(NamedTuple):
     resource_keys: Mapping[str, int]
 
 
-class Unregistered(NamedTuple):
-    """The handlers and resource keys to pass to `register` before the tasks can be inserted."""
+class Unregistered(Exception):
+    """These handlers and resource keys must be passed to `register` before the tasks can be inserted."""
 
-    handlers: Sequence[Handler]
-    resource_keys: Sequence[str]
+    def __init__(self, handlers: Sequence[Handler], resource_keys: Sequence[str]) -> None:
+        super().__init__(handlers, resource_keys)
+        self.handlers = handlers
+        self.resource_keys = resource_keys
 
 
-def references_for(
-    namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]
-) -> References | Unregistered:
-    """Returns the references of the tasks, without a query, or what is missing from the cache and `resource_refs`."""
+def references_for(namespace_id: str, tasks: Sequence[TaskView], resource_refs: Mapping[str, int]) -> References:
+    """Returns the references of the tasks from the cache and `resource_refs`, without a query. Raises Unregistered."""
     handlers = {(task.handler, task.handler_version) for task in tasks}
     resource_keys = {task.resource_key for task in tasks if task.resource_key is not None}
     cached = cached_handler_refs(namespace_id, handlers)
     missing_handlers = handlers - cached.keys()
     missing_keys = resource_keys - resource_refs.keys()
     if missing_handlers or missing_keys:
-        return Unregistered(sorted(missing_handlers), sorted(missing_keys))
+        raise Unregistered(sorted(missing_handlers), sorted(missing_keys))
     return References(cached, resource_refs)
 
 

@@ -17,6 +17,7 @@ from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import claim_candidates, claim_reservation
 from tasks_app.domain.tasks.claim_candidates import claimable, queues_with_work
+from tasks_app.domain.tasks.claim_capacity import Capacity
 from tasks_app.domain.tasks.claim_types import Candidate, ClaimOrder, ClaimOutcome, EmptyReason, Offer, in_order
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Task
@@ -108,7 +109,11 @@ def claim_in(ledger: Ledger, order: ClaimOrder, *, wait: bool = True) -> ClaimOu
         took_every_candidate = not has_skipped and len(offers) == len(candidates)
         if capacity.total < 1 or took_every_candidate:
             break
+    return _outcome(offers, capacity, permits)
 
+
+def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: claim_reservation.KeyPermits) -> ClaimOutcome:
+    """Adds to the offers what the scheduler needs in order to decide when to claim again."""
     has_key_limits = capacity.has_held_keys or bool(capacity.scarce_keys)
     empty_reason = EmptyReason.KEY_LIMIT if has_key_limits else EmptyReason.NO_WORK
     return ClaimOutcome(

@@ -35,6 +35,7 @@ class TailEvent(NamedTuple):
     task_id: str
     type: str
     state: str
+    application_id: str
 
 
 class EventTail:
@@ -67,8 +68,9 @@ class EventTail:
                 self._after = ids.id_floor(now_us)
                 return [], now_us
             rows = tx.rows(
-                "SELECT event_id, namespace_id, queue_id, task_id, type, state FROM orbit_event WHERE event_id > %s"
-                f" ORDER BY event_id DESC LIMIT {ROWS_MAX}",
+                "SELECT event_id, namespace_id, queue_id, task_id, type, state,"
+                " (SELECT n.application_id FROM orbit_namespace n WHERE n.namespace_id = e.namespace_id)"
+                f" FROM orbit_event e WHERE event_id > %s ORDER BY event_id DESC LIMIT {ROWS_MAX}",
                 [min(self._after, floor)],
             )
         events = [TailEvent(*row) for row in reversed(rows)]
@@ -103,4 +105,4 @@ class EventTail:
 
 
 def _hint(kind: HintKind, event: TailEvent, *, detail: str = "") -> Hint:
-    return Hint(kind, namespace_id=event.namespace_id, queue_id=event.queue_id, task_id=event.task_id, detail=detail)
+    return Hint(kind, event.application_id, event.namespace_id, event.queue_id, event.task_id, detail=detail)

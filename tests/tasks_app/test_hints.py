@@ -60,6 +60,11 @@ def test_what_frees_a_permit_is_reported_for_its_queue(tenant: Tenant, running: 
     assert [hint.task_id for hint in told if hint.kind is HintKind.TASK_CHANGED] == [running.task.task_id]
 
 
+def test_a_permit_that_an_expired_lease_frees_names_its_application(tenant: Tenant, running: Offer, told: list[Hint]):
+    f.lose(running)
+    assert [hint.application_id for hint in told if hint.kind is HintKind.PERMIT_FREED] == [tenant.application_id]
+
+
 @pytest.mark.parametrize("next_key", ["k", "another", None])
 def test_a_permit_that_the_same_transaction_takes_again_is_not_announced(
     tenant: Tenant, told: list[Hint], next_key: str

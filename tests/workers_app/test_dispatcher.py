@@ -137,7 +137,18 @@ async def test_permit_that_a_draining_worker_frees_wakes_another_namespace_of_it
     dispatcher.unregister("draining")
 
     database.free = 1
-    dispatcher.hint(Hint(HintKind.PERMIT_FREED, namespace_id="a/other", queue_id="other", resource_key=False))
+    dispatcher.hint(hint(HintKind.PERMIT_FREED, namespace_id="a/other", queue_id="other", resource_key=False))
+
+    await waiting.has(1)
+
+
+async def test_permit_freed_in_a_namespace_without_a_worker_here_wakes_its_application(dispatcher, database):
+    database.tasks, database.free, database.limit = 1, 0, EmptyReason.APPLICATION_LIMIT
+    waiting = Connection(dispatcher, 1)
+    await claims_ended(dispatcher, database)
+
+    database.free = 1
+    dispatcher.hint(hint(HintKind.PERMIT_FREED, namespace_id="a/other", queue_id="other", resource_key=False))
 
     await waiting.has(1)
 

@@ -64,6 +64,12 @@ def test_end_elsewhere_of_a_task_that_was_accepted_here_frees_permits(tail: Even
     assert (HintKind.PERMIT_FREED, task_id) in news(tail)
 
 
+def test_permit_that_was_freed_elsewhere_names_its_application(tail: EventTail, tenant: Tenant) -> None:
+    factories.finish(factories.running(tenant))
+    freed = [hint for hint in tail.news(tail.read()[0]) if hint.kind is HintKind.PERMIT_FREED]
+    assert [hint.application_id for hint in freed] == [tenant.application_id]
+
+
 def test_end_that_this_process_committed_is_left_out(tail: EventTail, tenant: Tenant) -> None:
     factories.submit(tenant)
     offer = factories.run_one(tenant)

@@ -78,8 +78,6 @@ class Dispatcher:
         self._claim = claim
         self._with_work = with_work
         self._connections: dict[str, tuple[Claiming, Claimant]] = {}
-        # By namespace. An entry outlives its connections, because a draining worker still frees permits.
-        self._application_of: dict[str, str] = {}
         self._credits: Credits = {}
         self._claims = Background()
         self._wake_up: asyncio.TimerHandle | None = None
@@ -93,7 +91,6 @@ class Dispatcher:
 
     def register(self, connection: Claiming, claimant: Claimant) -> None:
         self._connections[connection.connection_id] = connection, claimant
-        self._application_of[claimant.namespace_id] = claimant.application_id
         self._scheduler.register(connection.connection_id, claimant)
 
     def unregister(self, connection_id: str) -> None:
@@ -134,9 +131,9 @@ class Dispatcher:
         if hint.queue_id in self._limited_queues:
             self._limited_queues.discard(hint.queue_id)
             self._scheduler.clear(queue_id=hint.queue_id)
-        if (application_id := self._application_of.get(hint.namespace_id)) in self._limited_applications:
-            self._limited_applications.discard(application_id)
-            self._scheduler.clear(application_id=application_id)
+        if hint.application_id in self._limited_applications:
+            self._limited_applications.discard(hint.application_id)
+            self._scheduler.clear(application_id=hint.application_id)
         if hint.resource_key:
             # The permit may have gone to a task in another queue, so a claim there is speculative.
             self._scheduler.clear(namespace_id=hint.namespace_id, resource_key=True, work_known=False)

@@ -59,7 +59,8 @@ class Ledger:
         self.tx = tx
         self._queues: dict[str, list[int]] = defaultdict(lambda: [0, 0])  # change of unfinished and of running tasks
         self._applications: dict[str, list[int]] = defaultdict(lambda: [0, 0])
-        self._freed: Counter[tuple[str, str, int | None]] = Counter()  # namespace, queue, resource key -> permits
+        # (application, namespace, queue, resource key) -> permits
+        self._freed: Counter[tuple[str, str, str, int | None]] = Counter()
         self.keys = KeyChanges()
         self._keyless_running: Counter[str] = Counter()  # by queue: the change that the task rows do not show yet
         self._reset()
@@ -285,7 +286,7 @@ class Ledger:
             held = (to in HOLDS_RESOURCE_KEY) - (before in HOLDS_RESOURCE_KEY)
             group = (task.queue_id, task.handler_ref) if TaskState.READY in (before, to) else None
             self._resources.note(task.resource_ref, held=held, group=group)
-        permit = (task.namespace_id, task.queue_id, task.resource_ref)
+        permit = (task.application_id, task.namespace_id, task.queue_id, task.resource_ref)
         if running:
             self._freed[permit] -= running
         elif unfinished:
@@ -324,9 +325,9 @@ def _announce(hints: list[Hint], ended: list[TaskState], counted: list[tuple[Eve
         tallies.count(*event)
 
 
-def _permit_freed(namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:
+def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resource_ref: int | None) -> Hint:
     has_key = resource_ref is not None
-    return Hint(HintKind.PERMIT_FREED, namespace_id=namespace_id, queue_id=queue_id, resource_key=has_key)
+    return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
 
 
 def _update_tasks(before: TaskState, rows: list[_TaskUpdate]) -> Query:

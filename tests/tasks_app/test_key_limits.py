@@ -1,12 +1,16 @@
 """The pause, concurrency limit and start rate of a fairness key."""
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
+from django.db import OperationalError, connections
 
+from tasks_app.domain.fairness import backlogs, key_settings
 from tasks_app.domain.tasks import attempts
 from tasks_app.domain.tasks.claims import EmptyReason
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
+from tasks_app.domain.upkeep.fairness_keys import KeyUpkeep
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
 from tasks_app.states import TaskState
@@ -198,3 +202,44 @@ def test_a_keyed_finish_locks_its_queue_even_if_it_changes_no_counter(tenant):
         await_lock_wait()
     _, outcome = finish.result()
     assert [offer.task.task_id for offer in outcome.offers] == [keyless]
+
+
+class TestReopeningManyKeys:
+    @pytest.fixture(autouse=True)
+    def held_keys(self, tenant, monkeypatch):
+        monkeypatch.setattr(key_settings, "REOPEN_BATCH", 2)
+        f.change_queue(tenant, key_max_running=0)
+        f.submit_together(tenant, *({"fairness_key": key} for key in "abcde"))
+
+    @staticmethod
+    def still_held():
+        return len(f.rows_of("orbit_key_backlog", "opens_at > %s", [backlogs.OPEN]))
+
+    def test_each_transaction_reopens_at_most_one_batch(self, tenant, monkeypatch):
+        connection = connections["default"]
+        held, commit = [self.still_held()], connection.commit
+
+        def commit_and_count():
+            held.append(self.still_held())
+            commit()
+
+        with monkeypatch.context() as patch:
+            patch.setattr(connection, "commit", commit_and_count)
+            f.change_queue(tenant, key_max_running=None)
+        assert max(before - after for before, after in pairwise(held)) <= 2
+        assert sorted(claim_keys(tenant, limit=10)) == list("abcde")
+
+    def test_a_key_whose_rows_span_two_batches_is_reopened_whole(self, tenant):
+        f.submit(tenant, fairness_key="b", handler="i")
+        f.change_queue(tenant, key_max_running=None)
+        assert sorted(claim_keys(tenant, limit=10, handlers=["h", "i"])) == list("abbcde")
+
+    def test_maintenance_reopens_the_rest_if_the_database_fails_after_the_change(self, tenant, monkeypatch, caplog):
+        def fail(run):
+            raise OperationalError(2006, "server has gone away")
+
+        monkeypatch.setattr(key_settings, "run_transaction", fail)
+        f.change_queue(tenant, key_max_running=None)
+        assert "maintenance will reopen the rest" in caplog.text
+        KeyUpkeep().step()
+        assert sorted(claim_keys(tenant, limit=10)) == list("abcde")

@@ -1,14 +1,23 @@
 """Writes the settings of fairness keys. Callers lock the queue's row first, and publish LIMITS_CHANGED afterwards."""
 
+import logging
+from functools import partial
+from typing import Final
+
 from django.db.models import Q
 
-from tasks_app.databases.transactions import Tx
+from tasks_app.databases import dialect
+from tasks_app.databases.transactions import AWAY, Tx, run_transaction
 from tasks_app.domain.fairness import backlogs, key_tokens
 from tasks_app.domain.fairness.changes import KeyChanges
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.key_gates import KeySettings
 from tasks_app.instants import to_datetime
 from tasks_app.models import FairnessKey, Queue
+
+logger = logging.getLogger(__name__)
+
+REOPEN_BATCH: Final = 500  # rows that one transaction reads
 
 _IS_RESTRICTED = Q(paused=True) | Q(max_running__isnull=False) | Q(start_rate_starts__isnull=False)
 
@@ -49,7 +58,40 @@ def store(tx: Tx, queue_id: str, key: str, settings: KeySettings) -> None:
 def reopen_all(tx: Tx, queue_id: str) -> None:
     """Makes claims consider every held key again, after the queue's defaults for keys have changed.
 
-    A claim checks the limits of each key that it considers, and closes those that are still held.
+    A claim checks the limits of each key that it considers, and closes those that are still held. A queue can have any
+    number of keys, so `tx` reopens only the first batch. The others follow its commit, one transaction each.
     """
-    sql = "UPDATE orbit_key_backlog SET opens_at = %s WHERE queue_id = %s AND opens_at > %s"
-    tx.execute(sql, [backlogs.OPEN, queue_id, backlogs.OPEN])
+    if (last_key := _reopen_batch(tx, queue_id, after="")) is not None:
+        tx.after_commit(partial(_reopen_rest, queue_id, last_key))
+
+
+def _reopen_rest(queue_id: str, after: str | None) -> None:
+    try:
+        while after is not None:
+            after = run_transaction(partial(_lock_and_reopen_batch, queue_id=queue_id, after=after))
+    except AWAY:
+        # The new defaults are committed, so the change must not look failed.
+        message = "could not reopen all held fairness keys; maintenance will reopen the rest"
+        logger.warning(message, exc_info=True, extra={"queue_id": queue_id})
+
+
+def _lock_and_reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
+    Queue.objects.select_for_update().get(pk=queue_id)
+    return _reopen_batch(tx, queue_id, after)
+
+
+def _reopen_batch(tx: Tx, queue_id: str, after: str) -> str | None:
+    """Reopens the held keys among the next keys. Returns the last key that it read, if more may follow.
+
+    It goes by key, because claims close some of the reopened keys again between two batches.
+    """
+    table = f"orbit_key_backlog{backlogs.by_key_index(tx)}"
+    rows = tx.rows(
+        f"SELECT fairness_key, opens_at FROM {table} WHERE queue_id = %s AND fairness_key > %s"
+        " ORDER BY fairness_key LIMIT %s",
+        [queue_id, after, REOPEN_BATCH],
+    )
+    if held := {key for key, opens_at in rows if opens_at != backlogs.OPEN}:
+        sql = f"UPDATE {table} SET opens_at = %s WHERE queue_id = %s AND fairness_key IN ({dialect.placeholders(held)})"
+        tx.execute(sql, [backlogs.OPEN, queue_id, *held])
+    return rows[-1][0] if len(rows) == REOPEN_BATCH else None

@@ -39,7 +39,7 @@ _GUIDE: Final = {
     "ALREADY_EXISTS": ("The object already exists.", "See `details` for the existing object."),
     "PAYLOAD_TOO_LARGE": (
         "The request body, or a JSON value in it, exceeds its size limit.",
-        "Store large data elsewhere and send a reference to it.",
+        "Store the data elsewhere and send its location, such as a URL.",
     ),
     "UNSUPPORTED_MEDIA_TYPE": (
         "The request body must be JSON, without a content encoding.",

@@ -333,6 +333,16 @@ def test_show_says_why_a_task_waits_and_what_is_known_about_it(api: FakeApi, orb
     assert "waiting:          BEHIND_OTHERS (ahead 7, more false)\n" in orbit(f"task show {TASK}").out
 
 
+@pytest.mark.parametrize(("flag", "body"), [("", {}), ("--no-steps", {"steps": False})])
+def test_a_replay_keeps_completed_steps_unless_told_otherwise(api: FakeApi, orbit: Orbit, flag: str, body: Any) -> None:
+    api.success(accepted_object(task=task_object(replayed_from=OTHER)), 201)
+
+    done = orbit(f"task replay {OTHER} --key k {flag}")
+
+    assert (done.code, done.out) == (0, f"{OTHER} replayed as {TASK}\n")
+    assert api.seen[0].json == body
+
+
 # -- queues that the credentials file does not know
 
 

@@ -253,9 +253,14 @@ def signal(
 
 
 @app.command()
-def replay(task_id: TaskId, key: Key, priority: NewPriority = None) -> None:
+def replay(
+    task_id: TaskId,
+    key: Key,
+    priority: NewPriority = None,
+    no_steps: Annotated[bool, Option("--no-steps", help="Do not keep completed steps: run them again.")] = False,
+) -> None:
     """Resubmit a failed, expired or canceled task as a new task."""
-    accepted = session.client.replay_task(key, task_id, priority=priority)
+    accepted = session.client.replay_task(key, task_id, priority=priority, steps=not no_steps)
     session.show(f"{task_id} replayed as {accepted.task_id}")
 
 

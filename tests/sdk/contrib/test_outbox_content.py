@@ -1,13 +1,15 @@
 """Which calls the outbox takes for the same content when a key is repeated."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
 import pytest
 from django.test import override_settings
 
-from orbit_sdk import App, Config
+from orbit_sdk import App, Config, RetryMode, RetryPolicy
 from orbit_sdk.contrib.django import outbox
 from orbit_sdk.contrib.django.models import OutboxEntry
 from orbit_sdk.contrib.django.relay import Relay
@@ -85,3 +87,69 @@ def test_a_damaged_entry_is_a_conflict(enqueue: Enqueue) -> None:
 
     with pytest.raises(outbox.OutboxConflict):
         enqueue(a=1, b=2)
+
+
+@pytest.mark.parametrize(
+    ("omitted", "explicit"),
+    [
+        ({}, {"delay_ms": 0}),
+        ({}, {"priority": 0}),
+        ({}, {"retry": RetryPolicy.never()}),
+        ({}, {"retry": RetryPolicy(RetryMode.NEVER, max_attempts=1)}),
+        (
+            {"retry": RetryPolicy.safe()},
+            {"retry": RetryPolicy.safe(3, initial_backoff_ms=1000, max_backoff_ms=60_000, multiplier=2)},
+        ),
+        (
+            {"retry": RetryPolicy.safe(initial_backoff_ms=90_000)},
+            {"retry": RetryPolicy.safe(initial_backoff_ms=90_000, max_backoff_ms=90_000)},
+        ),
+    ],
+)
+def test_an_omitted_option_equals_its_default(omitted: dict[str, Any], explicit: dict[str, Any]) -> None:
+    first, second = outbox.add("a", a_task(**omitted)), outbox.add("b", a_task(**explicit))
+
+    assert outbox.add("a", a_task(**explicit)) == first
+    assert outbox.add("b", a_task(**omitted)) == second
+
+
+AT = datetime(2030, 1, 1, tzinfo=UTC)
+CHILD = {"parent_task_id": "a" * 32, "parent_fencing_token": "1"}
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({}, {"delay_ms": 1}),
+        ({}, {"priority": 1}),
+        ({}, {"retry": RetryPolicy.safe(1)}),
+        ({"retry": RetryPolicy.safe()}, {"retry": RetryPolicy.safe(4)}),
+        (CHILD, {**CHILD, "priority": 0}),
+        # Orbit refuses the first of each of these, so its entry cannot stand for the second.
+        ({"available_at": AT, "delay_ms": 0}, {"available_at": AT}),
+        ({"retry": RetryPolicy(RetryMode.NEVER, multiplier=1)}, {}),
+        ({"delay_ms": 0.0}, {}),
+    ],
+)
+def test_an_option_that_is_not_the_default_is_content(first: dict[str, Any], second: dict[str, Any]) -> None:
+    outbox.add("k", a_task(**first))
+
+    with pytest.raises(outbox.OutboxConflict):
+        outbox.add("k", a_task(**second))
+
+
+@pytest.mark.parametrize("tasks", [settings_of(POLICY="STRICT"), {}], ids=["strict", "unknown"])
+def test_an_omitted_priority_differs_from_0_unless_the_policy_is_aged(tasks: dict[str, Any]) -> None:
+    with override_settings(TASKS=tasks):
+        outbox.add("k", a_task())
+
+        with pytest.raises(outbox.OutboxConflict):
+            outbox.add("k", a_task(priority=0))
+
+
+def test_a_repeated_call_may_spell_out_a_default(enqueue: Enqueue) -> None:
+    first = enqueue(a=1, b=2)
+    stored = outbox.decode_request(OutboxEntry.objects.get().request)
+    OutboxEntry.objects.update(request=outbox.encode_request(replace(stored, delay_ms=0)))
+
+    assert enqueue(a=1, b=2).id == first.id

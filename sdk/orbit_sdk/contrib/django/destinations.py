@@ -8,6 +8,8 @@ from typing import Any
 
 from django.conf import settings
 
+from orbit_sdk.states import Policy
+
 MAIN = ""  # the destination of the main alias, of App tasks and of `outbox.submit`
 
 
@@ -34,6 +36,13 @@ def destination_of(alias: str | None) -> str:
         return alias if connections else MAIN  # a backend that was built without the TASKS setting
     first_alike = next(name for name in connections if connections[name] == connections[alias])
     return MAIN if first_alike == next(iter(connections)) else first_alike
+
+
+def policy_of(destination: str) -> Policy | None:
+    """The policy of the destination's namespace, if this process knows it. Makes no request."""
+    backends = orbit_backends()
+    backend = next(iter(backends.values()), None) if destination == MAIN else backends.get(destination)
+    return None if backend is None else backend._known_policy()
 
 
 def _connection(options: dict[str, Any]) -> tuple[object, ...]:

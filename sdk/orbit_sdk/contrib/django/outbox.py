@@ -21,9 +21,10 @@ from django.utils import timezone
 
 from orbit_sdk.contrib.django.destinations import destination_of
 from orbit_sdk.contrib.django.models import CANCEL_REFUSED, CANCELED, CANCELING, OutboxEntry, OutboxState
+from orbit_sdk.contrib.django.outbox_content import is_same_content
 from orbit_sdk.contrib.django.outbox_keys import NO_KEYS, EntryKeys, keys_of
 from orbit_sdk.contrib.django.wakeups import wake_relay_on_commit
-from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, canonical, decode, encode_text
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Numbers, decode, encode_text
 from orbit_sdk.encoding.references import reference_of as reference_of
 from orbit_sdk.encoding.typed_json import Misfit, read
 from orbit_sdk.encoding.wire import check_key
@@ -117,7 +118,7 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
     """Raise OutboxConflict unless the two entries, which have the same key, have the same destination and content."""
     if stored.destination != entry.destination:
         raise OutboxConflict(f"the key {entry.key!r} is already in the outbox for another alias in TASKS")
-    if not _is_same_content(stored.request, entry.request):
+    if not is_same_content(stored.request, entry.request, stored.destination):
         conflict = OutboxConflict(f"the key {entry.key!r} is already in the outbox with different content")
         conflict.entry = stored
         raise conflict
@@ -125,18 +126,7 @@ def require_same(stored: OutboxEntry, entry: OutboxEntry) -> None:
 
 def holds_one_of(stored: OutboxEntry, tasks: Iterable[SubmitTask]) -> bool:
     """Whether the entry has the same content as one of `tasks`."""
-    return any(_is_same_content(stored.request, encode_request(task)) for task in tasks)
-
-
-def _is_same_content(stored: str, request: str) -> bool:
-    """Compare as Orbit does: the order of an object's members does not matter, and numbers count as written."""
-    if stored == request:
-        return True
-    try:
-        stored_members = decode(stored, numbers=Numbers.LITERAL)
-        return canonical(stored_members) == canonical(decode(request, numbers=Numbers.LITERAL))
-    except InvalidJson:  # A damaged entry equals no valid request.
-        return False
+    return any(is_same_content(stored.request, encode_request(task), stored.destination) for task in tasks)
 
 
 def sending_priority(task: SubmitTask) -> int:

@@ -1,0 +1,52 @@
+"""Compares two submissions in the outbox as Orbit compares them under a repeated idempotency key."""
+
+from typing import Any
+
+from orbit_sdk import limits
+from orbit_sdk.contrib.django.destinations import policy_of
+from orbit_sdk.encoding.jsoncodec import InvalidJson, Literal, Numbers, canonical, decode
+from orbit_sdk.states import Policy, RetryMode
+
+
+def is_same_content(stored: str, request: str, destination: str) -> bool:
+    """The order of an object's members does not matter, numbers count as written, and an omitted option is its default.
+
+    Defaults are filled in here and not when an entry is written, because earlier releases store requests as given.
+    """
+    if stored == request:
+        return True
+    try:
+        both = [decode(text, numbers=Numbers.LITERAL) for text in (stored, request)]
+        if not all(isinstance(members, dict) for members in both):
+            return False
+        policy = policy_of(destination)
+        first, second = (canonical(_with_defaults(members, policy)) for members in both)
+    except InvalidJson:  # A damaged entry equals no valid request.
+        return False
+    return first == second
+
+
+def _with_defaults(members: dict[str, Any], policy: Policy | None) -> dict[str, Any]:
+    complete = {**members, "retry": _complete_retry(members.get("retry", {"mode": RetryMode.NEVER.value}))}
+    if "available_at" not in members:  # Orbit refuses the two together.
+        complete.setdefault("delay_ms", 0)
+    # Elsewhere an omitted priority is that of the queue, the namespace or the parent, so it differs from 0.
+    if policy is Policy.AGED and "parent_task_id" not in members:
+        complete.setdefault("priority", 0)
+    return complete
+
+
+def _complete_retry(retry: Any) -> Any:
+    if not isinstance(retry, dict):
+        return retry
+    if retry.get("mode") != RetryMode.SAFE:
+        return {"max_attempts": 1, **retry}
+    initial = retry.get("initial_backoff_ms", limits.RETRY_INITIAL_BACKOFF_MS_DEFAULT)
+    is_long = isinstance(initial, Literal) and float(initial) > limits.RETRY_MAX_BACKOFF_MS_DEFAULT
+    return {
+        "max_attempts": limits.RETRY_ATTEMPTS_DEFAULT,
+        "initial_backoff_ms": initial,
+        "max_backoff_ms": initial if is_long else limits.RETRY_MAX_BACKOFF_MS_DEFAULT,
+        "multiplier": limits.RETRY_MULTIPLIER_DEFAULT,
+        **retry,
+    }

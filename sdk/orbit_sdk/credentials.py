@@ -7,7 +7,6 @@ import logging
 import os
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any, Self
@@ -28,8 +27,12 @@ _log = logging.getLogger("orbit_sdk.credentials")
 _TOKEN = re.compile(r"[\x21-\x7e]+", re.ASCII)
 
 
+class LookupDenied(KeyError):
+    """A queue name is not known, and the credential may not list queues."""
+
+
 class QueueNames(dict[str, str]):
-    """Names of queues with their ids. `ask` is called to look up a name that is missing."""
+    """Names of queues with their ids. `ask` looks up a name that is missing, and can raise LookupDenied."""
 
     def __init__(self, known: Mapping[str, str], ask: Callable[[str], Mapping[str, str]]) -> None:
         super().__init__(known)
@@ -123,17 +126,27 @@ class Credentials:
 
     def queue_id(self, queue: str, *, place: str = "queue") -> str:
         """The id of a queue given by name or id. Raises InvalidRequest for a name that the credentials file lacks."""
-        with suppress(KeyError):
+        try:
             return self.queues[queue]
-        if is_id(queue):
-            return queue
+        except LookupDenied as denied:
+            reason = (
+                f"{queue!r} cannot be looked up, because the credential lacks the permission queues:read. "
+                f"Use a credential that has it, or pass the queue's id; known names: {self._known_names}"
+            )
+            raise InvalidRequest(place, reason) from denied
+        except KeyError:
+            if is_id(queue):
+                return queue
         if not self.queues and self.path is None:
             raise InvalidRequest(place, f"{queue!r} is not a queue id; using a queue name requires a credentials file")
-        known = ", ".join(sorted(self.queues)) or "none"
-        reason = f"{queue!r} is not a queue id or a known queue name; known names: {known}"
+        reason = f"{queue!r} is not a queue id or a known queue name; known names: {self._known_names}"
         if not isinstance(self.queues, QueueNames):
             reason += ". For a queue that the credentials file does not list, pass its id from list_queues()"
         raise InvalidRequest(place, reason)
+
+    @property
+    def _known_names(self) -> str:
+        return ", ".join(sorted(self.queues)) or "none"
 
     def queue_name(self, queue_id: str) -> str:
         """The name of a queue, or its id where the name is not known."""

@@ -4,19 +4,22 @@ from dataclasses import replace
 
 from orbit_sdk.client.base import DEFAULT_TIMEOUT_SECONDS
 from orbit_sdk.client.blocking import OrbitClient
-from orbit_sdk.credentials import Credentials, QueueNames
+from orbit_sdk.credentials import Credentials, LookupDenied, QueueNames
 from orbit_sdk.errors import AlreadyExists, PermissionDenied
 
 
 def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
     """A copy of `credentials` that looks up unknown queue names in Orbit.
 
-    Without `queues:read` the lookup finds nothing. `timeout` is in seconds, for one request.
+    The lookup needs `queues:read`. `timeout` is in seconds, for one request.
     """
 
     def ask(name: str) -> dict[str, str]:
         with OrbitClient.from_credentials(credentials, timeout=timeout) as client:
-            return _visible_queues(client)
+            found = _visible_queues(client)
+        if found is None:
+            raise LookupDenied(name)
+        return found
 
     return replace(credentials, queues=QueueNames(credentials.queues, ask))
 
@@ -25,21 +28,24 @@ def make_missing_queues(client: OrbitClient) -> None:
     """Let `client` look up unknown queue names, and create missing queues if it has `queues:manage`."""
 
     def ask(name: str) -> dict[str, str]:
-        found = _visible_queues(client)
+        visible = _visible_queues(client)
+        found = visible or {}
         if name not in found:
             try:
                 found[name] = client.create_queue(name).queue_id
             except AlreadyExists as exists:  # by another process, a moment ago
                 found[name] = str(exists.detail("queue_id"))
             except PermissionDenied:
-                pass
+                if visible is None:
+                    raise LookupDenied(name) from None
         return found
 
     client.credentials = replace(client.credentials, queues=QueueNames(client.credentials.queues, ask))
 
 
-def _visible_queues(client: OrbitClient) -> dict[str, str]:
+def _visible_queues(client: OrbitClient) -> dict[str, str] | None:
+    """None if the credential lacks `queues:read`."""
     try:
         return {queue.name: queue.queue_id for queue in client.list_queues(page_size=200)}
     except PermissionDenied:
-        return {}
+        return None

@@ -363,6 +363,7 @@ def test_a_queue_that_is_nowhere_is_wrong_usage(api: FakeApi, orbit: Orbit) -> N
 
     assert done.code == 2
     assert "email, reports" in done.err
+    assert "lacks the permission queues:read" in done.err
 
 
 # -- env, doctor, completion

@@ -15,6 +15,7 @@ from orbit_sdk.contrib.django.settled import SettledTasks
 from orbit_sdk.contrib.django.task_worker import ProjectTasks
 from orbit_sdk.contrib.django.unknown import UnknownTasks
 from orbit_sdk.contrib.django.unserved import UnservedTasks
+from orbit_sdk.credentials import LookupDenied
 from orbit_sdk.errors import ConfigError, InvalidRequest, OrbitError
 from orbit_sdk.worker.announcing import ExtensibleWorker
 from orbit_sdk.worker.background import Job, in_background
@@ -87,7 +88,9 @@ class ProjectService:
             try:
                 if name not in declared:
                     self._existing.queue_id(name)
-            except InvalidRequest:
+            except InvalidRequest as error:
+                if isinstance(error.__cause__, LookupDenied):
+                    raise ConfigError(f"--queue: {error.reason}") from None
                 known = ", ".join(sorted({*declared, *self._existing.queues}))
                 advice = "To add a queue, list it in QUEUES of TASKS."
                 raise ConfigError(f"--queue: there is no queue {name!r}. The queues are: {known}. {advice}") from None

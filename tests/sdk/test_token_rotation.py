@@ -23,6 +23,7 @@ from orbit_sdk.client import rotation
 from orbit_sdk.client.queue_names import make_missing_queues, with_asked_names
 from orbit_sdk.client.transport import HttpTransport
 from orbit_sdk.encoding.wire import Request, Response
+from orbit_sdk.tasks.schedules import Schedule, ScheduleSync
 from tests.sdk.fake_api import (
     OTHER,
     QUEUE,
@@ -193,11 +194,27 @@ def test_the_clients_credentials_follow_the_file_and_still_look_up_queues(
         assert [client.credentials.queue_id(name) for name in ("reports", "later")] == [QUEUE, OTHER]
 
 
-def test_a_queue_lookup_uses_the_new_token(credentials: Credentials, tmp_path: Path) -> None:
+def test_a_queue_lookup_uses_the_new_token(api: FakeApi, credentials: Credentials, tmp_path: Path) -> None:
     asking = with_asked_names(credentials)
     write_file(tmp_path, token="new")
 
     assert asking.queue_id("later") == OTHER
+    assert tokens(api) == ["new"]
+
+
+def test_a_schedule_sync_starts_with_the_new_token(api: FakeApi, credentials: Credentials, tmp_path: Path) -> None:
+    stopping = threading.Event()
+
+    def find() -> list[Schedule]:
+        stopping.set()  # The sync that is in progress is the only one.
+        return []
+
+    sync = ScheduleSync(credentials, "shop", find)
+    write_file(tmp_path, token="new")
+
+    sync.run(stopping)
+
+    assert set(tokens(api)) == {"new"}
 
 
 def test_a_transport_that_wraps_the_default_one_sends_the_new_token_and_cannot_log_it(
@@ -216,3 +233,15 @@ def test_a_transport_that_wraps_the_default_one_sends_the_new_token_and_cannot_l
 
     assert tokens(api) == ["old", "new"]
     assert logged[0] == logged[1]
+
+
+def test_a_transport_that_ignores_the_requests_token_works_with_its_own(api: FakeApi, credentials: Credentials) -> None:
+    class OwnToken(HttpTransport):
+        def send(self, request: Request, *, timeout: float) -> Response:
+            copy = Request(request.method, request.path, request.query, request.headers, request.body, 0.0)
+            return super().send(copy, timeout=timeout)
+
+    with OrbitClient.from_credentials(credentials, transport=OwnToken(Credentials(api.url, "new"))) as client:
+        assert client.submit_task("k", a_task()).task_id == TASK
+
+    assert tokens(api) == ["new"]

@@ -11,11 +11,12 @@ from orbit_sdk.errors import AlreadyExists, PermissionDenied
 def with_asked_names(credentials: Credentials, *, timeout: float = DEFAULT_TIMEOUT_SECONDS) -> Credentials:
     """A copy of `credentials` that looks up unknown queue names in Orbit.
 
-    The lookup needs `queues:read`. `timeout` is in seconds, for one request.
+    The lookup needs `queues:read`, and uses the token that the credentials file has at that time.
+    `timeout` is in seconds, for one request.
     """
 
     def ask(name: str) -> dict[str, str]:
-        with OrbitClient.from_credentials(credentials, timeout=timeout) as client:
+        with OrbitClient.from_credentials(credentials.read_again(), timeout=timeout) as client:
             found = _visible_queues(client)
         if found is None:
             raise LookupDenied(name)

@@ -61,6 +61,7 @@ class ScheduleSync:
         """Sync now and then until `stopping` is set. Failures are logged and retried."""
         worker_id = secrets.token_hex(16)
         has_synced = False
+        self._credentials = self._credentials.read_again()  # The token may have been rotated since the program started.
         with OrbitClient.from_credentials(self._credentials, timeout=REQUEST_SECONDS) as client:
             while not stopping.is_set():
                 try:

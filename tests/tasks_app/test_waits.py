@@ -8,6 +8,7 @@ from tasks_app.domain.tasks import steps, wait_reasons
 from tasks_app.domain.tasks.claims import Offer
 from tasks_app.errors import AlreadyExists, FailedPrecondition, IdempotencyConflict
 from tasks_app.limits import HORIZON_MS_MAX, STEPS_MAX
+from tasks_app.observability.telemetry import SIGNALS
 from tasks_app.rules.attempt_items import Answer, RecordedStep, StepEvent, StepItem
 from tasks_app.states import UNFINISHED, TaskState
 from tests.tasks_app import factories as f
@@ -105,6 +106,13 @@ def test_a_name_is_signaled_once_and_a_key_identifies_one_signal(tenant: Tenant,
         f.signal(tenant, running, "approved", "2", key="a")
     with f.refused(AlreadyExists):
         f.signal(tenant, running, "approved", "1", key="b")
+
+
+def test_a_repeated_signal_is_counted_once(tenant: Tenant, running: Offer):
+    before = SIGNALS._value.get()
+    for _ in range(2):
+        f.signal(tenant, running, "approved", key="a")
+    assert SIGNALS._value.get() == before + 1
 
 
 @pytest.mark.parametrize("state", sorted(UNFINISHED))

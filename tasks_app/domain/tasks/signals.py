@@ -45,11 +45,11 @@ def signal(
         IdempotencyRecord.objects.create(record_id=ids.new_id(tx.now_us), digest=digest, **identity, **receipt)
         ledger.write_audit(actor, "task.signal", row, reason=reason, data={"signal": name})
         ledger.flush()
+        tx.after_commit(telemetry.SIGNALS.inc)
         crash_points.point("signal.before_commit")
 
     run_insert_transaction(run, unique="idempotency_key_unique", on_unknown=lambda: run_transaction(run))
     crash_points.point("signal.committed")
-    telemetry.SIGNALS.inc()
 
 
 def _is_repeat(caller: Principal, record: IdempotencyRecord | None, digest: bytes) -> bool:

@@ -74,7 +74,8 @@ class Commands:
         due = self._project.execute(
             f"SELECT c.reference FROM {COMMAND_TABLE} c"
             " WHERE c.state = 'PENDING' AND c.destination = '' AND c.next_attempt_at <= %s"
-            f" AND NOT EXISTS (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent})"
+            # Not NOT EXISTS: MariaDB can answer that by reading all entries first.
+            f" AND (SELECT 1 FROM {ENTRY_TABLE} e WHERE e.id = c.entry_id AND {is_unsent}) IS NULL"
             f" ORDER BY c.next_attempt_at LIMIT {COMMANDS_PER_ROUND}",
             self._project.moment(),
         )

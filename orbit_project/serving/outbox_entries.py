@@ -37,6 +37,9 @@ class BurstEntry(NamedTuple):
 class Table(Protocol):
     """The project's outbox table."""
 
+    @property
+    def vendor(self) -> str: ...
+
     def execute(self, statement: str, *values: Any) -> list[Any]: ...
 
     def moment(self, *, seconds: float = 0.0) -> Any: ...
@@ -53,7 +56,7 @@ def still_pending(table: Table, ids: Sequence[int]) -> list[Entry]:
     if not ids:
         return []
     columns, placeholders = ", ".join(map(table.quoted, Entry._fields)), ", ".join(["%s"] * len(ids))
-    rows = table.execute(f"SELECT state, {columns} FROM {ENTRY_TABLE} WHERE id IN ({placeholders})", *ids)
+    rows = table.execute(f"SELECT state, {columns} FROM {table.by_index('PRIMARY')} WHERE id IN ({placeholders})", *ids)
     return [Entry._make(row) for state, *row in rows if state == "PENDING"]
 
 
@@ -62,9 +65,12 @@ def pending_by_key(table: Table, after: int, limit: int) -> list[tuple[int, int,
 
     Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
     """
+    # If the index has all the columns of the query, MariaDB can read its pending entries instead of seeking the hash.
+    # No pending entry has a task ID, and that column is not in the index.
+    must_seek = " AND task_id = ''" if table.vendor == "mysql" else ""
     return table.execute(
         f"SELECT id, fairness_hash, next_attempt_at <= %s FROM {table.by_index(KEY_INDEX)}"
-        " WHERE state = 'PENDING' AND destination = '' AND fairness_hash > %s"
+        f" WHERE state = 'PENDING' AND destination = '' AND fairness_hash > %s{must_seek}"
         f" ORDER BY fairness_hash, next_attempt_at, id LIMIT {limit:d}",
         table.moment(),
         after,

@@ -1,6 +1,6 @@
-"""Records the outcomes of a batch of outbox entries, as `orbit_sdk.contrib.django.outbox_table` does."""
+"""Updates and deletes batches of outbox entries, as `orbit_sdk.contrib.django.outbox_table` does."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -22,14 +22,30 @@ def update_pending(
     With `only_untried`, an entry that has attempts also stays as it is.
     """
     guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
-    if not changes or _update(database, changes, guard) == len(changes) or len(changes) == 1:
+    updated = _update_without_message(database, changes, guard)
+    if updated < len(changes):
+        updated += _update(database, changes, guard)
+    if updated == len(changes) or len(changes) == 1:
         return
     with database.cursor() as cursor:
-        cursor.execute(f"SELECT id, {guard} FROM {ENTRY_TABLE} WHERE id IN ({_id_list(changes)})")
+        cursor.execute(f"SELECT id, {guard} FROM {by_index(database, 'PRIMARY')} WHERE id IN ({_id_list(changes)})")
         states = cursor.fetchall()
     for entry_id, can_change in states:
         if can_change:
             _update(database, {entry_id: changes[entry_id]}, guard)
+
+
+def delete(database: BaseDatabaseWrapper, ids: Iterable[int]) -> None:
+    """Delete the entries with these IDs, of which there is at least one."""
+    table = by_index(database, "PRIMARY")
+    if database.vendor == "mysql":
+        # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
+        listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
+        statement = f"DELETE {ENTRY_TABLE} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id"
+    else:
+        statement = f"DELETE FROM {table} WHERE id IN ({_id_list(ids)})"
+    with database.cursor() as cursor:
+        cursor.execute(statement)
 
 
 def by_index(database: BaseDatabaseWrapper, name: str) -> str:
@@ -37,6 +53,21 @@ def by_index(database: BaseDatabaseWrapper, name: str) -> str:
     if database.vendor == "mysql":
         return f"{ENTRY_TABLE} FORCE INDEX ({name})"
     return f"{ENTRY_TABLE} NOT INDEXED" if name == "PRIMARY" else f"{ENTRY_TABLE} INDEXED BY {name}"
+
+
+def _update_without_message(database: BaseDatabaseWrapper, changes: Mapping[int, Changes], guard: str) -> int:
+    """If a whole batch was sent, update the entries that have no error message to clear, and return how many.
+
+    MariaDB needs a temporary table on disk for a join that sets a TEXT column.
+    """
+    is_sent = all(change.get("state") == "SENT" for change in changes.values())
+    if database.vendor != "mysql" or len(changes) <= 1 or not is_sent:
+        return 0
+    rest = {
+        entry_id: {column: value for column, value in change.items() if column != "error_message"}
+        for entry_id, change in changes.items()
+    }
+    return _update(database, rest, f"{guard} AND error_message = ''")
 
 
 def _update(database: BaseDatabaseWrapper, changes: Mapping[int, Changes], guard: str) -> int:
@@ -66,5 +97,5 @@ def _assignments(changes: Mapping[int, Changes]) -> tuple[str, list[Any]]:
     return ", ".join(clauses), parameters
 
 
-def _id_list(changes: Mapping[int, Changes]) -> str:
-    return ", ".join(f"{entry_id:d}" for entry_id in changes)
+def _id_list(ids: Iterable[int]) -> str:
+    return ", ".join(f"{entry_id:d}" for entry_id in ids)

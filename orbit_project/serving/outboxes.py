@@ -25,7 +25,7 @@ from orbit_project.serving.outbox_commands import LONGEST_DELAY_SECONDS, Command
 from orbit_project.serving.outbox_entries import BURST_INDEX, KEY_INDEX, Entry
 from orbit_project.serving.outbox_forms import equivalent_forms
 from orbit_project.serving.outbox_rotation import KeyRotation
-from orbit_project.serving.outbox_updates import COMMAND_TABLE, Changes, by_index, update_pending
+from orbit_project.serving.outbox_updates import COMMAND_TABLE, Changes, by_index, delete, update_pending
 from orbit_project.serving.outbox_updates import ENTRY_TABLE as TABLE
 from orbit_project.serving.outbox_wakeups import WakeUp, address_of
 from tasks_app.domain.audit import SYSTEM
@@ -57,6 +57,8 @@ POLL_SECONDS: Final = 0.2
 KEPT: Final = timedelta(days=30)
 PRUNE_SECONDS: Final = 60.0
 PRUNE_ENTRIES: Final = 500
+DUE_INDEX: Final = "orbit_outbox_due"  # from migration 0001
+URGENT_INDEX: Final = "orbit_outbox_urgent"  # from migration 0003
 BY_PRIORITY: Final = "priority DESC, next_attempt_at, id"
 BY_AGE: Final = "next_attempt_at, id"
 ORDERS: Final = (BY_PRIORITY, BY_PRIORITY, BY_PRIORITY, BY_AGE)  # of successive batches, so that no entry starves
@@ -75,6 +77,7 @@ class Schema(enum.IntEnum):
     """The last of the SDK's migrations that is known to be applied to a project's database."""
 
     FIRST = 1
+    DESTINATION_COLUMNS = 2  # 0003 has added its columns, but not yet its index
     DESTINATIONS = 3
     COMMANDS = 4
     KEYS = 6
@@ -120,10 +123,8 @@ class Outbox:
 
     def _send(self) -> bool:
         self._notice_migrations()
-        if self._schema >= Schema.DESTINATIONS:
-            own, order = "AND destination = ''", next(self._orders)
-        else:
-            own, order = "", BY_AGE
+        own = "AND destination = ''" if self._schema >= Schema.DESTINATION_COLUMNS else ""
+        order = next(self._orders) if self._schema >= Schema.DESTINATIONS else BY_AGE
         entries = self._due(own, order)
         choice = self._bursts.choose(entries)
         self._rotation.put_back(self._submit(choice.entries))
@@ -137,29 +138,37 @@ class Outbox:
         database, knows_keys = self._databases["default"], self._schema is Schema.KEYS
         pending = f"WHERE state = 'PENDING' {own}"
         last_key = f"(SELECT MAX(fairness_hash) FROM {self.by_index(KEY_INDEX)} {pending})" if knows_keys else "0"
-        # Without statistics, SQLite would sort the whole backlog.
-        table = self.by_index("orbit_outbox_urgent") if database.vendor == "sqlite" and order == BY_PRIORITY else TABLE
+        table = self._table_for(order)
         statement = f"SELECT *, {last_key} AS last_key FROM {table} {pending} AND next_attempt_at <= %s"
         with database.cursor() as cursor:
             cursor.execute(f"{statement} ORDER BY {order} LIMIT {ENTRIES}", [self.moment()])
             columns = [column[0] for column in cursor.description]
             rows = [dict(zip(columns, row, strict=True)) for row in cursor.fetchall()]
-        if not knows_keys and "burst" in columns and self._has_burst_index():
+        if not knows_keys and "burst" in columns and self._has_index(BURST_INDEX):
             self._schema = Schema.KEYS
             return self._due(own, order)
         names = [name for name in Entry._fields if knows_keys or name != "burst"]
         entries = [Entry(*(row[name] for name in names)) for row in rows]
         return self._rotation.share(entries) if len(rows) == ENTRIES and rows[0]["last_key"] else entries
 
-    def _has_burst_index(self) -> bool:
+    def _table_for(self, order: str) -> str:
+        """Return the table with index hints. With missing or stale statistics, the whole backlog would be sorted."""
+        if self.vendor == "sqlite":
+            return self.by_index(URGENT_INDEX) if order == BY_PRIORITY else TABLE
+        # Either can be the better one: most pending entries may be postponed, or belong to another destination.
+        return self.by_index(f"{DUE_INDEX}, {URGENT_INDEX}" if self._schema >= Schema.DESTINATIONS else DUE_INDEX)
+
+    def _has_index(self, name: str) -> bool:
         """On MySQL, a migration's columns are visible while it is still building its indexes."""
         database = self._databases["default"]
         with database.cursor() as cursor:
-            return BURST_INDEX in database.introspection.get_constraints(cursor, TABLE)
+            return name in database.introspection.get_constraints(cursor, TABLE)
 
     def _notice_migrations(self) -> None:
         """Look for the SDK's next migration, which can be applied at any moment."""
         if self._schema is Schema.FIRST and self._has_destinations():
+            self._schema = Schema.DESTINATION_COLUMNS
+        if self._schema is Schema.DESTINATION_COLUMNS and self._has_index(URGENT_INDEX):
             self._schema = Schema.DESTINATIONS
         if (
             self._schema is Schema.DESTINATIONS
@@ -180,14 +189,14 @@ class Outbox:
         cutoff = self.moment(seconds=-KEPT.total_seconds())
         # `next_attempt_at` is in the index, and a sent entry's is not later than its `updated_at`.
         old = f"{own} AND next_attempt_at < %s AND updated_at < %s ORDER BY {BY_AGE} LIMIT {PRUNE_ENTRIES}"
-        expired = self.execute(f"SELECT id FROM {TABLE} WHERE state = 'SENT' {old}", cutoff, cutoff)
+        table = self.by_index(DUE_INDEX)
+        expired = self.execute(f"SELECT id FROM {table} WHERE state = 'SENT' {old}", cutoff, cutoff)
         if expired and self._schema is Schema.KEYS:
             # These go first, because they are looked for only while a sent entry has expired.
-            superseded = f"SELECT id FROM {TABLE} WHERE state = 'REFUSED' AND superseded_by IS NOT NULL {old}"
+            superseded = f"SELECT id FROM {table} WHERE state = 'REFUSED' AND superseded_by IS NOT NULL {old}"
             expired = [*self.execute(superseded, cutoff, cutoff), *expired][:PRUNE_ENTRIES]
         if expired:
-            placeholders = ", ".join(["%s"] * len(expired))
-            self.execute(f"DELETE FROM {TABLE} WHERE id IN ({placeholders})", *(entry_id for (entry_id,) in expired))
+            delete(self._databases["default"], [entry_id for (entry_id,) in expired])
             if self._schema >= Schema.COMMANDS:
                 self._commands.prune_refused(cutoff)
         if len(expired) == PRUNE_ENTRIES:
@@ -276,6 +285,10 @@ class Outbox:
 
     def update_untried(self, changes: dict[int, Changes]) -> None:
         update_pending(self._databases["default"], changes, only_untried=True)
+
+    @property
+    def vendor(self) -> str:
+        return self._databases["default"].vendor
 
     def by_index(self, name: str) -> str:
         return by_index(self._databases["default"], name)

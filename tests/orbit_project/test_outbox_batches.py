@@ -83,6 +83,17 @@ def test_sent_refused_and_postponed_entries_share_the_statement(send: SendBatch)
     assert all(entry.updated_at > entry.created_at for entry in entries)
 
 
+def test_the_errors_of_earlier_attempts_are_cleared_together(send: SendBatch) -> None:
+    write("a", "b", "failed1", "failed2", "failed3")
+    OutboxEntry.objects.filter(key__startswith="failed").update(error_code="UNAVAILABLE", error_message="down")
+
+    with outbox_statements() as verbs:
+        send()
+
+    assert verbs.count("UPDATE") <= 2
+    assert set(OutboxEntry.objects.values_list("state", "error_code", "error_message")) == {("SENT", "", "")}
+
+
 def test_an_entry_that_was_canceled_during_the_request_stays_canceled(send: SendBatch) -> None:
     write("a", "canceled", "b")
     canceled = OutboxEntry.objects.filter(key="canceled")

@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 from django.conf import settings
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connection, transaction
 from django.utils import timezone
 
 from orbit_project.config.configuration import ConfigurationError, load
@@ -109,6 +109,23 @@ def test_sent_entries_are_deleted_when_the_sdk_would(node: Outbox, monkeypatch: 
         pass
 
     assert (keys("SENT"), keys("REFUSED")) == ({"recent"}, {"refused"})
+
+
+@pytest.mark.database
+def test_a_project_is_served_while_a_migration_builds_the_index_for_priorities(node: Outbox) -> None:
+    write("k")
+    (urgent,) = [index for index in OutboxEntry._meta.indexes if index.name == outboxes.URGENT_INDEX]
+    call_command("migrate", "orbit_outbox", "0003", verbosity=0)
+    with connection.schema_editor() as editor:
+        editor.remove_index(OutboxEntry, urgent)
+    try:
+        node.send()
+    finally:
+        with connection.schema_editor() as editor:
+            editor.add_index(OutboxEntry, urgent)
+        call_command("migrate", "orbit_outbox", verbosity=0)
+
+    assert keys("SENT") == {"k"}
 
 
 @pytest.mark.database

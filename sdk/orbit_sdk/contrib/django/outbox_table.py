@@ -1,21 +1,29 @@
 """Runs the statements that the relay needs for every batch.
 
-They are plain SQL, because building them with the ORM takes several times longer than running them.
+They are plain SQL, because building them with the ORM takes several times longer than running them, and because
+they need index hints: with stale statistics, MySQL takes a large table for a small one and scans it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
 from django.db import connections
+from django.db.models.deletion import Collector
 from django.utils import timezone
 
+from orbit_sdk.contrib.django.models import OutboxEntry
+
 _ENTRIES = "orbit_outbox_outboxentry"
+# Either can be the better one: most pending entries may be postponed, or belong to another destination.
+_DUE_INDEXES = "orbit_outbox_due, orbit_outbox_urgent"
 _PENDING_AND_DUE = "state = 'PENDING' AND destination = %s AND next_attempt_at <= %s"
 _COMMANDS = f"FROM orbit_outbox_outboxcommand c WHERE {_PENDING_AND_DUE}"
 # Signals for an entry that Orbit refused wait until it is sent again.
+# Not NOT EXISTS: MariaDB can answer that by reading all entries first.
 _ENTRY_IS_DECIDED = (
-    f"NOT EXISTS (SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
-    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED')))"
+    f"(SELECT 1 FROM {_ENTRIES} e WHERE e.id = c.entry_id AND e.state <> 'SENT'"
+    " AND (e.state = 'PENDING' OR e.error_code NOT IN ('CANCELING', 'CANCELED', 'CANCEL_REFUSED'))) IS NULL"
 )
 # An entry stays CANCELING if its cancel is refused, and must then not hold up its burst.
 _IS_BEING_CANCELED = (
@@ -64,7 +72,8 @@ class OutboxTable:
 
     def find_work(self) -> Work:
         """Takes one statement, which is all that polling an idle outbox costs."""
-        sources = (f"FROM {_ENTRIES} WHERE {_PENDING_AND_DUE}", _COMMANDS, f"{_COMMANDS} AND {_ENTRY_IS_DECIDED}")
+        entries = f"FROM {self._on_mysql_by_index(_DUE_INDEXES)} WHERE {_PENDING_AND_DUE}{self._must_seek()}"
+        sources = (entries, _COMMANDS, f"{_COMMANDS} AND {_ENTRY_IS_DECIDED}")
         tests = ", ".join(f"EXISTS(SELECT 1 {source} LIMIT 1)" for source in sources)
         first_key = f"SELECT fairness_hash {self._keys_after()} ORDER BY fairness_hash LIMIT 1"
         (found,) = self._rows(f"SELECT {tests}, ({first_key})", [*self._due_now() * len(sources), self._destination, 0])
@@ -74,9 +83,10 @@ class OutboxTable:
         """The first due entries. `order` is written as for `order_by()`."""
         columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
         ordering = ", ".join(f"{name[1:]} DESC" if name.startswith("-") else name for name in order)
-        # Without statistics, SQLite would sort the whole backlog.
-        needs_hint = connections[self._using].vendor == "sqlite" and order[0] == "-priority"
-        table = self._by_index("orbit_outbox_urgent") if needs_hint else _ENTRIES
+        if connections[self._using].vendor == "sqlite" and order[0] == "-priority":
+            table = self._by_index("orbit_outbox_urgent")  # Without statistics, SQLite would sort the whole backlog.
+        else:
+            table = self._on_mysql_by_index(_DUE_INDEXES)
         statement = f"SELECT {columns} FROM {table} WHERE {_PENDING_AND_DUE} ORDER BY {ordering} LIMIT {limit:d}"
         return [DueEntry._make(row) for row in self._rows(statement, self._due_now())]
 
@@ -85,7 +95,7 @@ class OutboxTable:
         if not ids:
             return []
         columns = ", ".join(map(connections[self._using].ops.quote_name, DueEntry._fields))
-        rows = self._rows(f"SELECT state, {columns} FROM {_ENTRIES} WHERE id IN ({_id_list(ids)})", [])
+        rows = self._rows(f"SELECT state, {columns} FROM {self._by_index('PRIMARY')} WHERE id IN ({_id_list(ids)})", [])
         return [DueEntry._make(row) for state, *row in rows if state == "PENDING"]
 
     def pending_by_key(self, after: int, limit: int) -> list[tuple[int, int, bool]]:
@@ -130,16 +140,59 @@ class OutboxTable:
         With `only_untried`, an entry that has attempts also stays as it is.
         """
         guard = "state = 'PENDING' AND attempts = 0" if only_untried else "state = 'PENDING'"
-        if not changes or self._update(changes, guard) == len(changes) or len(changes) == 1:
+        updated = self._update_without_message(changes, guard)
+        if updated < len(changes):
+            updated += self._update(changes, guard)
+        if updated == len(changes) or len(changes) == 1:
             return
-        states = self._rows(f"SELECT id, {guard} FROM {_ENTRIES} WHERE id IN ({_id_list(changes)})", [])
+        states = self._rows(
+            f"SELECT id, {guard} FROM {self._by_index('PRIMARY')} WHERE id IN ({_id_list(changes)})", []
+        )
         for entry_id, can_change in states:
             if can_change:
                 self._update({entry_id: changes[entry_id]}, guard)
 
+    def expired(self, before: datetime, limit: int, *, superseded: bool = False) -> list[int]:
+        """The IDs of the oldest entries that were sent, or else superseded, before a moment."""
+        kind = "state = 'REFUSED' AND superseded_by IS NOT NULL" if superseded else "state = 'SENT'"
+        # `next_attempt_at` is never later than `updated_at`, and it is in the index.
+        statement = (
+            f"SELECT id FROM {self._on_mysql_by_index('orbit_outbox_due')} WHERE {kind} AND destination = %s"
+            f" AND next_attempt_at < %s AND updated_at < %s ORDER BY next_attempt_at, id LIMIT {limit:d}"
+        )
+        moment = self.moment(before)
+        return [entry_id for (entry_id,) in self._rows(statement, [self._destination, moment, moment])]
+
+    def delete(self, ids: Sequence[int]) -> int:
+        """Delete the entries, and return how many rows were deleted."""
+        connection, entries = connections[self._using], OutboxEntry.objects.using(self._using).filter(id__in=ids)
+        # The project may have foreign keys to the entries, or receivers of their deletion.
+        if not ids or connection.vendor != "mysql" or not Collector(self._using).can_fast_delete(entries):
+            return entries.delete()[0]
+        # Even with a hint, `id IN (…)` can scan the table, and would then wait for the project's transactions.
+        listed = " UNION ALL ".join(f"SELECT {entry_id:d} AS listed_id" for entry_id in sorted(ids))
+        table = self._by_index("PRIMARY")
+        with connection.cursor() as cursor:
+            cursor.execute(f"DELETE {_ENTRIES} FROM ({listed}) listed STRAIGHT_JOIN {table} ON id = listed_id")
+            return int(cursor.rowcount)
+
     def moment(self, value: Any) -> Any:
         """A datetime as a parameter of a statement."""
         return connections[self._using].ops.adapt_datetimefield_value(value)
+
+    def _update_without_message(self, changes: Mapping[int, Changes], guard: str) -> int:
+        """If a whole batch was sent, update the entries that have no error message to clear, and return how many.
+
+        MariaDB needs a temporary table on disk for a join that sets a TEXT column.
+        """
+        is_sent = all(change.get("state") == "SENT" for change in changes.values())
+        if connections[self._using].vendor != "mysql" or len(changes) <= 1 or not is_sent:
+            return 0
+        rest = {
+            entry_id: {column: value for column, value in change.items() if column != "error_message"}
+            for entry_id, change in changes.items()
+        }
+        return self._update(rest, f"{guard} AND error_message = ''")
 
     def _update(self, changes: Mapping[int, Changes], guard: str) -> int:
         connection = connections[self._using]
@@ -160,14 +213,24 @@ class OutboxTable:
 
     def _keys_after(self) -> str:
         table = self._by_index("orbit_outbox_by_key")
-        return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s"
+        return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s{self._must_seek()}"
+
+    def _must_seek(self) -> str:
+        """A further condition, which is true of every pending entry and names a column that is in no index.
+
+        If an index has all the columns of a query, MariaDB can read its pending entries instead of seeking a range.
+        """
+        return " AND task_id = ''" if connections[self._using].vendor == "mysql" else ""
 
     def _by_index(self, name: str) -> str:
         """The table, with a hint to use this index."""
-        vendor = connections[self._using].vendor
-        if vendor == "sqlite":
+        if connections[self._using].vendor == "sqlite":
             return f"{_ENTRIES} NOT INDEXED" if name == "PRIMARY" else f"{_ENTRIES} INDEXED BY {name}"
-        return f"{_ENTRIES} FORCE INDEX ({name})" if vendor == "mysql" else _ENTRIES
+        return self._on_mysql_by_index(name)
+
+    def _on_mysql_by_index(self, names: str) -> str:
+        """The table, with a hint for MySQL to use one of these indexes, which are separated by commas."""
+        return f"{_ENTRIES} FORCE INDEX ({names})" if connections[self._using].vendor == "mysql" else _ENTRIES
 
     def _due_now(self) -> list[Any]:
         return [self._destination, self.moment(timezone.now())]

@@ -233,15 +233,12 @@ class Relay:
 
     def prune_sent(self, before: datetime, *, limit: int = PRUNE_ENTRIES) -> int:
         """Delete up to `limit` entries that were sent or superseded before a moment, and return how many."""
-        # `next_attempt_at` is never later than `updated_at`, and it is in the index.
-        expired = self._own_entries.filter(next_attempt_at__lt=before, updated_at__lt=before).order_by(*BY_AGE)
-        ids = list(expired.filter(state=OutboxState.SENT).values_list("id", flat=True)[:limit])
+        ids = self._table.expired(before, limit)
         if ids:
             self._commands.prune_refused(before)
             # These go first, because they are looked for only while a sent entry has expired.
-            superseded = expired.filter(state=OutboxState.REFUSED, superseded_by__isnull=False)
-            ids = [*superseded.values_list("id", flat=True)[:limit], *ids][:limit]
-        return self._entries.filter(id__in=ids).delete()[0]
+            ids = [*self._table.expired(before, limit, superseded=True), *ids][:limit]
+        return self._table.delete(ids)
 
 
 def _first_that_fit(entries: Sequence[DueEntry]) -> list[DueEntry]:

@@ -12,6 +12,7 @@ import itertools
 import json
 import time
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings
@@ -89,8 +90,14 @@ def loops(load: Load = UNLOADED) -> list[Loop]:
 
 
 def loop_for(place: OutboxPlace, load: Load = UNLOADED) -> Loop:
-    wake = WakeUp(address_of(place.database, base=settings.BASE_DIR))
+    wake = WakeUp(address_of(place.database, base=_base_of(place)))
     return Loop(f"outbox {place.namespace}", POLL_SECONDS, Outbox(place).send, wake=wake, load=load)
+
+
+def _base_of(place: OutboxPlace) -> Path:
+    """Return the directory at which a relative SQLite path starts. Earlier releases always started at BASE_DIR."""
+    base: Path = settings.BASE_DIR if (settings.BASE_DIR / place.database.name).is_file() else settings.DATA_DIR
+    return base
 
 
 class Outbox:
@@ -98,7 +105,7 @@ class Outbox:
 
     def __init__(self, place: OutboxPlace) -> None:
         self._place = place
-        database = database_settings(place.database, base=settings.BASE_DIR)
+        database = database_settings(place.database, base=_base_of(place))
         if place.database.engine != "sqlite":
             # Every statement commits by itself, so the level changes no result. Unlike READ COMMITTED, it also works
             # on a server with binlog_format=STATEMENT.

@@ -1,15 +1,20 @@
 """A node that sends the outbox of a Django project by itself (`ORBIT_OUTBOXES`)."""
 
+import sqlite3
+from contextlib import closing
 from datetime import timedelta
 from decimal import Decimal
+from pathlib import Path
 
 import pytest
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.test import override_settings
 from django.utils import timezone
 
 from orbit_project.config.configuration import ConfigurationError, load
+from orbit_project.config.database_urls import parse_database_url
 from orbit_project.config.setting_values import OutboxPlace
 from orbit_project.serving import outboxes
 from orbit_project.serving.outboxes import Outbox
@@ -139,3 +144,20 @@ def test_a_project_on_an_earlier_release_is_served(node: Outbox, migration: str)
         call_command("migrate", "orbit_outbox", verbosity=0)
 
     assert keys("SENT") == {"k"}
+
+
+@pytest.mark.database
+@pytest.mark.parametrize("directories", [["working"], ["package"], ["package", "working"]], ids=" and ".join)
+def test_a_relative_sqlite_path_starts_at_the_working_directory_unless_the_package_has_the_file(
+    transactional_db: None, tmp_path: Path, directories: list[str]
+) -> None:
+    for name in directories:
+        (tmp_path / name).mkdir()
+        with closing(sqlite3.connect(tmp_path / name / "shop.sqlite3")) as database:
+            database.execute(f"CREATE VIEW location AS SELECT '{name}'")
+
+    with override_settings(BASE_DIR=tmp_path / "package", DATA_DIR=tmp_path / "working"):
+        node = Outbox(OutboxPlace("shop/live", parse_database_url("sqlite:///shop.sqlite3")))
+
+    with closing(node._databases["default"]):
+        assert node.execute("SELECT * FROM location") == [(directories[0],)]

@@ -104,8 +104,9 @@ def _authorise(principal: Principal, queue_ids: Sequence[str]) -> None:
 
 def _held_by(tx: Tx, session_id: str, queue_ids: Sequence[str]) -> tuple[TaskRow, ...]:
     """Returns the session's unexpired attempts in those queues, oldest reservation first."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
     rows = tx.rows(
-        f"SELECT {TASK_COLUMNS} FROM orbit_task WHERE queue_id IN ({dialect.placeholders(queue_ids)})"  # noqa: S608
+        f"SELECT {TASK_COLUMNS} FROM orbit_task{index} WHERE queue_id IN ({dialect.placeholders(queue_ids)})"  # noqa: S608
         " AND state IN ('RESERVED', 'RUNNING') AND session_id = %s AND lease_until > %s ORDER BY attempt_id",
         [*queue_ids, session_id, tx.now_us],
     )

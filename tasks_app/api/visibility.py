@@ -14,6 +14,7 @@ from tasks_app import errors
 from tasks_app.api import documents
 from tasks_app.api.documents import Document
 from tasks_app.api.envelope import RawJson
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.plans.definitions import stored_definition
 from tasks_app.domain.plans.plans import PlanView
 from tasks_app.domain.tasks.reads import TaskView
@@ -117,7 +118,7 @@ def _tasks_in_scope(principal: Principal, task_ids: Collection[str]) -> set[str]
     """Filters tasks by scope. A pruned task has no queue, so only an unrestricted credential sees its id."""
     if principal.queue_scope is None:
         return set(task_ids)
-    queues = Task.objects.filter(task_id__in=task_ids).values_list("task_id", "queue_id")
+    queues = with_ids(Task, task_ids).values_list("task_id", "queue_id")
     return {task_id for task_id, queue_id in queues if principal.in_scope(queue_id)}
 
 

@@ -48,6 +48,16 @@ def force_index(connection: BaseDatabaseWrapper, name: str) -> str:
     return f" FORCE INDEX ({name})" if is_mysql(connection) else f" INDEXED BY {name}"
 
 
+def force_unique_index(connection: BaseDatabaseWrapper, name: str) -> str:
+    """Like `force_index`, for a unique constraint. SQLite names such an index itself, and uses it without a hint."""
+    return force_index(connection, name) if is_mysql(connection) else ""
+
+
+def force_primary_key(connection: BaseDatabaseWrapper) -> str:
+    """The hint for `WHERE id IN (…)`. Without it, InnoDB scans a table that its statistics still describe as small."""
+    return force_unique_index(connection, "PRIMARY")
+
+
 def placeholders(values: Sized) -> str:
     return ", ".join(["%s"] * len(values))
 
@@ -76,7 +86,7 @@ def case_by_id(column: str, keyed: Sequence[tuple[Any, Any]]) -> tuple[str, list
 
 
 def update_by_id(
-    table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
+    connection: BaseDatabaseWrapper, table: str, key: str, row_ids: Sequence[Any], rows: Sequence[Mapping[str, Any]]
 ) -> tuple[str, list[Any]]:
     """Builds one UPDATE that sets the same columns of several rows, each to its own values."""
     assignments: list[str] = []
@@ -85,8 +95,8 @@ def update_by_id(
         value, value_params = value_by_id(key, row_ids, [columns[name] for columns in rows])
         assignments.append(f"{name} = {value}")
         params += value_params
-    sql = f"UPDATE {table} SET {', '.join(assignments)} WHERE {key} IN ({placeholders(row_ids)})"
-    return sql, [*params, *row_ids]
+    update = f"UPDATE {table}{force_primary_key(connection)} SET {', '.join(assignments)}"
+    return f"{update} WHERE {key} IN ({placeholders(row_ids)})", [*params, *row_ids]
 
 
 def value_by_id(key: str, row_ids: Sequence[Any], values: Sequence[Any]) -> tuple[str, list[Any]]:

@@ -1,5 +1,6 @@
 """Adds an index hint to a queryset. Django has no API for that."""
 
+from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
 from django.db.models import Model, QuerySet
@@ -21,6 +22,11 @@ def using_index(rows: QuerySet[M, Any], index: str | None) -> QuerySet[M, Any]:
     alias = query.get_initial_alias()
     query.alias_map[alias] = _HintedTable(query.alias_map[alias].table_name, alias, index)
     return hinted
+
+
+def with_ids(model: type[M], ids: Iterable[Any]) -> QuerySet[M]:
+    """Selects rows by primary key. Without the hint, InnoDB scans a table that its statistics describe as small."""
+    return using_index(model._default_manager.filter(pk__in=ids), PRIMARY)
 
 
 class _HintedTable(BaseTable):

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from orbit_project.serving.front.long_polls import Key, Wait
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.domain.tasks import event_feed
 from tasks_app.models import Task
 
@@ -19,7 +20,7 @@ def changed(waits: Sequence[Wait]) -> set[Key]:
     }
     task_ids = sorted(subject for kind, subject in seen if kind == "task")
     for start in range(0, len(task_ids), IDS_PER_LOOK):
-        tasks = Task.objects.filter(task_id__in=task_ids[start : start + IDS_PER_LOOK])
+        tasks = with_ids(Task, task_ids[start : start + IDS_PER_LOOK])
         for task_id, revision in tasks.values_list("task_id", "revision"):
             if revision > seen["task", task_id]:
                 found.add(("task", task_id))

@@ -169,8 +169,8 @@ def gates_with_slots(
 
 
 def by_key_index(tx: Tx) -> str:
-    """The hint for finding rows by queue and key. SQLite has no name for the index of a unique constraint."""
-    return dialect.force_index(tx.connection, "key_backlog_unique") if tx.is_mysql else ""
+    """The hint for finding rows by queue and key."""
+    return dialect.force_unique_index(tx.connection, "key_backlog_unique")
 
 
 def _rows_query(tx: Tx, queue_id: str, keys: Collection[str]) -> Query:
@@ -224,7 +224,7 @@ def _statements(tx: Tx, queue_id: str, changes: QueueChanges, snapshot: _Snapsho
         queue = queue._replace(has_fairness_keys=True, keyless_turn=key_choice.next_turn(queue.key_clock, weight=1))
 
     spent = {key: gate.budget for key, gate in gates.items() if gate.budget is not None and changes.keys[key].starts}
-    statements = _row_statements(inserts, updates, deletes) + key_tokens.store_statements(tx, queue_id, spent)
+    statements = _row_statements(tx, inserts, updates, deletes) + key_tokens.store_statements(tx, queue_id, spent)
     if queue != snapshot.queue:
         sql = "UPDATE orbit_queue SET has_fairness_keys = %s, key_clock = %s, keyless_turn = %s WHERE queue_id = %s"
         statements.append((sql, [*queue, queue_id]))
@@ -271,15 +271,15 @@ def opens_at(gate: KeyGate, now_us: int) -> int:
 
 
 def _row_statements(
-    inserts: Sequence[Sequence[Any]], updates: dict[int, _Standing], deletes: Sequence[int]
+    tx: Tx, inserts: Sequence[Sequence[Any]], updates: dict[int, _Standing], deletes: Sequence[int]
 ) -> list[Query]:
     statements: list[Query] = []
     if deletes:
         sql = f"DELETE FROM orbit_key_backlog WHERE backlog_ref IN ({dialect.placeholders(deletes)})"
         statements.append((sql, deletes))
     if updates:
-        columns = [standing._asdict() for standing in updates.values()]
-        statements.append(dialect.update_by_id("orbit_key_backlog", "backlog_ref", list(updates), columns))
+        refs, columns = list(updates), [standing._asdict() for standing in updates.values()]
+        statements.append(dialect.update_by_id(tx.connection, "orbit_key_backlog", "backlog_ref", refs, columns))
     if inserts:
         names = ("queue_id", "fairness_key", *Group._fields, *_Standing._fields)
         statements.append(insert_statement("orbit_key_backlog", names, inserts))

@@ -68,4 +68,5 @@ def _recompute(tx: Tx, queue_id: str, keys: Mapping[str, KeyChange], rows: Seque
         if (share, opens_at) != (stored_share, stored_opens_at):
             updates[backlog_ref] = {"share": share, "opens_at": opens_at}
     if updates:
-        tx.execute(*dialect.update_by_id("orbit_key_backlog", "backlog_ref", list(updates), list(updates.values())))
+        refs, columns = list(updates), list(updates.values())
+        tx.execute(*dialect.update_by_id(tx.connection, "orbit_key_backlog", "backlog_ref", refs, columns))

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from django.db.models import Exists, OuterRef
 
 from tasks_app.databases import dialect
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import key_gates
 from tasks_app.limits import RESOURCE_WAITERS_SEARCHED_MAX
@@ -110,7 +111,7 @@ def free_permits(tx: Tx, resource_ref: int, *, skip_locked: bool = False) -> int
 
 def wanted_permits(task_ids: Sequence[str]) -> dict[str, tuple[int, int]]:
     """task_id -> (resource_ref, its free permits) of the tasks that have a key. Takes no locks."""
-    tasks = Task.objects.filter(task_id__in=task_ids, resource__isnull=False)
+    tasks = with_ids(Task, task_ids).filter(resource__isnull=False)
     rows = tasks.values_list("task_id", "resource_id", "resource__namespace__resource_limit", "resource__held")
     return {task_id: (resource_ref, limit - held) for task_id, resource_ref, limit, held in rows}
 
@@ -241,7 +242,7 @@ def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -
     if not task_ids:
         return _Moved([], is_complete=True)
     rows = tx.rows(
-        f"SELECT task_id, {', '.join(Opened._fields)} FROM orbit_task"
+        f"SELECT task_id, {', '.join(Opened._fields)} FROM orbit_task{dialect.force_primary_key(tx.connection)}"
         f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = %s"
         f" AND lane = %s ORDER BY task_id{dialect.for_update(tx.connection, skip_locked=True)}",
         [*sorted(task_ids), _READY, before.value],
@@ -253,7 +254,7 @@ def _move_unlocked(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -
 def _set_lane(tx: Tx, task_ids: Sequence[str], before: Lane, after: Lane) -> None:
     if task_ids:
         tx.execute(
-            f"UPDATE orbit_task SET lane = %s WHERE task_id IN ({dialect.placeholders(task_ids)})"
-            " AND state = %s AND lane = %s",
+            f"UPDATE orbit_task{dialect.force_primary_key(tx.connection)} SET lane = %s"
+            f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state = %s AND lane = %s",
             [after.value, *task_ids, _READY, before.value],
         )

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from django.db.models import F, Q
 
 from tasks_app import ids
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import AWAY, Tx, run_insert_transaction, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import Actor
@@ -154,7 +155,7 @@ def _create_parts(tx: Tx, key: str, items: Sequence[_Item], **columns: Any) -> s
 def columns_of(task_ids: Sequence[str], *columns: str) -> Iterator[tuple[Any, ...]]:
     """Reads the tasks that still exist, 500 per statement."""
     for start in range(0, len(task_ids), 500):
-        yield from Task.objects.filter(task_id__in=task_ids[start : start + 500]).values_list(*columns)
+        yield from with_ids(Task, task_ids[start : start + 500]).values_list(*columns)
 
 
 def get(operator: Operator, bulk_id: str) -> Progress:

@@ -238,7 +238,7 @@ def read_snapshot(tx: Tx, principal: Principal, candidates: Sequence[Candidate])
         _queues_query(namespace_id, {request.queue_id for request in requests}),
     ]
     if resource_keys:
-        queries.append(_resource_refs_query(namespace_id, resource_keys))
+        queries.append(_resource_refs_query(tx, namespace_id, resource_keys))
     credential_rows, record_rows, queue_rows, *optional_results = tx.queries(*queries)
     records = {record.key: record for record in map(duplicates.Record._make, record_rows)}
     current = principal_of(tx, credential_rows)
@@ -268,9 +268,10 @@ def _queues_query(namespace_id: str, queue_ids: Collection[str]) -> Query:
     )
 
 
-def _resource_refs_query(namespace_id: str, resource_keys: Collection[str]) -> Query:
+def _resource_refs_query(tx: Tx, namespace_id: str, resource_keys: Collection[str]) -> Query:
+    index = dialect.force_unique_index(tx.connection, "resource_key_unique")
     return (
-        "SELECT resource_key, resource_ref FROM orbit_resource_key"
+        f"SELECT resource_key, resource_ref FROM orbit_resource_key{index}"
         f" WHERE namespace_id = %s AND resource_key IN ({dialect.placeholders(resource_keys)})",
         [namespace_id, *resource_keys],
     )

@@ -55,8 +55,9 @@ def _below_progress_limit(tx: Tx, rows: Mapping[str, TaskRow], task_ids: set[str
     """Returns the tasks whose attempt had fewer than `PROGRESS_EVENTS_PER_LEASE` events in the last lease period."""
     if not task_ids:
         return set()
+    index = dialect.force_index(tx.connection, "event_of_task")
     found = tx.rows(
-        f"SELECT task_id, event_id FROM orbit_event WHERE task_id IN ({dialect.placeholders(task_ids)})"
+        f"SELECT task_id, event_id FROM orbit_event{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
         " AND event_id > %s AND type = %s",
         [*sorted(task_ids), ids.id_floor(tx.now_us - settings.ORBIT.lease_ms * US_PER_MS), EventType.PROGRESS.value],
     )

@@ -66,7 +66,7 @@ def lock_and_authorize(
     task_ids = sorted({item.held.task_id for item in items})
     starters = sorted({item.starter for item in items}, key=lambda starter: starter.session_id)
     credentials = [principal_query(tx, starter.credential_id) for starter in starters]
-    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, also=[_limits_query(task_ids), *credentials])
+    tasks = LockedTasks(tx, {*task_ids, *also_lock}, wait=wait, also=[_limits_query(tx, task_ids), *credentials])
     limit_rows, *principals = tasks.also_read
     consumers = {starter: authorized_consumer(tx, rows) for starter, rows in zip(starters, principals, strict=True)}
     queues: dict[str, _StartLimits] = {}
@@ -101,11 +101,12 @@ def _start_limits(tx: Tx, gate: Gate | KeyGate, *, use_budgets: bool, paused: bo
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
 
-def _limits_query(task_ids: Sequence[str]) -> Query:
+def _limits_query(tx: Tx, task_ids: Sequence[str]) -> Query:
     """Selects the gates of the queues and applications of these tasks."""
     sql = (
         f"SELECT DISTINCT q.queue_id, a.application_id, q.paused, {key_gates.HAS_KEY_LIMITS_SQL}, {GATE_COLUMNS}"
-        " FROM orbit_task JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
+        f" FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        " JOIN orbit_queue q ON q.queue_id = orbit_task.queue_id"
         " JOIN orbit_application a ON a.application_id = q.application_id"
         f" WHERE orbit_task.task_id IN ({dialect.placeholders(task_ids)})"
     )

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.fairness.backlogs import KeyLimit
 from tasks_app.domain.tasks import attempt_finish, attempt_release, attempt_renewal, attempt_start
@@ -130,7 +131,10 @@ def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Resu
 
 def locate(namespace_id: str, attempt_ids: Sequence[str], queue_scope: frozenset[str] | None = None) -> dict[str, str]:
     """Maps the ids of started attempts within the scope to task ids, for a connection that does not hold them."""
-    started = Attempt.objects.filter(attempt_id__in=attempt_ids, task__namespace_id=namespace_id)
-    if queue_scope is not None:
-        started = started.filter(task__queue_id__in=sorted(queue_scope))
-    return dict(started.values_list("attempt_id", "task_id"))
+    started = with_ids(Attempt, attempt_ids)
+    rows = started.values_list("attempt_id", "task_id", "task__namespace_id", "task__queue_id")
+    return {
+        attempt_id: task_id
+        for attempt_id, task_id, task_namespace_id, queue_id in rows
+        if task_namespace_id == namespace_id and (queue_scope is None or queue_id in queue_scope)
+    }

@@ -12,6 +12,7 @@ from functools import partial
 from itertools import groupby
 from typing import Final
 
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_idempotent_transaction
 from tasks_app.domain.audit import Actor
 from tasks_app.domain.tasks import children, reads
@@ -100,7 +101,7 @@ def cancel_tasks(
 def _parents_among(task_ids: Sequence[str], *, only_flows: bool) -> set[str]:
     parents = set(Child.objects.filter(parent_id__in=task_ids).values_list("parent_id", flat=True).distinct())
     if only_flows and parents:
-        flows = Task.objects.filter(task_id__in=parents, handler__handler=children.FLOW_HANDLER)
+        flows = with_ids(Task, parents).filter(handler__handler=children.FLOW_HANDLER)
         return set(flows.values_list("task_id", flat=True))
     return parents
 

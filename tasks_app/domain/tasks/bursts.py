@@ -96,7 +96,7 @@ def lock_bursts(tx: Tx, requests: Iterable[SubmitRequest]) -> list[BurstRow]:
     if not burst_ids:
         return []
     # A scan of a small table would wait for unrelated bursts.
-    index = dialect.force_index(tx.connection, "PRIMARY") if tx.is_mysql else ""
+    index = dialect.force_primary_key(tx.connection)
     rows = tx.rows(
         f"SELECT burst_id, task_id, began_at FROM orbit_burst{index} WHERE burst_id IN"
         f" ({dialect.placeholders(burst_ids)}) ORDER BY burst_id{dialect.for_update(tx.connection)}",

@@ -14,7 +14,7 @@ from functools import partial
 from tasks_app.databases import crash_points, dialect
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.audit import Actor
-from tasks_app.domain.tasks import waits
+from tasks_app.domain.tasks import reads, waits
 from tasks_app.domain.tasks.cancellation import CANCELABLE, cancel, cancel_locked
 from tasks_app.domain.tasks.rows import lock
 from tasks_app.domain.tasks.transitions import Ledger
@@ -151,7 +151,7 @@ def unfinished_descendants(principal: Principal, task_id: str) -> list[tuple[str
         while parents:
             batch, parents = parents[:CANCEL_BATCH], parents[CANCEL_BATCH:]
             rows = tx.rows(
-                "SELECT t.task_id, t.queue_id, t.state FROM orbit_child c JOIN orbit_task t ON t.task_id = c.child_id"
+                f"SELECT t.task_id, t.queue_id, t.state FROM {reads.children_sql(tx)}"
                 f" WHERE c.parent_id IN ({dialect.placeholders(batch)}) AND t.namespace_id = %s",
                 [*batch, principal.namespace_id],
             )

@@ -144,8 +144,9 @@ def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
 
 def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:
     """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
+    index = dialect.force_index(tx.connection, "task_to_claim")
     sql = (
-        "SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t ON t.queue_id = q.queue_id"
+        f"SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t{index} ON t.queue_id = q.queue_id"
         " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
     )
     return dict(tx.rows(sql, [order.claimant.application_id]))

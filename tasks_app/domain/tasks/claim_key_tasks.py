@@ -44,8 +44,9 @@ def _single_query(tx: Tx, backlog_refs: Sequence[int]) -> Query:
         " AND f.handler_ref = b.handler_ref AND f.tier = b.tier"
         " ORDER BY f.dispatch_at, f.available_at, f.task_id LIMIT 1"
     )
+    by_id = dialect.force_primary_key(tx.connection)
     sql = (
-        f"SELECT {_COLUMNS} FROM orbit_key_backlog b JOIN orbit_task t ON t.task_id = ({first_task})"
+        f"SELECT {_COLUMNS} FROM orbit_key_backlog b{by_id} JOIN orbit_task t{by_id} ON t.task_id = ({first_task})"
         f" WHERE b.backlog_ref IN ({dialect.placeholders(backlog_refs)})"
     )
     return sql, backlog_refs

@@ -36,7 +36,7 @@ def lock_tasks(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> Locked
         f"SELECT {TASK_COLUMNS}, payload, payload_version,"
         " (SELECT resource_key FROM orbit_resource_key k WHERE k.resource_ref = orbit_task.resource_ref),"
         " traceparent, (SELECT p.queue_id FROM orbit_task p WHERE p.task_id = orbit_task.parent_task_id)"
-        f" FROM orbit_task WHERE task_id IN ({dialect.placeholders(chosen)})"
+        f" FROM orbit_task{dialect.force_primary_key(tx.connection)} WHERE task_id IN ({dialect.placeholders(chosen)})"
         f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
         f"{dialect.for_update(tx.connection, skip_locked=True)}"
     )

@@ -13,6 +13,7 @@ A claim is one transaction, with these steps:
 from collections.abc import Sequence
 
 from tasks_app.databases import crash_points
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import claim_candidates, claim_reservation
@@ -132,7 +133,7 @@ def recover_offers(reserved: Sequence[Offer]) -> ClaimOutcome:
     If this lookup fails too, the tasks are recovered when their leases expire.
     """
     # The locking read waits for the lost transaction to end.
-    tasks = Task.objects.filter(task_id__in=[offer.task.task_id for offer in reserved]).select_for_update()
+    tasks = with_ids(Task, [offer.task.task_id for offer in reserved]).select_for_update()
     present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in reserved if offer.task.attempt_id in present)
     return ClaimOutcome(offers, EmptyReason.NO_WORK, may_have_more=True)

@@ -45,7 +45,7 @@ def find_receipt(
 def records_query(tx: Tx, namespace_id: str, operation: Operation, keys: Sequence[str]) -> Query:
     """Selects idempotency records with a lock, and so waits for a transaction that is writing one of the keys."""
     # Through any other index it would wait for unrelated keys.
-    index = dialect.force_index(tx.connection, "idempotency_key_unique") if tx.is_mysql else ""
+    index = dialect.force_unique_index(tx.connection, "idempotency_key_unique")
     return (
         f"SELECT idempotency_key, digest, task_id, queue_id, created_at FROM orbit_idempotency_record{index}"
         f" WHERE namespace_id = %s AND operation = %s AND idempotency_key IN ({dialect.placeholders(keys)})"

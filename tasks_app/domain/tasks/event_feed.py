@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.rows import require_own
 from tasks_app.domain.tenants.credentials import Principal
@@ -53,7 +54,7 @@ def _page(principal: Principal, after: int, limit: int) -> FeedPage:
         wanted = wanted.filter(queue_id__in=sorted(principal.queue_scope))
     # Read the head first, so that an event that gets its position between the two reads is not skipped.
     head = head_position(principal.namespace_id)
-    events = list(wanted.order_by("position")[:limit])
+    events = list(using_index(wanted, "event_position_unique").order_by("position")[:limit])
     last = max((event.position or 0 for event in events), default=0)
     return FeedPage(events, last if len(events) == limit else max(head, after, last))
 
@@ -104,12 +105,13 @@ def _sequence_in(tx: Tx, namespace_id: str) -> int:
     if not placed:
         return 0
     positions = [(event.event_id, head.position + number) for number, event in enumerate(placed, start=1)]
+    table = f"orbit_event{dialect.force_primary_key(tx.connection)}"
     updates = []
     for first in range(0, len(positions), _STATEMENT_ROWS):
         some = positions[first : first + _STATEMENT_ROWS]
         case, params = dialect.case_by_id("event_id", some)
         where = f"event_id IN ({dialect.placeholders(some)}) AND position IS NULL"
-        updates.append((f"UPDATE orbit_event SET position = {case} WHERE {where}", [*params, *dict(some)]))
+        updates.append((f"UPDATE {table} SET position = {case} WHERE {where}", [*params, *dict(some)]))
     tx.script(updates)  # an event that retention deleted meanwhile leaves a gap, which is harmless
     EventHead.objects.filter(namespace_id=namespace_id).update(position=head.position + len(positions))
     crash_points.point("event_feed.before_commit")
@@ -122,8 +124,7 @@ def _unplaced_ids(tx: Tx, namespace_id: str, limit: int) -> list[str]:
     ORDER BY would sort the whole backlog for each batch. In practice the index returns the oldest rows first, but no
     engine guarantees that. Another order would skip no event.
     """
-    # SQLite generates its own name for a UNIQUE index, and uses the index without a hint.
-    index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
+    index = dialect.force_unique_index(tx.connection, "event_position_unique")
     sql = f"SELECT event_id FROM orbit_event{index} WHERE namespace_id = %s AND position IS NULL LIMIT {limit}"
     return [event_id for (event_id,) in tx.rows(sql, [namespace_id])]
 
@@ -134,11 +135,13 @@ def _unplaced(tx: Tx, namespace_id: str, limit: int) -> set[_Unplaced]:
     event_ids = _unplaced_ids(tx, namespace_id, limit)
     if not event_ids:
         return set()
-    select = "SELECT created_at, event_id, task_id, revision FROM orbit_event WHERE position IS NULL"
-    rows = tx.rows(f"{select} AND event_id IN ({dialect.placeholders(event_ids)})", event_ids)
+    select = "SELECT created_at, event_id, task_id, revision FROM orbit_event"
+    by_id, by_task = dialect.force_primary_key(tx.connection), dialect.force_index(tx.connection, "event_of_task")
+    of_batch = f"event_id IN ({dialect.placeholders(event_ids)})"
+    rows = tx.rows(f"{select}{by_id} WHERE position IS NULL AND {of_batch}", event_ids)
     task_ids = sorted({task_id for _, _, task_id, _ in rows})
     of_tasks = f"task_id IN ({dialect.placeholders(task_ids)}) AND event_id >= %s"
-    rows += tx.rows(f"{select} AND {of_tasks}", [*task_ids, min(event_ids)])
+    rows += tx.rows(f"{select}{by_task} WHERE position IS NULL AND {of_tasks}", [*task_ids, min(event_ids)])
     return {_Unplaced(*row) for row in rows}
 
 

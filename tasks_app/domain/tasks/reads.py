@@ -142,7 +142,8 @@ def page(
             return [], last
         where, params = _where([_among("t.task_id", found)])
         columns = _COLUMNS.format(payload="NULL", result="t.result" if wanted.with_results else "NULL")
-        rows = tx.rows(f"SELECT {columns} FROM orbit_task t{_JOINS} WHERE {where} ORDER BY t.task_id DESC", params)
+        tasks = f"orbit_task t{dialect.force_primary_key(tx.connection)}{_JOINS}"
+        rows = tx.rows(f"SELECT {columns} FROM {tasks} WHERE {where} ORDER BY t.task_id DESC", params)
     return [_view(row) for row in rows], last
 
 
@@ -187,6 +188,12 @@ class _Plan:
     index: str = "task_to_claim"
 
 
+def children_sql(tx: Tx) -> str:
+    """The tables for reading the children of given parents: the links as `c`, and the children's tasks as `t`."""
+    by_parent, by_id = dialect.force_index(tx.connection, "child_of_parent"), dialect.force_primary_key(tx.connection)
+    return f"orbit_child c{by_parent} JOIN orbit_task t{by_id} ON t.task_id = c.child_id"
+
+
 def _children(
     tx: Tx, namespace_id: str, wanted: TaskFilter, plan: _Plan, *, limit: int, before: str | None
 ) -> tuple[list[str], str | None]:
@@ -196,8 +203,7 @@ def _children(
     where, params = _where([*plan.walk, *plan.rest, *family])
     size = "COALESCE(LENGTH(t.result), 0)" if wanted.with_results else "0"
     rows = tx.rows(
-        f"SELECT c.child_id, {size} FROM orbit_child c JOIN orbit_task t ON t.task_id = c.child_id"
-        f" WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
+        f"SELECT c.child_id, {size} FROM {children_sql(tx)} WHERE {where} ORDER BY c.child_id DESC LIMIT {limit + 1}",
         params,
     )
     found, left = [], CHILD_RESULTS_BYTES_MAX

@@ -107,8 +107,9 @@ def lock(tx: Tx, task_ids: Collection[str], *, skip_locked: bool = False) -> dic
 
 def _lock_query(tx: Tx, task_ids: Collection[str], skip_locked: bool) -> Query:
     sql = (
-        f"SELECT {TASK_COLUMNS} FROM orbit_task WHERE task_id IN ({dialect.placeholders(task_ids)})"
-        f" ORDER BY task_id{dialect.for_update(tx.connection, skip_locked=skip_locked)}"
+        f"SELECT {TASK_COLUMNS} FROM orbit_task{dialect.force_primary_key(tx.connection)}"
+        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) ORDER BY task_id"
+        f"{dialect.for_update(tx.connection, skip_locked=skip_locked)}"
     )
     return sql, sorted(task_ids)
 
@@ -127,7 +128,8 @@ class LockedTasks:
         self.rows: dict[str, TaskRow] = {values[0]: from_columns(values) for values in locked}
         self.busy: set[str] = set()
         if not wait and (missing := [task_id for task_id in task_ids if task_id and task_id not in self.rows]):
-            sql = f"SELECT task_id FROM orbit_task WHERE task_id IN ({dialect.placeholders(missing)})"
+            index = dialect.force_primary_key(tx.connection)
+            sql = f"SELECT task_id FROM orbit_task{index} WHERE task_id IN ({dialect.placeholders(missing)})"
             self.busy = {task_id for (task_id,) in tx.rows(sql, missing)}
 
     def running(self, held: Held) -> TaskRow | None:

@@ -198,10 +198,11 @@ def open_books(tx: Tx, rows: Iterable[TaskRow], names: Iterable[str]) -> dict[st
     books = {row.task_id: Book(tx, row) for row in rows}
     if not books:
         return books
-    of_tasks, names = f"FROM orbit_step WHERE task_id IN ({dialect.placeholders(books)})", sorted(names)
+    names = sorted(names)
+    in_order, by_name = _of_tasks(tx, books), _of_tasks(tx, books, by_name=True)
     totals, named = tx.queries(
-        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {of_tasks} GROUP BY task_id, state", [*books]),
-        (f"SELECT {', '.join(_COLUMNS)} {of_tasks} AND name IN ({dialect.placeholders(names)})", [*books, *names]),
+        (f"SELECT task_id, state, COUNT(*), SUM(size), MAX(number) {in_order} GROUP BY task_id, state", [*books]),
+        (f"SELECT {', '.join(_COLUMNS)} {by_name} AND name IN ({dialect.placeholders(names)})", [*books, *names]),
     )
     for task_id, state, count, size, number in totals:
         book = books[task_id]
@@ -274,8 +275,7 @@ def of_task(principal: Principal, task_id: str) -> list[Step]:
 def beyond_a_frame(tx: Tx, sessions: Mapping[str, str]) -> set[str]:
     """Returns the tasks in `sessions` (task -> session) whose steps do not fit into one response to their session."""
     sizes = tx.rows(
-        f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) FROM orbit_step"
-        f" WHERE task_id IN ({dialect.placeholders(sessions)}) AND state <> 'UNDONE' GROUP BY task_id",
+        f"SELECT task_id, SUM({ENTRY_BYTES_SQL}) {_of_tasks(tx, sessions)} AND state <> 'UNDONE' GROUP BY task_id",
         list(sessions),
     )
     taken: Counter[str] = Counter()
@@ -293,12 +293,20 @@ def for_workers(tx: Tx, task_ids: Collection[str]) -> dict[str, tuple[RecordedSt
     """The steps that a starting attempt receives, in order, by task."""
     found: dict[str, tuple[RecordedStep, ...]] = {}
     for task_id, name, state, result in tx.rows(
-        "SELECT task_id, name, state, result FROM orbit_step"
-        f" WHERE task_id IN ({dialect.placeholders(task_ids)}) AND state <> 'UNDONE' ORDER BY task_id, number",
+        f"SELECT task_id, name, state, result {_of_tasks(tx, task_ids)} AND state <> 'UNDONE' ORDER BY task_id, number",
         sorted(task_ids),
     ):
         found[task_id] = (*found.get(task_id, ()), RecordedStep(name, state == StepState.OPEN, result))
     return found
+
+
+def _of_tasks(tx: Tx, task_ids: Collection[str], *, by_name: bool = False) -> str:
+    """Returns the FROM and WHERE clauses that select the steps of these tasks."""
+    if by_name:
+        index = dialect.force_unique_index(tx.connection, "step_name_unique")
+    else:
+        index = dialect.force_index(tx.connection, "step_in_order")
+    return f"FROM orbit_step{index} WHERE task_id IN ({dialect.placeholders(task_ids)})"
 
 
 def open_step(task_id: str) -> Step | None:

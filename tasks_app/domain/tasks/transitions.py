@@ -200,11 +200,11 @@ class Ledger:
 
         The counters and fairness keys wait for the transaction's last flush: they come last in the lock order.
         """
-        updates = [_update_tasks(state, rows) for (state, _), rows in self._moves.items()]
+        updates = [_update_tasks(self.tx, state, rows) for (state, _), rows in self._moves.items()]
         rest = self._statements
         if self._begun:
             rest.append(insert_statement("orbit_attempt", ATTEMPT_COLUMNS, self._begun))
-        rest += [_update_attempts(rows) for rows in self._attempts.values()]
+        rest += [_update_attempts(self.tx, rows) for rows in self._attempts.values()]
         if self._events:
             rest.append(insert_statement("orbit_event", EVENT_COLUMNS, self._events))
         self._run([*updates, *rest], is_last=is_last)
@@ -330,14 +330,15 @@ def _permit_freed(application_id: str, namespace_id: str, queue_id: str, resourc
     return Hint(HintKind.PERMIT_FREED, application_id, namespace_id, queue_id, resource_key=has_key)
 
 
-def _update_tasks(before: TaskState, rows: list[_TaskUpdate]) -> Query:
+def _update_tasks(tx: Tx, before: TaskState, rows: list[_TaskUpdate]) -> Query:
     task_ids, tokens, columns = zip(*sorted(rows, key=lambda row: row.task_id), strict=True)
-    sql, params = dialect.update_by_id("orbit_task", "task_id", task_ids, columns)
+    sql, params = dialect.update_by_id(tx.connection, "orbit_task", "task_id", task_ids, columns)
     guard, guard_params = dialect.value_by_id("task_id", task_ids, tokens)
     return f"{sql} AND state = %s AND fencing_token = {guard}", [*params, before.value, *guard_params]
 
 
-def _update_attempts(rows: Mapping[str, dict[str, Any]]) -> Query:
+def _update_attempts(tx: Tx, rows: Mapping[str, dict[str, Any]]) -> Query:
     attempt_ids = sorted(rows)
-    sql, params = dialect.update_by_id("orbit_attempt", "attempt_id", attempt_ids, [rows[one] for one in attempt_ids])
+    columns = [rows[attempt_id] for attempt_id in attempt_ids]
+    sql, params = dialect.update_by_id(tx.connection, "orbit_attempt", "attempt_id", attempt_ids, columns)
     return f"{sql} AND state = %s", [*params, AttemptState.RUNNING.value]

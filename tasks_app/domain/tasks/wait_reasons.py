@@ -12,6 +12,7 @@ from typing import Any, Final
 from django.db.models import Count, Q
 
 from tasks_app.databases import dialect
+from tasks_app.databases.index_hints import using_index
 from tasks_app.databases.transactions import Tx, database_now_us, reading
 from tasks_app.domain.limits import key_gates
 from tasks_app.domain.limits.gates import Gate
@@ -186,8 +187,8 @@ def _can_run(worker: Worker, task: Task) -> bool:
 
 def _has_free_slot(task: Task, workers: Sequence[Worker]) -> bool:
     queue_ids = sorted({queue_id for worker in workers for queue_id in worker.queue_ids})
-    leased = Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)).values_list("session_id")
-    counts = leased.annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
+    leased = using_index(Task.objects.filter(queue_id__in=queue_ids, state__in=sorted(LEASED)), "task_to_claim")
+    counts = leased.values_list("session_id").annotate(total=Count("*"), urgent=Count("pk", filter=Q(priority__gt=0)))
     held = {session_id: (total, urgent) for session_id, total, urgent in counts}
     for worker in workers:
         total, urgent = held.get(worker.session_id, (0, 0))

@@ -13,7 +13,7 @@ from typing import Any, Final
 from django.db.models import Exists, OuterRef, QuerySet
 
 from tasks_app.databases import dialect
-from tasks_app.databases.index_hints import using_index
+from tasks_app.databases.index_hints import using_index, with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain.fairness import backlogs
 from tasks_app.domain.fairness.changes import Group, KeyChanges
@@ -100,7 +100,7 @@ class KeyUpkeep:
             self._held_position[queue_id] = after, seen + PAGE_ROWS
         elif len(keys) == HELD_KEYS_PER_STEP:
             self._held_position[queue_id] = keys[-1], 0
-        refs = set(Task.objects.filter(pk__in=task_ids).values_list("resource_id", flat=True))
+        refs = set(with_ids(Task, task_ids).values_list("resource_id", flat=True))
         has_others = Exists(Task.objects.filter(resource=OuterRef("pk"), state=TaskState.READY, lane=Lane.HELD))
         blocked = list(
             ResourceKey.objects.filter(has_others, pk__in=refs, recheck_at=None).values_list("pk", flat=True)

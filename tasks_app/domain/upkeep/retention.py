@@ -32,6 +32,7 @@ from django.conf import settings
 
 from tasks_app import ids
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, database_now_us, reading, run_transaction
 from tasks_app.domain import audit
 from tasks_app.domain.audit import SYSTEM
@@ -114,7 +115,7 @@ def _oldest(tx: Tx, table: str, key: str, columns: str, after: str, cutoff: int,
 
 def _of_ended_tasks(rows: Sequence[Row]) -> list[Any]:
     """The first column of those rows whose second names no unfinished task."""
-    tasks = Task.objects.filter(pk__in={row[1] for row in rows}, state__in=sorted(UNFINISHED))
+    tasks = with_ids(Task, {row[1] for row in rows}).filter(state__in=sorted(UNFINISHED))
     unfinished = set(tasks.values_list("pk", flat=True))
     return [row[0] for row in rows if row[1] not in unfinished]
 
@@ -149,7 +150,7 @@ def _find_tasks(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
 def _delete_tasks(tx: Tx, task_ids: Sequence[str], cutoff: int) -> int:
     """Deletes ended tasks, whose state is final. A task locked by another node or a replay is left for the next run."""
-    free = Task.objects.select_for_update(skip_locked=True).filter(pk__in=task_ids, finished_at__lt=cutoff)
+    free = with_ids(Task, task_ids).select_for_update(skip_locked=True).filter(finished_at__lt=cutoff)
     rows = free.order_by("pk").values_list("pk", "namespace_id", "attention")
     if not rows:
         return 0
@@ -182,14 +183,14 @@ def _find_bursts(tx: Tx, after: str, cutoff: int, size: int) -> Expired:
 
 def _delete_bursts(tx: Tx, burst_ids: Sequence[str], cutoff: int) -> int:
     """Checks the bursts again under their locks, because a submit may have reused a row for a new burst."""
-    free = Burst.objects.select_for_update(skip_locked=True).filter(pk__in=burst_ids)
+    free = with_ids(Burst, burst_ids).select_for_update(skip_locked=True)
     ended = _ended_bursts(list(free.values_list("pk", "task_id")), cutoff)
     return _delete(tx, "orbit_burst", "burst_id", ended) if ended else 0
 
 
 def _ended_bursts(bursts: Sequence[Row], cutoff: int) -> list[str]:
     """The ids of those (burst, newest task) pairs whose task ended before the cutoff or was pruned."""
-    tasks = Task.objects.filter(pk__in=[task_id for _, task_id in bursts]).exclude(finished_at__lt=cutoff)
+    tasks = with_ids(Task, [task_id for _, task_id in bursts]).exclude(finished_at__lt=cutoff)
     kept = set(tasks.values_list("pk", flat=True))
     return [burst_id for burst_id, task_id in bursts if task_id not in kept]
 

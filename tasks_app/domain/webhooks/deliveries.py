@@ -26,6 +26,7 @@ from django.conf import settings
 
 from tasks_app import instants
 from tasks_app.databases import crash_points, dialect
+from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, reading, run_transaction
 from tasks_app.domain.tasks.event_feed import read_feed
 from tasks_app.domain.tenants.credentials import operator_of
@@ -120,7 +121,7 @@ class Due:
 def due() -> list[Due]:
     """Webhooks whose time has come and whose feed has new events, with or without a position yet."""
     with reading() as tx:
-        index = dialect.force_index(tx.connection, "event_position_unique") if tx.is_mysql else ""
+        index = dialect.force_unique_index(tx.connection, "event_position_unique")
         rows = tx.rows(
             "SELECT w.webhook_id, n.application_id, w.next_at FROM orbit_webhook w"
             " JOIN orbit_namespace n ON n.namespace_id = w.namespace_id"
@@ -198,7 +199,7 @@ def _undelivered(hook: Webhook) -> Iterator[tuple[int, Event | None, dict[str, A
         page = read_feed(principal, after=position, limit=PAGE_EVENTS)
         wanted = [event for event in page.events if event.created_at >= hook.since and _is_wanted(hook, event)]
         # A message never holds a task's payload, its result or the text of an error.
-        tasks = Task.objects.filter(task_id__in={event.task_id for event in wanted})
+        tasks = with_ids(Task, {event.task_id for event in wanted})
         rows = tasks.values_list("task_id", "queue__name", "handler__handler", "attempts", "error_code")
         names = ("queue", "handler", "attempts", "error_code")
         facts = {task_id: dict(zip(names, values, strict=True)) for task_id, *values in rows}

@@ -28,14 +28,14 @@ def main(application_id: str, namespace_id: str, queue_id: str, handler_ref: str
         policy=Policy.AGED,
         session_id=ids.new_id(time.time_ns() // 1000),
     )
-    order = claims.ClaimOrder(claimant, claimant.queue_ids, limit=8)
+    request = claims.ClaimRequest(claimant, claimant.queue_ids, limit=8)
     times = []
     for _ in range(int(samples)):
         begin = time.perf_counter()
-        outcome = claims.claim(order)
+        outcome = claims.claim(request)
         times.append((time.perf_counter() - begin) * 1000)
         tasks = [offer.task for offer in outcome.offers]
-        assert len(tasks) == order.limit, len(tasks)
+        assert len(tasks) == request.limit, len(tasks)
         attempts.release([Held(task.task_id, str(task.attempt_id), task.fencing_token, namespace_id) for task in tasks])
     print(statistics.median(times))
 

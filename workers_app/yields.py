@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from django.conf import settings
 
 from tasks_app.domain.tasks import sweeps, yields
-from tasks_app.domain.tasks.claims import ClaimOrder
+from tasks_app.domain.tasks.claims import ClaimRequest
 from tasks_app.limits import YIELD_JITTER_RATIO
 from tasks_app.runtime.hints import Hint
 from tasks_app.runtime.overload import UNLOADED, Load
@@ -79,9 +79,9 @@ class Yields:
         slots = session.offers.free_urgent_slots
         limit = min(len(held), settings.ORBIT.claim_batch)
         urgent = urgent_limit(slots, [one.priority for one in unstarted])
-        order = ClaimOrder(claimant, claimant.queue_ids, limit, urgent)
+        request = ClaimRequest(claimant, claimant.queue_ids, limit, urgent)
         yielded = await self._pool.run(
-            lambda: yields.give_way(order, held, free_urgent_slots=slots), key=claimant.application_id
+            lambda: yields.yield_reservations(request, held, free_urgent_slots=slots), key=claimant.application_id
         )
         for one in yielded:
             session.on_attempt_revoked(one.attempt_id, RevokeReason.YIELDED)

@@ -29,7 +29,7 @@ from tasks_app.domain.tasks import (
     submission,
     sweeps,
 )
-from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, Offer
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, Offer
 from tasks_app.domain.tasks.reconciliation import Decision, Verdict
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.submission import Accepted, Submission
@@ -284,7 +284,7 @@ def order(
     session_id: str | None = None,
     knows_steps: bool = False,
     **more: Any,
-) -> ClaimOrder:
+) -> ClaimRequest:
     known = {
         (row.handler, bool(row.with_steps)): row.handler_ref
         for row in rows_of("orbit_handler", "namespace_id = %s", [tenant.namespace_id])
@@ -299,7 +299,7 @@ def order(
         policy=tenant.policy,
         session_id=session_id or tenant.session_id,
     )
-    return ClaimOrder(claimant, claimant.queue_ids, limit, **more)
+    return ClaimRequest(claimant, claimant.queue_ids, limit, **more)
 
 
 def claim(tenant: Tenant, **more: Any) -> ClaimOutcome:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tasks_app.domain.tasks.claims import ClaimOrder, Offer
+from tasks_app.domain.tasks.claims import ClaimRequest, Offer
 from tasks_app.limits import RESULT_BYTES_MAX
 from tasks_app.rules.attempt_items import Answer, Result
 from tasks_app.runtime.overload import Load, Use
@@ -80,7 +80,7 @@ def test_the_claim_for_slots_that_get_free_is_part_of_the_transaction_that_frees
     running = factories.run_one(tenant)
     order = factories.order(tenant)
 
-    def of_its_own(order: ClaimOrder) -> Any:
+    def of_its_own(order: ClaimRequest) -> Any:
         raise AssertionError("a claim of its own")
 
     async def finish() -> tuple[list[Answer], Sequence[Offer]]:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.db import OperationalError
 
-from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.threads import BoundedPool
 from tests.workers_app.scheduling import PREPARE, RENDER, claimant
@@ -31,14 +31,14 @@ class Database:
         self.free: int | None = None
         self.limit = EmptyReason.QUEUE_LIMIT  # the reason when nothing is free
         self.is_slow = False  # the tasks have a slow key
-        self.orders: list[ClaimOrder] = []
+        self.orders: list[ClaimRequest] = []
         self.error: Exception | None = None
         self.gate = threading.Event()
         self.gate.set()
         self.lock = threading.Lock()
         self.at_once = self.at_once_max = 0
 
-    def claim(self, order: ClaimOrder) -> ClaimOutcome:
+    def claim(self, order: ClaimRequest) -> ClaimOutcome:
         with self.lock:
             self.orders.append(order)
             self.at_once += 1
@@ -125,7 +125,7 @@ async def test_claims_carry_what_the_connection_announced_and_offers_reach_it(
 ) -> None:
     database.tasks = 3
     await Connection(dispatcher, 3).has(3)
-    assert database.orders == [ClaimOrder(claimant("a", "q"), ("q",), 3, free_slots=3)]
+    assert database.orders == [ClaimRequest(claimant("a", "q"), ("q",), 3, free_slots=3)]
 
 
 async def test_permit_that_a_draining_worker_frees_wakes_another_namespace_of_its_application(dispatcher, database):

@@ -119,7 +119,7 @@ def give_way(tenant: Tenant, offers: Sequence[Offer], **more: Any) -> list[str]:
     """A full session that holds these, unstarted as the node believes, makes room; what went."""
     held = [f.held(offer) for offer in offers]
     order = f.order(tenant, limit=len(held), **more)
-    return [one.task_id for one in yields.give_way(order, held, free_urgent_slots=None)]
+    return [one.task_id for one in yields.yield_reservations(order, held, free_urgent_slots=None)]
 
 
 # -- Claims

@@ -227,7 +227,7 @@ class DatabaseDriver:
         order = self._order(
             session, limit=len(held), urgent_limit=urgent_limit(free_urgent, [task.priority for task in believed])
         )
-        return [one.task_id for one in yields.give_way(order, held, free_urgent_slots=free_urgent)]
+        return [one.task_id for one in yields.yield_reservations(order, held, free_urgent_slots=free_urgent)]
 
     def end_delay(self, task_id: str) -> None:
         f.set_columns(task_id, visible_at=f.now())

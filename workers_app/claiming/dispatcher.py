@@ -14,7 +14,7 @@ from functools import partial
 from typing import Protocol
 
 from tasks_app.domain.tasks import claims
-from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter
@@ -67,7 +67,7 @@ class Dispatcher:
         admit: Admit = lambda application_id, then: then(),
         database_now_us: Callable[[], int] = process_now_us,
         running_attempts: Callable[[], Mapping[str, int]] = Counter,
-        claim: Callable[[ClaimOrder], ClaimOutcome] = claims.claim,
+        claim: Callable[[ClaimRequest], ClaimOutcome] = claims.claim,
         with_work: Callable[[Collection[str]], list[str]] = claims.queues_with_work,
     ) -> None:
         self._scheduler = scheduler
@@ -165,10 +165,12 @@ class Dispatcher:
         if at is not None:
             self._wake_up = asyncio.get_running_loop().call_later(max(0.0, at - now), self._dispatch)
 
-    async def _in_pool(self, order: ClaimOrder) -> ClaimOutcome:
-        return await self._pool.run(lambda: self._claim(order), key=order.claimant.application_id)
+    async def _in_pool(self, request: ClaimRequest) -> ClaimOutcome:
+        return await self._pool.run(lambda: self._claim(request), key=request.claimant.application_id)
 
-    def combined_claim(self, ended: Mapping[str, int]) -> tuple[ClaimOrder, asyncio.Future[ClaimOutcome | None]] | None:
+    def combined_claim(
+        self, ended: Mapping[str, int]
+    ) -> tuple[ClaimRequest, asyncio.Future[ClaimOutcome | None]] | None:
         """The next claim, if it is for one of the connections whose attempts are about to end (`ended` counts them).
 
         The caller runs it in the transaction that ends them, answers the workers, and then sets the outcome.
@@ -177,7 +179,7 @@ class Dispatcher:
         if turn is None:
             return None
         outcome: asyncio.Future[ClaimOutcome | None] = asyncio.get_running_loop().create_future()
-        return self._begin(turn, lambda order: outcome), outcome
+        return self._begin(turn, lambda request: outcome), outcome
 
     def _next_of(self, connection_id: str, ended: int) -> ClaimTurn | None:
         if connection_id not in self._connections:
@@ -195,11 +197,11 @@ class Dispatcher:
             self._limited_queues.difference_update(turn.queue_ids)
         return turn
 
-    def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimOrder], Awaitable[ClaimOutcome | None]]) -> ClaimOrder:
+    def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
         allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
-        order = ClaimOrder(
+        request = ClaimRequest(
             claimant,
             turn.queue_ids,
             turn.limit,
@@ -210,18 +212,18 @@ class Dispatcher:
             free_slots=turn.free_slots,
             slow_keys=connection.slow_keys,
         )
-        self._claims.spawn(self._run(turn, order, connection, claim(order)), "claim")
+        self._claims.spawn(self._run(turn, request, connection, claim(request)), "claim")
         # The throttle delays the next claim, not this one: a delayed claim would occupy one of the node's claim slots.
         self._scheduler.pause(claimant.application_id, paused=True)
         self._admit(claimant.application_id, partial(self._resume, claimant.application_id))
-        return order
+        return request
 
     def _resume(self, application_id: str) -> None:
         self._scheduler.pause(application_id, paused=False)
         self._dispatch_soon()
 
     async def _run(
-        self, turn: ClaimTurn, order: ClaimOrder, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
+        self, turn: ClaimTurn, request: ClaimRequest, connection: Claiming, claim: Awaitable[ClaimOutcome | None]
     ) -> None:
         outcome: ClaimOutcome | None = None
         began_ns = time.time_ns()
@@ -234,8 +236,8 @@ class Dispatcher:
                 self._scheduler.finished(turn, None, time.monotonic())
             else:
                 self._claimed(turn, connection, outcome, began_ns)
-                if isinstance(order.allocate, Allocation):
-                    order.allocate.keep()
+                if isinstance(request.allocate, Allocation):
+                    request.allocate.keep()
             self._dispatch_soon()
 
     def _claimed(self, turn: ClaimTurn, connection: Claiming, outcome: ClaimOutcome, began_ns: int) -> None:

@@ -31,7 +31,7 @@ Credits = dict[tuple[str, int, str], int]  # by (namespace, priority, queue); a 
 
 
 class Allocation:
-    """Shares one claim among queues, as its `ClaimOrder.allocate`. The node's credits change only with `keep`."""
+    """Shares one claim among queues, as its `ClaimRequest.allocate`. The node's credits change only with `keep`."""
 
     def __init__(self, credits: Credits, namespace_id: str) -> None:
         self._credits = credits

@@ -19,7 +19,7 @@ from django.db import Error, OperationalError
 
 from tasks_app.databases.transactions import TRANSACTION_SECONDS_MAX, CommitOutcomeUnknown, is_lost
 from tasks_app.domain.tasks import attempts, steps
-from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest
 from tasks_app.domain.tasks.finish_and_claim import finish_and_claim
 from tasks_app.rules.attempt_items import (
     UNKNOWN_TASK,
@@ -78,7 +78,7 @@ class CommitQueue(Generic[T]):
 
 # Takes the number of finishing attempts by connection. Returns the claim that may share their transaction, if any, and
 # a future for its outcome.
-CombinedClaim = Callable[[Mapping[str, int]], tuple[ClaimOrder, "asyncio.Future[ClaimOutcome | None]"] | None]
+CombinedClaim = Callable[[Mapping[str, int]], tuple[ClaimRequest, "asyncio.Future[ClaimOutcome | None]"] | None]
 
 
 class CommitQueues:
@@ -113,10 +113,10 @@ class CommitQueues:
         combined = self._combined_claim(Counter(item.connection_id for item in items)) if needs_tasks else None
         if combined is None:
             return await pool.run(lambda: attempts.finish(_with_tasks(items), wait=False), key=key)
-        order, claimed = combined
+        request, claimed = combined
         outcome: ClaimOutcome | None = None
         try:
-            results, outcome = await pool.run(lambda: finish_and_claim(_with_tasks(items), order), key=key)
+            results, outcome = await pool.run(lambda: finish_and_claim(_with_tasks(items), request), key=key)
             return results
         finally:
             # Only after the connections have dropped the finished attempts: the claimed tasks take their slots.

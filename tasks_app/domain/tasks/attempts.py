@@ -97,18 +97,19 @@ def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
 def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> list[Result]:
     """Like `finish`, in the caller's transaction. The caller flushes the ledger."""
     task_ids = {item.held.task_id for item in items}
-    starts = {number: start for number, item in enumerate(items) if (start := item.next_start) is not None}
-    if not starts:
+    next_by_index = {index: item.next_start for index, item in enumerate(items) if item.next_start is not None}
+    if not next_by_index:
         return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, task_ids, wait=wait), items)
 
+    # Start budgets count as empty here, so a task with a start rate needs a separate `start`.
     batch = attempt_start.lock_and_authorize(
-        ledger.tx, list(starts.values()), wait=wait, use_budgets=False, also_lock=task_ids
+        ledger.tx, list(next_by_index.values()), wait=wait, use_budgets=False, also_lock=task_ids
     )
     results = attempt_finish.finish_all(ledger, batch.tasks, items)
-    with_slot = {number: start for number, start in starts.items() if results[number].answer in FREES_SLOT}
+    with_slot = {index: item for index, item in next_by_index.items() if results[index].answer in FREES_SLOT}
     started = attempt_start.start_after_finishes(ledger, batch, list(with_slot.values()))
-    for number, result in zip(with_slot, started, strict=True):
-        results[number] = replace(results[number], next=result)
+    for index, result in zip(with_slot, started, strict=True):
+        results[index] = replace(results[index], next=result)
     return results
 
 
@@ -120,7 +121,7 @@ def release(items: Sequence[Held], *, wait: bool = True) -> list[Result]:
 
 
 def release_in(tx: Tx, items: Sequence[Held], *, wait: bool = True) -> list[Result]:
-    """Like `release`, in the caller's transaction."""
+    """Like `release`, in the caller's transaction. It writes its changes itself."""
     tasks = LockedTasks(tx, {item.task_id for item in items}, wait=wait)
     ledger = Ledger(tx)
     results = [attempt_release.release_one(ledger, tasks, item) for item in items]

@@ -9,23 +9,23 @@ from tasks_app.databases.transactions import Tx, reading
 from tasks_app.domain.limits.gates import HAS_FREE_PERMIT_SQL
 from tasks_app.domain.tasks import claim_capacity, claim_index, claim_keys
 from tasks_app.domain.tasks.claim_capacity import Capacity
-from tasks_app.domain.tasks.claim_types import Candidate, ClaimOrder, cap_urgent
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimRequest, cap_urgent
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.states import Lane, TaskState
 
 
-def read_with_capacity(ledger: Ledger, order: ClaimOrder) -> tuple[Capacity, list[Candidate]]:
+def read_with_capacity(ledger: Ledger, request: ClaimRequest) -> tuple[Capacity, list[Candidate]]:
     """Returns the capacity of a claim and its first candidates.
 
     To save a round trip, the index is read together with the limits, before it is known which queues are open.
     """
     tx = ledger.tx
-    gates_query = claim_capacity.gates_query(tx, order)
-    ranges = claim_index.ranges_of(order.claimant, order.queue_ids)
+    gates_query = claim_capacity.gates_query(tx, request)
+    ranges = claim_index.ranges_of(request.claimant, request.queue_ids)
     if seeks := claim_index.direct_seeks(ranges):
-        rows_query = claim_index.rows_query(tx, seeks, order.limit, order.max_urgent, tried=0)
+        rows_query = claim_index.rows_query(tx, seeks, request.limit, request.max_urgent, tried=0)
         gate_rows, index_rows = tx.queries(gates_query, rows_query)
-        capacity = claim_capacity.from_gates(ledger, order, gate_rows)
+        capacity = claim_capacity.from_gates(ledger, request, gate_rows)
         found = _eligible(index_rows, capacity, tried=())
         # In a queue with fairness keys, these rows only show that there is work.
         with_keys = capacity.queues_with_keys.intersection(candidate.queue_id for candidate in found)
@@ -33,15 +33,15 @@ def read_with_capacity(ledger: Ledger, order: ClaimOrder) -> tuple[Capacity, lis
         return capacity, sorted(plain + _by_key(ledger, with_keys, seeks, capacity, tried=()))
 
     gate_rows, *bounds = tx.queries(gates_query, *claim_index.bounds_queries(tx, ranges))
-    capacity = claim_capacity.from_gates(ledger, order, gate_rows)
+    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
     seeks = claim_index.seeks_with_work(tx, capacity.by_queue.keys(), ranges, bounds)
     return capacity, _read_seeks(ledger, seeks, capacity, tried=())
 
 
-def read(ledger: Ledger, order: ClaimOrder, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
+def read(ledger: Ledger, request: ClaimRequest, capacity: Capacity, tried: Collection[str]) -> list[Candidate]:
     """Returns the first candidates of every open queue, except the tasks that the claim has already `tried`."""
     tx = ledger.tx
-    ranges = claim_index.ranges_of(order.claimant, capacity.open_queues)
+    ranges = claim_index.ranges_of(request.claimant, capacity.open_queues)
     if not ranges:
         return []
     seeks = claim_index.direct_seeks(ranges)
@@ -57,7 +57,7 @@ def _read_seeks(
     tx = ledger.tx
     found = _by_key(ledger, capacity.queues_with_keys, seeks, capacity, tried)
     if plain := [seek for seek in seeks if seek[0] not in capacity.queues_with_keys]:
-        index_rows = tx.rows(*claim_index.rows_query(tx, plain, capacity.total, capacity.urgent, tried=len(tried)))
+        index_rows = tx.rows(*claim_index.rows_query(tx, plain, capacity.total, capacity.urgent_left, tried=len(tried)))
         found += _eligible(index_rows, capacity, tried)
     return sorted(found)
 
@@ -85,22 +85,22 @@ def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: 
         if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
             continue
         group = (candidate.queue_id, candidate.is_urgent)
-        cap = min(capacity.total, capacity.urgent) if candidate.is_urgent else capacity.total
+        cap = min(capacity.total, capacity.urgent_left) if candidate.is_urgent else capacity.total
         if counts[group] < cap:
             counts[group] += 1
             eligible.append(candidate)
     return eligible
 
 
-def claimable(tx: Tx, order: ClaimOrder) -> tuple[list[Candidate], dict[str, int]]:
-    """Returns what `order` could claim now, in claim order, and the capacity of each queue."""
-    gate_rows = tx.rows(*claim_capacity.gates_query(tx, order))
+def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str, int]]:
+    """Returns what `request` could claim now, in claim order, and the capacity of each queue."""
+    gate_rows = tx.rows(*claim_capacity.gates_query(tx, request))
     ledger = Ledger(tx)
-    capacity = claim_capacity.from_gates(ledger, order, gate_rows)
+    capacity = claim_capacity.from_gates(ledger, request, gate_rows)
     if capacity.total < 1:
         return [], {}
-    candidates = read(ledger, order, capacity, tried=())
-    return cap_urgent(candidates, capacity.urgent), capacity.by_queue
+    candidates = read(ledger, request, capacity, tried=())
+    return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue
 
 
 def queues_with_work(queue_ids: Collection[str]) -> list[str]:

@@ -13,7 +13,7 @@ from tasks_app.databases.transactions import Query, Tx
 from tasks_app.domain.limits.gates import GATE_COLUMNS, Gate, gates_from
 from tasks_app.domain.limits.key_gates import KeyGate
 from tasks_app.domain.limits.quotas import StartBudget
-from tasks_app.domain.tasks.claim_types import ClaimOrder, EmptyReason
+from tasks_app.domain.tasks.claim_types import ClaimRequest, EmptyReason
 from tasks_app.domain.tasks.rows import TaskRow
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.states import Policy
@@ -27,7 +27,7 @@ class Capacity:
     """How many more tasks a claim may take. A queue is "open" while it has capacity."""
 
     total: int = 0
-    urgent: int = 0  # how many of the tasks may have a priority above 0
+    urgent_left: int = 0  # how many of the tasks may have a priority above 0
     by_queue: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
     reason: EmptyReason | None = None  # why the first closed queue is closed
@@ -37,11 +37,11 @@ class Capacity:
     is_scarce: bool = False  # a start rate applies, or a `max_running` is nearly reached
     has_tiers: bool = False  # the namespace is STRICT
     queues_with_keys: set[str] = field(default_factory=set)  # the open queues that have tasks with fairness keys
-    free_slots: int = 0  # as in `ClaimOrder`
+    free_slots: int = 0  # as in `ClaimRequest`
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     # What `claim_keys.py` has found in those queues:
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
-    has_held_keys: bool = False
+    has_held_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
     needs_free_slot: bool = False  # as in `ClaimOutcome`
     may_have_more: bool = False  # it stopped before it had seen all keys that might have a task
 
@@ -66,38 +66,38 @@ class Capacity:
         self.free_slots = max(0, self.free_slots - 1)
         self.by_queue[task.queue_id] -= 1
         if task.priority > 0:
-            self.urgent -= 1
+            self.urgent_left -= 1
 
 
-def gates_query(tx: Tx, order: ClaimOrder) -> Query:
+def gates_query(tx: Tx, request: ClaimRequest) -> Query:
     """Selects the limits of the requested queues and of their application, and the database clock."""
     sql = (
         f"SELECT q.queue_id, q.weight, q.paused, q.has_fairness_keys, {GATE_COLUMNS}, {tx.now_sql}"
         " FROM orbit_queue q JOIN orbit_application a ON a.application_id = q.application_id"
-        f" WHERE q.queue_id IN ({dialect.placeholders(order.queue_ids)}) AND q.namespace_id = %s"
+        f" WHERE q.queue_id IN ({dialect.placeholders(request.queue_ids)}) AND q.namespace_id = %s"
     )
-    return sql, [*order.queue_ids, order.claimant.namespace_id]
+    return sql, [*request.queue_ids, request.claimant.namespace_id]
 
 
-def from_gates(ledger: Ledger, order: ClaimOrder, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
+def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequence[Any]]) -> Capacity:
     """Returns the capacity for the rows of `gates_query`, including this transaction's unwritten changes."""
-    tx, limit = ledger.tx, order.limit
+    tx, limit = ledger.tx, request.limit
     rows = [_queue_row(row) for row in gate_rows]
     gates = [gate for row in rows for gate in (row.queue, row.application)]
     capacity = Capacity(
-        urgent=order.max_urgent,
-        free_slots=order.free_slots,
-        slow_keys=order.slow_keys,
-        has_tiers=order.claimant.policy is Policy.STRICT,
+        urgent_left=request.max_urgent,
+        free_slots=request.free_slots,
+        slow_keys=request.slow_keys,
+        has_tiers=request.claimant.policy is Policy.STRICT,
         has_start_rate=any(gate.budget is not None for gate in gates),
         has_max_running=any(gate.max_running is not None for gate in gates),
     )
-    reservations = _count_reservations(tx, order) if capacity.has_start_rate else {}
+    reservations = _count_reservations(tx, request) if capacity.has_start_rate else {}
     for row in rows:
         tx.saw_now(row.now_us)
         queue = row.queue.after(ledger.running_change(row.queue_id))
-        application = row.application.after(ledger.running_change(order.claimant.application_id))
-        capacity.is_scarce |= is_scarce(queue, order.limit) or is_scarce(application, order.limit)
+        application = row.application.after(ledger.running_change(request.claimant.application_id))
+        capacity.is_scarce |= is_scarce(queue, request.limit) or is_scarce(application, request.limit)
         if row.paused:
             capacity.reason = capacity.reason or EmptyReason.QUEUE_PAUSED
             continue
@@ -108,7 +108,7 @@ def from_gates(ledger: Ledger, order: ClaimOrder, gate_rows: Sequence[Sequence[A
         if queue.is_full:
             capacity.reason = capacity.reason or EmptyReason.QUEUE_LIMIT
             continue
-        free = order.limit if queue.free_permits is None else queue.free_permits
+        free = request.limit if queue.free_permits is None else queue.free_permits
         if application.budget is not None:
             reserved = sum(reservations.values())
             limit = min(limit, application.budget.left(tx.now_us) - reserved)
@@ -142,14 +142,14 @@ def _next_start_at(tx: Tx, budget: StartBudget, reserved: int) -> int | None:
     return budget.next_at(tx.now_us, reserved + 1) if reserved < budget.starts else None
 
 
-def _count_reservations(tx: Tx, order: ClaimOrder) -> dict[str, int]:
+def _count_reservations(tx: Tx, request: ClaimRequest) -> dict[str, int]:
     """Counts the reserved tasks in each queue of the application. Each will use one start of the budget."""
     index = dialect.force_index(tx.connection, "task_to_claim")
     sql = (
         f"SELECT t.queue_id, COUNT(*) FROM orbit_queue q JOIN orbit_task t{index} ON t.queue_id = q.queue_id"
         " WHERE q.application_id = %s AND t.state = 'RESERVED' GROUP BY t.queue_id"
     )
-    return dict(tx.rows(sql, [order.claimant.application_id]))
+    return dict(tx.rows(sql, [request.claimant.application_id]))
 
 
 class _QueueRow(NamedTuple):

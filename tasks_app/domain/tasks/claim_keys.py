@@ -58,7 +58,9 @@ def candidates(
 
     tasks[None] = first.keyless_tasks
     everyone = [first.keyless, *contenders.values()]
-    chosen = key_choice.choose(everyone, tasks, clock=first.clock, limit=capacity.total, urgent_limit=capacity.urgent)
+    chosen = key_choice.choose(
+        everyone, tasks, clock=first.clock, limit=capacity.total, urgent_limit=capacity.urgent_left
+    )
     slow = [contender for contender in everyone if (queue_id, contender.key) in capacity.slow_keys]
     fitting = key_choice.until_slow_key([key for key, _ in chosen], slow, free_slots=capacity.free_slots)
     capacity.needs_free_slot = fitting < len(chosen)
@@ -94,7 +96,7 @@ def _wanted(
     for task in first.keyless_tasks:
         tiers[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
-    most = key_choice.demand(by_tier, limit=capacity.total, urgent_limit=capacity.urgent)
+    most = key_choice.demand(by_tier, limit=capacity.total, urgent_limit=capacity.urgent_left)
     return [(backlog, count) for backlog in usable if (count := most[backlog.key, backlog.group.tier])]
 
 

@@ -12,7 +12,7 @@ from tasks_app.databases.transactions import Tx
 from tasks_app.domain.limits import resource_keys
 from tasks_app.domain.tasks.attempt_start import authorized_consumer, move_to_running
 from tasks_app.domain.tasks.claim_capacity import Capacity
-from tasks_app.domain.tasks.claim_types import Candidate, ClaimOrder, Offer
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimRequest, Offer
 from tasks_app.domain.tasks.rows import TASK_COLUMNS, TaskRow, from_columns
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.domain.tenants.credentials import Principal, principal_query
@@ -26,7 +26,7 @@ class LockedOffers(NamedTuple):
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
 
 
-def lock_tasks(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> LockedOffers:
+def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> LockedOffers:
     """Locks the chosen tasks that are still claimable, skipping those that others have locked.
 
     The starter's credential is read in the same round trip, after the locks are granted.
@@ -40,7 +40,7 @@ def lock_tasks(tx: Tx, order: ClaimOrder, chosen: Sequence[Candidate]) -> Locked
         f" AND state = 'READY' AND lane IN ({Lane.OPEN.value}, {Lane.KEYED.value}) ORDER BY task_id"
         f"{dialect.for_update(tx.connection, skip_locked=True)}"
     )
-    credential_queries = [] if order.starter is None else [principal_query(tx, order.starter.credential_id)]
+    credential_queries = [] if request.starter is None else [principal_query(tx, request.starter.credential_id)]
     # Read the clock again: since the gates were read, an attempt may have ended or a deadline may have passed.
     rows, now, *credentials = tx.queries((sql, sorted(position)), tx.now_query(), *credential_queries)
     tx.saw_now(now[0][0], again=True)
@@ -54,7 +54,7 @@ def _offer_from(row: Sequence[Any]) -> Offer:
     return Offer(from_columns(task_columns), payload, payload_version, resource_key, traceparent, parent_queue_id)
 
 
-class KeyPermits:
+class ResourcePermits:
     """The free permits of the resource keys that one claim has locked."""
 
     def __init__(self, tx: Tx, *, wait: bool) -> None:
@@ -63,11 +63,11 @@ class KeyPermits:
         self._free: dict[int, int | None] = {}  # by resource key; None if another transaction has locked the key
 
     @property
-    def has_keys(self) -> bool:
+    def has_resource_keys(self) -> bool:
         return bool(self._free)
 
     @property
-    def skipped_a_key(self) -> bool:
+    def skipped_a_resource_key(self) -> bool:
         return None in self._free.values()
 
     def lock(self, offers: Sequence[Offer]) -> None:
@@ -97,7 +97,7 @@ class KeyPermits:
 
 
 def assign_tasks(
-    ledger: Ledger, order: ClaimOrder, locked: LockedOffers, capacity: Capacity, permits: KeyPermits
+    ledger: Ledger, request: ClaimRequest, locked: LockedOffers, capacity: Capacity, permits: ResourcePermits
 ) -> list[Offer]:
     """Expires, skips, starts or reserves each locked task. Returns those that the session now holds."""
     assigned: list[Offer] = []
@@ -108,9 +108,9 @@ def assign_tasks(
         elif capacity.is_open(task.queue_id) and permits.acquire(task):
             may_start = _may_start_immediately(task, locked.consumer, capacity)
             is_limited = capacity.is_limited(task)
-            if order.starts_ahead and (is_limited or not _may_start_ahead(task)):
+            if request.starts_ahead and (is_limited or not _may_start_ahead(task)):
                 may_start = False
-            _assign(ledger, task, order.claimant.session_id, order.starter if may_start else None)
+            _assign(ledger, task, request.claimant.session_id, request.starter if may_start else None)
             capacity.subtract(task)
             if task.fairness_key is None and task.queue_id in capacity.queues_with_keys:
                 ledger.keys.note_claim(task.queue_id, None)  # Tasks without a key take turns like a key.

@@ -55,7 +55,7 @@ def cap_urgent(candidates: Sequence[Candidate], urgent_limit: int) -> list[Candi
 
 
 @dataclass(frozen=True, slots=True)
-class ClaimOrder:
+class ClaimRequest:
     """A session's request for up to `limit` tasks.
 
     `queue_ids` is one queue in an AGED namespace, and all of the session's queues in a STRICT one.
@@ -83,7 +83,7 @@ class ClaimOrder:
 
 @dataclass(frozen=True, slots=True)
 class Offer:
-    """A committed reservation (or running attempt, see `ClaimOrder.starter`), with what the worker needs to run it."""
+    """A committed reservation or started attempt (see `ClaimRequest.starter`), with what the worker needs to run it."""
 
     task: TaskRow
     payload: str

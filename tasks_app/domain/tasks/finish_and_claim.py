@@ -10,38 +10,38 @@ from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import CommitOutcomeUnknown, Tx, is_lost, run_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import attempts, claims
-from tasks_app.domain.tasks.claims import ClaimOrder, ClaimOutcome, EmptyReason, Offer
+from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.observability import telemetry
 from tasks_app.rules.attempt_items import Answer, FinishItem, Result
 
 
-def finish_and_claim(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome | None]:
-    """Returns the results of `attempts.finish(items, wait=False)` and the outcome of `claims.claim(order)`.
+def finish_and_claim(items: Sequence[FinishItem], request: ClaimRequest) -> tuple[list[Result], ClaimOutcome | None]:
+    """Returns the results of `attempts.finish(items, wait=False)` and the outcome of `claims.claim(request)`.
 
-    The outcome is None if the claim failed. `order.limit` includes the slots that these attempts free.
+    The outcome is None if the claim failed. `request.limit` includes the slots that these attempts free.
     """
     try:
-        results, outcome = _in_one_transaction(items, order)
+        results, outcome = _in_one_transaction(items, request)
     except Exception as error:
         if isinstance(error, CommitOutcomeUnknown) or is_lost(error):
             raise
         if isinstance(error, RunningLimit):  # another node took the last permits meanwhile
-            return attempts.finish(items, wait=False), _claim_separately(order)
+            return attempts.finish(items, wait=False), _claim_separately(request)
         telemetry.database_failed("combined finish and claim", error)
         return attempts.finish(items, wait=False), None
     claims.record_metrics(outcome)
     return results, outcome
 
 
-def _in_one_transaction(items: Sequence[FinishItem], order: ClaimOrder) -> tuple[list[Result], ClaimOutcome]:
+def _in_one_transaction(items: Sequence[FinishItem], request: ClaimRequest) -> tuple[list[Result], ClaimOutcome]:
     unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
 
     def run(tx: Tx) -> tuple[list[Result], ClaimOutcome]:
         nonlocal unconfirmed
         ledger = Ledger(tx)
         results = attempts.finish_in(ledger, items, wait=False)
-        outcome = _claim_freed_slots(ledger, order, results)
+        outcome = _claim_freed_slots(ledger, request, results)
         unconfirmed = outcome.offers
         ledger.flush()
         crash_points.point("finish.before_commit")
@@ -55,18 +55,18 @@ def _in_one_transaction(items: Sequence[FinishItem], order: ClaimOrder) -> tuple
     return results, outcome
 
 
-def _claim_freed_slots(ledger: Ledger, order: ClaimOrder, finished: Sequence[Result]) -> ClaimOutcome:
+def _claim_freed_slots(ledger: Ledger, request: ClaimRequest, finished: Sequence[Result]) -> ClaimOutcome:
     if any(result.answer in (Answer.INVALID, Answer.LOCKED) for result in finished):
-        # An attempt that did not end keeps its slot, so `order.limit` is too high.
+        # An attempt that did not end keeps its slot, so `request.limit` is too high.
         return ClaimOutcome((), EmptyReason.NO_WORK, may_have_more=True)
     if ledger.changes_resource_keys:
         ledger.flush(is_last=False)  # makes the next waiters of those keys claimable
-    return claims.claim_in(ledger, order, wait=False)
+    return claims.claim_in(ledger, request, wait=False)
 
 
-def _claim_separately(order: ClaimOrder) -> ClaimOutcome | None:
+def _claim_separately(request: ClaimRequest) -> ClaimOutcome | None:
     try:
-        return claims.claim(order)
+        return claims.claim(request)
     except Exception as error:  # the finish is committed, and its results must be returned
         telemetry.database_failed("claim after finish", error)
         return None

@@ -54,8 +54,8 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     It stops when the payloads would not fit into one packet, or when an outcome depends on an earlier one (a repeated
     key, or a quota that is nearly used up). Call it again with the rest.
 
-    All submissions must have the same operation, and one with `before_rows` must be the only one. A database error is
-    raised, because it says nothing about any single submission.
+    All submissions must have the same operation. One with a `before_rows` hook (a replay or a plan firing) must be the
+    only one. A database error is raised, because it says nothing about any single submission.
     """
     candidates = [
         Candidate(submission, validation_error=semantic_fault(submission.request, principal.policy))
@@ -80,7 +80,10 @@ def _prefix_that_fits(submissions: Sequence[Submission]) -> Sequence[Submission]
 
 
 def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Repeats the transaction until at least the first candidate has an outcome. Each exception has rolled it back."""
+    """Repeats the transaction until at least the first candidate has an outcome.
+
+    Each exception has rolled the transaction back. The loop ends because its cause is gone on the next try.
+    """
     while True:
         try:
             outcomes = run_transaction(
@@ -92,24 +95,28 @@ def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) 
         except IntegrityError as error:  # The same race, noticed only by the insert.
             if not violated(error, "idempotency_key_unique"):
                 raise
+            continue
         except registry.Unregistered as missing:  # The first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
+            continue
         except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
             if len(candidates) == 1:
                 return [refusal]
             candidates = candidates[:1]  # The first may still fit. The caller submits the others again.
-        else:
-            if _any_accepted(outcomes):
-                crash_points.point("accept.committed")
-            return outcomes
+            continue
+        if _any_accepted(outcomes):
+            crash_points.point("accept.committed")
+        return outcomes
 
 
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Runs the steps of one transaction."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
+    # Admission also runs the `before_rows` hooks, and notes in `snapshot.bursts` which debounced tasks are replaced.
     decisions = admission.admit(tx, snapshot, candidates)
 
-    # A concurrent request with the same key can cause a refusal, for example by taking the last place in the queue.
+    # A refused submission may repeat one that was committed after the snapshot, and took the last place in the queue,
+    # for example. It must get that task's receipt instead.
     if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
         raise _KeyTaken
 
@@ -127,7 +134,8 @@ def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTa
     principal, bursts = snapshot.principal, snapshot.bursts
     tasks = [new.task for new in new_tasks]
     references = registry.references_for(principal.namespace_id, tasks, snapshot.resource_refs)
-    if not bursts.store(tx):
+    stored = bursts.store(tx)
+    if not stored:
         raise _KeyTaken
 
     if bursts.replaced:
@@ -137,7 +145,7 @@ def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTa
         bursts.cancel_replaced(ledger, inserted, principal.actor)
         ledger.flush()
     else:
-        inserts.insert_tasks(tx, principal, new_tasks, references)
+        inserts.insert_tasks(tx, principal, new_tasks, references)  # The usual case only inserts, and is faster.
 
 
 def _run_after_rows_hooks(tx: Tx, new_tasks: Sequence[NewTask]) -> None:
@@ -154,7 +162,7 @@ def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate
     try:
         outcomes = run_transaction(partial(_accept_in, principal=principal, candidates=candidates))
     except errors.Unauthenticated as error:
-        raise CommitOutcomeUnknown from error
+        raise CommitOutcomeUnknown from error  # `accept_some` turns this into Unavailable.
     return [errors.Unavailable() if isinstance(outcome, errors.PermissionDenied) else outcome for outcome in outcomes]
 
 

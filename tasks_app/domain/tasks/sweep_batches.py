@@ -17,7 +17,7 @@ from tasks_app.instants import US_PER_SECOND
 from tasks_app.models import Application
 from tasks_app.runtime.hints import Hint, HintKind, publish
 from tasks_app.runtime.overload import Load
-from tasks_app.runtime.set_aside import SetAside, is_lock_error
+from tasks_app.runtime.set_aside import SetAside
 
 BATCH = 200
 OVERLOAD_SHARE_MAX = 50  # rows of one application in a batch, while the node is overloaded
@@ -69,7 +69,7 @@ class BatchSelector:
         due = _within_shares([row for row in rows if row not in skipped], shares)
         return Batch(due, more=reached_a_limit or len(turn) < len(waiting))
 
-    def parts(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
+    def split_off_earlier_failures(self, due: Sequence[DueTask]) -> list[list[DueTask]]:
         """Splits a batch so that rows that failed before are tried separately, after the others."""
         found: dict[str, list[DueTask]] = defaultdict(list)
         for one in due:
@@ -77,7 +77,7 @@ class BatchSelector:
             found[one.application_id if has_failed else ""].append(one)
         return [found[name] for name in sorted(found)]
 
-    def skip_locked(self, tasks: Iterable[DueTask]) -> None:
+    def record_locked_tasks(self, tasks: Iterable[DueTask]) -> None:
         """Leaves these tasks out of the next batches, because another transaction has locked them."""
         self._locked.update(dict.fromkeys(tasks, time.monotonic() + LOCKED_SECONDS))
 
@@ -85,14 +85,13 @@ class BatchSelector:
         """Includes the tasks that were found locked in the next batch again."""
         self._locked.clear()
 
-    def record_failure(self, task: DueTask, error: Exception) -> None:
-        """Reports the error and skips the task for a while. After a lock error, it skips the whole application."""
-        application_id, task_id = task
-        name = Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id
-        if is_lock_error(error):
-            self._failing_applications.failed(application_id, error, application=name)
-        else:
-            self._failing_tasks.failed(task, error, application=name, task_id=task_id)
+    def record_failed_task(self, task: DueTask, error: Exception) -> None:
+        """Reports the error and skips the task for a while."""
+        self._failing_tasks.failed(task, error, application=_name_of(task.application_id), task_id=task.task_id)
+
+    def record_locked_application(self, application_id: str, error: Exception) -> None:
+        """Reports the lock error and skips all tasks of the application for a while."""
+        self._failing_applications.failed(application_id, error, application=_name_of(application_id))
 
     def record_success(self, tasks: Iterable[DueTask]) -> None:
         """Forgets the earlier failures of these tasks and of their applications."""
@@ -151,3 +150,7 @@ def _share_max(application_id: str, load: Load) -> int:
     if application_id in load.flooding:
         return FLOODING_SHARE_MAX
     return OVERLOAD_SHARE_MAX if load.is_heavy else BATCH
+
+
+def _name_of(application_id: str) -> str:
+    return Application.objects.filter(pk=application_id).values_list("name", flat=True).first() or application_id

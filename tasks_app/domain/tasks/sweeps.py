@@ -3,8 +3,8 @@
 Every node sweeps periodically. `sweep_batches.py` selects a batch of due tasks without locks. Each row is then locked
 with SKIP LOCKED and checked again, so a stale read changes nothing.
 
-A batch is one transaction. If it fails, it is split and retried until the failing row is isolated. That row is reported
-and skipped for a while.
+A batch is one transaction. If it fails, it is split and retried until the cause is isolated: one row, or one
+application whose counters are locked. That row or application is reported and skipped for a while.
 """
 
 from collections import defaultdict
@@ -23,7 +23,7 @@ from tasks_app.runtime.overload import UNLOADED, Load
 from tasks_app.runtime.set_aside import is_lock_error, is_row_error, short_lock_timeout
 from tasks_app.states import NOT_STARTED, EventType, Lane, TaskState
 
-_selector = BatchSelector()
+_selector = BatchSelector()  # remembers, from one sweep to the next, whose turn it is and what to skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +40,9 @@ def sweep_due(load: Load = UNLOADED) -> Swept:
     due, more = _selector.next_batch(load)
     if due:
         crash_points.point("sweep.read")
-    changed = sum(_sweep_isolating_failures(part) for part in _selector.parts(due))
+    changed = sum(_sweep_isolating_failures(part) for part in _selector.split_off_earlier_failures(due))
     if not more:
-        _selector.forget_locked()
+        _selector.forget_locked()  # The backlog is done, so the next sweep tries the locked rows again.
     return Swept(len(due), changed, more)
 
 
@@ -54,20 +54,31 @@ def _sweep_isolating_failures(due: Sequence[DueTask]) -> int:
     except Exception as error:
         if not is_row_error(error):
             raise
-        parts = _split(due, by_row=not is_lock_error(error))
-        if len(parts) > 1:
-            return sum(_sweep_isolating_failures(part) for part in parts)
-        _selector.record_failure(due[0], error)
-        return 0
+        return _isolate_failure(due, error)
     crash_points.point("sweep.committed")
     _selector.record_success(due)
     return changed
 
 
+def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
+    """Sweeps the parts of a failed batch separately, or records the failure if its cause is already isolated."""
+    parts = _by_application(due)
+    if len(parts) == 1:
+        if is_lock_error(error):  # A locked counter or key blocks every row of the application.
+            _selector.record_locked_application(due[0].application_id, error)
+            return 0
+        if len(due) == 1:
+            _selector.record_failed_task(due[0], error)
+            return 0
+        middle = len(due) // 2
+        parts = [due[:middle], due[middle:]]
+    return sum(_sweep_isolating_failures(part) for part in parts)
+
+
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
     """Runs the transaction of one batch, and returns how many rows changed."""
     rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
-    _selector.skip_locked(task for task in due if task.task_id not in rows)
+    _selector.record_locked_tasks(task for task in due if task.task_id not in rows)
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())
     ledger.flush()
@@ -84,7 +95,7 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     elif row.state is TaskState.SCHEDULED and row.available_at <= now:
         ledger.move(row, TaskState.READY)
     elif row.lane == Lane.YIELDED and row.visible_at is not None and row.visible_at <= now:
-        ledger.requeue_yielded(row)
+        ledger.requeue_yielded(row)  # A worker released it to make room for a task of higher priority.
     elif row.state is TaskState.RESERVED and not row.has_lease(now):
         ledger.notify_holder(row, HintKind.ATTEMPT_REVOKED, "LEASE_LOST")
         ledger.move(row, TaskState.READY)
@@ -96,11 +107,8 @@ def _apply_due_transition(ledger: Ledger, row: TaskRow) -> bool:
     return True
 
 
-def _split(due: Sequence[DueTask], *, by_row: bool) -> list[Sequence[DueTask]]:
-    """Splits by application, then in halves. A held lock (of a counter or key) blocks all rows of its application."""
-    by_application: dict[str, list[DueTask]] = defaultdict(list)
-    for one in due:
-        by_application[one.application_id].append(one)
-    if len(by_application) > 1 or not by_row or len(due) == 1:
-        return list(by_application.values())
-    return [due[: len(due) // 2], due[len(due) // 2 :]]
+def _by_application(due: Sequence[DueTask]) -> list[Sequence[DueTask]]:
+    groups: dict[str, list[DueTask]] = defaultdict(list)
+    for task in due:
+        groups[task.application_id].append(task)
+    return list(groups.values())

@@ -12,7 +12,7 @@ from django.conf import settings
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks.claims import Candidate, ClaimOrder, claimable
+from tasks_app.domain.tasks.claims import Candidate, ClaimRequest, claimable
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS
@@ -22,20 +22,22 @@ from tasks_app.rules.attempt_items import Held
 from tasks_app.states import EventType, Lane, TaskState
 
 
-def give_way(order: ClaimOrder, reservations: Sequence[Held], *, free_urgent_slots: int | None) -> list[Held]:
+def yield_reservations(
+    request: ClaimRequest, reservations: Sequence[Held], *, free_urgent_slots: int | None
+) -> list[Held]:
     """Releases and returns the reservations that yield to more urgent tasks which the session could otherwise claim.
 
-    `reservations` are in claim order. At most `order.limit` urgent tasks are considered.
+    `reservations` are in claim order. At most `request.limit` urgent tasks are considered.
     """
     if not reservations:
         return []
-    yielded = run_transaction(lambda tx: _give_way_in(tx, order, reservations, free_urgent_slots))
+    yielded = run_transaction(lambda tx: _yield_in(tx, request, reservations, free_urgent_slots))
     crash_points.point("yield.committed")
     return yielded
 
 
-def _give_way_in(tx: Tx, order: ClaimOrder, reservations: Sequence[Held], free_urgent_slots: int | None) -> list[Held]:
-    candidates, room = claimable(tx, order)
+def _yield_in(tx: Tx, request: ClaimRequest, reservations: Sequence[Held], free_urgent_slots: int | None) -> list[Held]:
+    candidates, room = claimable(tx, request)
     if not candidates:
         return []
     # No SKIP LOCKED: the lowest priority must go first, and could be the row that is skipped.

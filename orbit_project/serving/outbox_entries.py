@@ -66,8 +66,8 @@ def pending_by_key(table: Table, after: int, limit: int) -> list[tuple[int, int,
     Entries that are not due are returned too, because skipping them could take a scan of the whole backlog.
     """
     # If the index has all the columns of the query, MariaDB can read its pending entries instead of seeking the hash.
-    # No pending entry has a task ID, and that column is not in the index.
-    must_seek = " AND task_id = ''" if table.vendor == "mysql" else ""
+    # This condition is always true, and its column is not in the index.
+    must_seek = " AND LENGTH(task_id) >= 0" if table.vendor == "mysql" else ""
     return table.execute(
         f"SELECT id, fairness_hash, next_attempt_at <= %s FROM {table.by_index(KEY_INDEX)}"
         f" WHERE state = 'PENDING' AND destination = '' AND fairness_hash > %s{must_seek}"

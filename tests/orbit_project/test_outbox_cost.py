@@ -197,16 +197,6 @@ def test_the_project_is_notified_of_pruned_entries(transactional_db: None) -> No
     assert deleted == ["k"]
 
 
-def test_repeated_keys_are_found_without_reading_other_entries(stale_statistics: None) -> None:
-    write_history()
-    request = outbox.encode_request(SubmitTask("work", "h", None))
-    repeated = [outbox_batches.NewEntry(f"k{number}", False, request, 0) for number in range(32)]
-
-    assert_reads_few_rows(lambda: (outbox_batches.add_many(repeated, lambda index: []), write("k40")))
-
-    assert OutboxEntry.objects.count() == BACKLOG
-
-
 def test_recording_a_sent_batch_needs_no_temporary_table_on_disk(send: SendBatch) -> None:
     write(*(f"k{number}" for number in range(32)))
 

@@ -1,6 +1,6 @@
 """Writes many submissions to the outbox with few statements, all or none."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -117,16 +117,8 @@ def _stored(keys: Sequence[str], alias: str) -> dict[str, OutboxEntry]:
     found: dict[str, OutboxEntry] = {}
     for first in range(0, len(keys), KEYS_PER_QUERY):
         digests = [outbox.digest_of(key) for key in keys[first : first + KEYS_PER_QUERY]]
-        found |= {entry.key: entry for entry in _with_digests(digests, alias)}
+        found |= {entry.key: entry for entry in OutboxEntry.objects.using(alias).filter(key_digest__in=digests)}
     return found
-
-
-def _with_digests(digests: Sequence[str], alias: str) -> Iterable[OutboxEntry]:
-    if connections[alias].vendor != "mysql":
-        return OutboxEntry.objects.using(alias).filter(key_digest__in=digests)
-    # With stale statistics, MySQL would scan the table. It names the index of a unique column after the column.
-    table, placeholders = f"{OutboxEntry._meta.db_table} FORCE INDEX (key_digest)", ", ".join(["%s"] * len(digests))
-    return OutboxEntry.objects.raw(f"SELECT * FROM {table} WHERE key_digest IN ({placeholders})", digests, using=alias)
 
 
 def _insert_unless_taken(

@@ -216,11 +216,11 @@ class OutboxTable:
         return f"FROM {table} WHERE state = 'PENDING' AND destination = %s AND fairness_hash > %s{self._must_seek()}"
 
     def _must_seek(self) -> str:
-        """A further condition, which is true of every pending entry and names a column that is in no index.
+        """A further condition, which is always true and names a column that is in no index.
 
         If an index has all the columns of a query, MariaDB can read its pending entries instead of seeking a range.
         """
-        return " AND task_id = ''" if connections[self._using].vendor == "mysql" else ""
+        return " AND LENGTH(task_id) >= 0" if connections[self._using].vendor == "mysql" else ""
 
     def _by_index(self, name: str) -> str:
         """The table, with a hint to use this index."""

@@ -18,14 +18,14 @@ from tasks_app.databases.transactions import reading
 from tasks_app.instants import US_PER_MS
 from tasks_app.runtime.hints import Hint, HintKind
 from tasks_app.runtime.overload import UNLOADED, Load
-from tasks_app.states import EventType, TaskState
+from tasks_app.states import LEASED, EventType, TaskState
 
 ROWS_MAX = 500
 LOOK_BACK_US = 300 * US_PER_MS  # events that committed a little late are still seen
 OVERLOAD_LOOK_BACK_US = 800 * US_PER_MS  # long enough even if every transaction is slow
 OWN_SECONDS = 2.0
 
-_FREES_PERMITS = frozenset(TaskState) - {TaskState.READY, TaskState.RESERVED, TaskState.RUNNING}
+_FREES_PERMITS = frozenset(TaskState) - LEASED
 
 
 class TailEvent(NamedTuple):

@@ -4,6 +4,7 @@ import pytest
 
 from tasks_app.runtime.hints import Hint, HintKind, subscribe
 from tasks_app.runtime.overload import Load
+from tasks_app.states import TaskState
 from tests.tasks_app import factories
 from tests.tasks_app.factories import Tenant
 from workers_app.event_tail import EventTail
@@ -62,6 +63,14 @@ def test_end_elsewhere_of_a_task_that_was_accepted_here_frees_permits(tail: Even
     offer = factories.run_one(tenant)
     factories.finish(offer)
     assert (HintKind.PERMIT_FREED, task_id) in news(tail)
+
+
+def test_immediate_retry_elsewhere_frees_permits(tail: EventTail, tenant: Tenant) -> None:
+    offer = factories.running(tenant, retry=factories.SAFE_AT_ONCE)
+    news(tail)
+    factories.lose(offer)
+    assert factories.state(offer) is TaskState.READY
+    assert (HintKind.PERMIT_FREED, offer.task.task_id) in news(tail)
 
 
 def test_permit_that_was_freed_elsewhere_names_its_application(tail: EventTail, tenant: Tenant) -> None:

@@ -10,7 +10,7 @@ import pytest
 from django.conf import settings
 
 from tasks_app.domain.tasks import attempts, claim_candidates, claim_reservation, claims
-from tasks_app.domain.tasks.claims import EmptyReason, Offer
+from tasks_app.domain.tasks.claim_types import Candidate, EmptyReason, Offer, in_order
 from tasks_app.domain.upkeep import checks
 from tasks_app.rules.attempt_items import Answer
 from tasks_app.rules.endings import Report
@@ -376,9 +376,9 @@ def test_a_start_is_dated_when_its_task_was_locked_and_not_when_the_queue_was_re
     """Else an attempt could begin before the one ahead of it had ended, or after its deadline."""
     looked_at: list[int] = []
 
-    def allocate(*line: Any) -> list[claims.Candidate]:
+    def allocate(*line: Any) -> list[Candidate]:
         looked_at.append(f.now())
-        return claims.in_order(*line)
+        return in_order(*line)
 
     f.submit(tenant, retry=f.SAFE)
     offer = f.claim_one(tenant, starter=f.starter(tenant), allocate=allocate)

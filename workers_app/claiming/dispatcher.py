@@ -14,7 +14,8 @@ from functools import partial
 from typing import Protocol
 
 from tasks_app.domain.tasks import claims
-from tasks_app.domain.tasks.claims import ClaimOutcome, ClaimRequest, EmptyReason, Offer
+from tasks_app.domain.tasks.claim_candidates import queues_with_work
+from tasks_app.domain.tasks.claim_types import ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
 from tasks_app.instants import US_PER_SECOND, process_now_us
 from tasks_app.observability import tracing
 from tasks_app.rules.attempt_items import Claimant, Starter
@@ -68,7 +69,7 @@ class Dispatcher:
         database_now_us: Callable[[], int] = process_now_us,
         running_attempts: Callable[[], Mapping[str, int]] = Counter,
         claim: Callable[[ClaimRequest], ClaimOutcome] = claims.claim,
-        with_work: Callable[[Collection[str]], list[str]] = claims.queues_with_work,
+        with_work: Callable[[Collection[str]], list[str]] = queues_with_work,
     ) -> None:
         self._scheduler = scheduler
         self._pool = pool
@@ -200,7 +201,7 @@ class Dispatcher:
     def _begin(self, turn: ClaimTurn, claim: Callable[[ClaimRequest], Awaitable[ClaimOutcome | None]]) -> ClaimRequest:
         connection, claimant = self._connections[str(turn.connection_id)]
         is_strict = claimant.policy is Policy.STRICT
-        allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else claims.in_order
+        allocate = Allocation(self._credits, claimant.namespace_id) if is_strict else in_order
         request = ClaimRequest(
             claimant,
             turn.queue_ids,

@@ -118,7 +118,7 @@ class WorkerConnection:
         self._in_flight.release()
 
     async def _hello(self, hello: client_messages.Hello) -> None:
-        """Opens or resumes the session in the database, and answers with `welcome`."""
+        """Opens or resumes the session in the database, and answers with `welcome`. Raises ProtocolError."""
         node, principal = self._node, self.principal
         self._hello_wait.hello_received()
         hello.check_policy(principal.policy)
@@ -142,7 +142,7 @@ class WorkerConnection:
         )
         await self.send(handshake.welcome(principal, hello, opened, node_id=node.node_id))
         session.repeat_cancel_requests(opened.held)
-        if self.has_started_closing:
+        if self.has_started_closing:  # `end` may have run during the awaits above.
             session.offers.stop()
         elif node.is_draining:
             session.drains.for_shutdown()
@@ -153,7 +153,10 @@ class WorkerConnection:
         await self._outlet.send(text)
 
     def end(self, code: CloseCode, reason: str, *, re: int | None = None) -> None:
-        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers."""
+        """Closes the connection, after waiting up to `CLOSE_WAIT_SECONDS` for pending answers.
+
+        `re` is the `seq` of the message that caused it, if any.
+        """
         if self.has_started_closing:
             return
         self._state = State.CLOSED if self.is_disconnected else State.CLOSING

@@ -57,7 +57,7 @@ class StartBatch:
 
 
 def lock_and_authorize(
-    tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool, also_lock: Collection[str] = ()
+    tx: Tx, items: Sequence[StartItem], *, wait: bool, may_spend_budgets: bool, also_lock: Collection[str] = ()
 ) -> StartBatch:
     """Locks the tasks, and reads their limits and the starters' credentials in the same round trip.
 
@@ -76,28 +76,30 @@ def lock_and_authorize(
         if has_key_limits:
             with_key_limits.add(queue_id)
         queue, application = gates_from(gate_columns)
-        queues[queue_id] = _start_limits(tx, queue, use_budgets=use_budgets, paused=paused)
-        applications[application_id] = _start_limits(tx, application, use_budgets=use_budgets)
+        queues[queue_id] = _start_limits(tx, queue, may_spend_budgets=may_spend_budgets, paused=paused)
+        applications[application_id] = _start_limits(tx, application, may_spend_budgets=may_spend_budgets)
     rows = [row for row in map(tasks.rows.get, task_ids) if row is not None and row.queue_id in with_key_limits]
-    return StartBatch(tasks, consumers, queues, applications, _key_limits(tx, rows, use_budgets=use_budgets))
+    return StartBatch(
+        tasks, consumers, queues, applications, _key_limits(tx, rows, may_spend_budgets=may_spend_budgets)
+    )
 
 
-def _key_limits(tx: Tx, rows: Sequence[TaskRow], *, use_budgets: bool) -> dict[tuple[str, str], _StartLimits]:
+def _key_limits(tx: Tx, rows: Sequence[TaskRow], *, may_spend_budgets: bool) -> dict[tuple[str, str], _StartLimits]:
     keys_by_queue: dict[str, set[str]] = defaultdict(set)
     for row in rows:
         if row.fairness_key is not None:
             keys_by_queue[row.queue_id].add(row.fairness_key)
     return {
-        (queue_id, key): _start_limits(tx, gate, use_budgets=use_budgets, paused=gate.paused)
+        (queue_id, key): _start_limits(tx, gate, may_spend_budgets=may_spend_budgets, paused=gate.paused)
         for queue_id, keys in keys_by_queue.items()
         for key, gate in key_gates.read(tx, queue_id, keys).items()
     }
 
 
-def _start_limits(tx: Tx, gate: Gate | KeyGate, *, use_budgets: bool, paused: bool = False) -> _StartLimits:
+def _start_limits(tx: Tx, gate: Gate | KeyGate, *, may_spend_budgets: bool, paused: bool = False) -> _StartLimits:
     starts_left = None
     if gate.budget is not None:
-        starts_left = gate.budget.left(tx.now_us) if use_budgets else 0
+        starts_left = gate.budget.left(tx.now_us) if may_spend_budgets else 0
     return _StartLimits(over_limit=gate.excess, budget=starts_left, paused=paused)
 
 

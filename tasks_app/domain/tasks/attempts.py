@@ -40,15 +40,15 @@ def start(items: Sequence[StartItem], *, wait: bool = True) -> list[Result]:
 def _start_with_retries(items: Sequence[StartItem], *, wait: bool) -> list[Result]:
     for _ in range(_START_TRIES_MAX):
         try:
-            return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, use_budgets=True))
+            return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=True))
         except (attempt_start.BudgetConflict, KeyLimit):
             continue  # Another transaction spent the start budget between our read and our update.
     # Stop competing for the budgets: tasks with a start rate are answered LIMITED, and the others start.
-    return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, use_budgets=False))
+    return run_idempotent_transaction(lambda tx: _start_in(tx, items, wait=wait, may_spend_budgets=False))
 
 
-def _start_in(tx: Tx, items: Sequence[StartItem], *, wait: bool, use_budgets: bool) -> list[Result]:
-    batch = attempt_start.lock_and_authorize(tx, items, wait=wait, use_budgets=use_budgets)
+def _start_in(tx: Tx, items: Sequence[StartItem], *, wait: bool, may_spend_budgets: bool) -> list[Result]:
+    batch = attempt_start.lock_and_authorize(tx, items, wait=wait, may_spend_budgets=may_spend_budgets)
     ledger = Ledger(tx)
     results = attempt_start.start_all(ledger, batch, items)
     ledger.flush()
@@ -76,8 +76,8 @@ def renew(items: Sequence[RenewItem], *, wait: bool = True) -> list[Result]:
 def finish(items: Sequence[FinishItem], *, wait: bool = True) -> list[Result]:
     """Records the outcomes of attempts. Answers COMMITTED, ALREADY for a repeated report, or LOST for a late one.
 
-    An item's `next` starts in the same transaction if the slot is free. If the result has no `next` although the slot
-    is free, the caller must `start` it separately.
+    An item's `next` is a reserved task that takes over the worker's slot. It starts in the same transaction if the
+    attempt has ended. If the result then has no `next`, the caller must `start` that task separately.
     """
     if not items:
         return []
@@ -101,9 +101,9 @@ def finish_in(ledger: Ledger, items: Sequence[FinishItem], *, wait: bool) -> lis
     if not next_by_index:
         return attempt_finish.finish_all(ledger, LockedTasks(ledger.tx, task_ids, wait=wait), items)
 
-    # Start budgets count as empty here, so a task with a start rate needs a separate `start`.
+    # A task with a start rate needs a separate `start`.
     batch = attempt_start.lock_and_authorize(
-        ledger.tx, list(next_by_index.values()), wait=wait, use_budgets=False, also_lock=task_ids
+        ledger.tx, list(next_by_index.values()), wait=wait, may_spend_budgets=False, also_lock=task_ids
     )
     results = attempt_finish.finish_all(ledger, batch.tasks, items)
     with_slot = {index: item for index, item in next_by_index.items() if results[index].answer in FREES_SLOT}

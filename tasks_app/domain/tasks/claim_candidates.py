@@ -57,7 +57,9 @@ def _read_seeks(
     tx = ledger.tx
     found = _by_key(ledger, capacity.queues_with_keys, seeks, capacity, tried)
     if plain := [seek for seek in seeks if seek[0] not in capacity.queues_with_keys]:
-        index_rows = tx.rows(*claim_index.rows_query(tx, plain, capacity.total, capacity.urgent_left, tried=len(tried)))
+        index_rows = tx.rows(
+            *claim_index.rows_query(tx, plain, capacity.remaining, capacity.urgent_left, tried=len(tried))
+        )
         found += _eligible(index_rows, capacity, tried)
     return sorted(found)
 
@@ -85,7 +87,7 @@ def _eligible(index_rows: Sequence[tuple[Any, ...]], capacity: Capacity, tried: 
         if candidate.task_id in tried or not capacity.is_open(candidate.queue_id):
             continue
         group = (candidate.queue_id, candidate.is_urgent)
-        cap = min(capacity.total, capacity.urgent_left) if candidate.is_urgent else capacity.total
+        cap = min(capacity.remaining, capacity.urgent_left) if candidate.is_urgent else capacity.remaining
         if counts[group] < cap:
             counts[group] += 1
             eligible.append(candidate)
@@ -97,7 +99,7 @@ def claimable(tx: Tx, request: ClaimRequest) -> tuple[list[Candidate], dict[str,
     gate_rows = tx.rows(*claim_capacity.gates_query(tx, request))
     ledger = Ledger(tx)
     capacity = claim_capacity.from_gates(ledger, request, gate_rows)
-    if capacity.total < 1:
+    if capacity.remaining < 1:
         return [], {}
     candidates = read(ledger, request, capacity, tried=())
     return cap_urgent(candidates, capacity.urgent_left), capacity.by_queue

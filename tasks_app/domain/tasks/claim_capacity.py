@@ -26,7 +26,7 @@ _SPARE_PERMITS = 32
 class Capacity:
     """How many more tasks a claim may take. A queue is "open" while it has capacity."""
 
-    total: int = 0
+    remaining: int = 0
     urgent_left: int = 0  # how many of the tasks may have a priority above 0
     by_queue: dict[str, int] = field(default_factory=dict)
     weights: dict[str, int] = field(default_factory=dict)
@@ -41,13 +41,22 @@ class Capacity:
     slow_keys: frozenset[tuple[str, str | None]] = frozenset()
     # What `claim_keys.py` has found in those queues:
     scarce_keys: set[tuple[str, str]] = field(default_factory=set)  # (queue, key), as for `is_scarce`
-    has_held_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
+    has_blocked_keys: bool = False  # a key with waiting tasks is paused or has reached a limit
     needs_free_slot: bool = False  # as in `ClaimOutcome`
     may_have_more: bool = False  # it stopped before it had seen all keys that might have a task
 
     @property
     def open_queues(self) -> list[str]:
         return [queue_id for queue_id in self.by_queue if self.is_open(queue_id)]
+
+    @property
+    def has_fairness_limits(self) -> bool:
+        """Whether a fairness key with waiting tasks is paused, or is at or near one of its limits."""
+        return self.has_blocked_keys or bool(self.scarce_keys)
+
+    @property
+    def has_any_limit(self) -> bool:
+        return self.has_max_running or self.has_start_rate or self.has_fairness_limits
 
     def is_open(self, queue_id: str) -> bool:
         return self.by_queue.get(queue_id, 0) > 0
@@ -62,7 +71,7 @@ class Capacity:
 
     def subtract(self, task: TaskRow) -> None:
         """Accounts for a task that the claim has taken."""
-        self.total -= 1
+        self.remaining -= 1
         self.free_slots = max(0, self.free_slots - 1)
         self.by_queue[task.queue_id] -= 1
         if task.priority > 0:
@@ -127,7 +136,7 @@ def from_gates(ledger: Ledger, request: ClaimRequest, gate_rows: Sequence[Sequen
         capacity.by_queue[row.queue_id] = free
         if row.has_fairness_keys:
             capacity.queues_with_keys.add(row.queue_id)
-    capacity.total = limit if capacity.by_queue else 0
+    capacity.remaining = limit if capacity.by_queue else 0
     return capacity
 
 

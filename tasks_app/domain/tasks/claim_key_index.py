@@ -59,7 +59,7 @@ def read_first_keys(
     (queue_row,), backlog_rows, keyless_rows = tx.queries(
         _queue_query(tx, queue_id),
         _backlogs_query(tx, queue_id, seeks, capacity, changes.keys(), extra_rows),
-        claim_index.rows_query(tx, seeks, capacity.total, capacity.urgent_left, tried=len(tried), keyless=True),
+        claim_index.rows_query(tx, seeks, capacity.remaining, capacity.urgent_left, tried=len(tried), keyless=True),
     )
     clock, keyless_turn, next_opens_at, keyless_running, *default_columns = queue_row
     stored = _backlogs_from(tx, queue_id, backlog_rows, Defaults._make(default_columns), changes)
@@ -108,13 +108,13 @@ def _backlogs_query(
     arms = [f"{in_order} AND opens_at BETWEEN %s AND %s ORDER BY opens_at LIMIT %s"]
     params: list[Any] = [queue_id, backlogs.OPEN + 1, tx.now_us, _DUE_KEYS_MAX]
     for _, lane, handler_ref in seeks:
-        for urgency, wanted in claim_index.urgency_limits(capacity.total, capacity.urgent_left):
+        for urgency, wanted in claim_index.urgency_limits(capacity.remaining, capacity.urgent_left):
             arms.append(
                 f"{in_order} AND opens_at = %s AND lane = %s AND handler_ref = %s{urgency}"
                 " ORDER BY tier, share, turn, turn_at LIMIT %s"
             )
             # A key that is served in one tier ranks lower in the next, so each task can make one more row necessary.
-            rows = 2 * capacity.total if capacity.has_tiers else wanted
+            rows = 2 * capacity.remaining if capacity.has_tiers else wanted
             params += [queue_id, backlogs.OPEN, lane, handler_ref, rows + extra_rows]
     if changed:
         by_key = select.format(backlogs.by_key_index(tx))

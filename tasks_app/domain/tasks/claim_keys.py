@@ -49,7 +49,7 @@ def candidates(
         for backlog in misleading:
             ledger.keys.of(queue_id, backlog.key).may_be_empty = True
             skipped.add((backlog.key, backlog.group))
-        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, capacity.total, extra_rows):
+        if capacity.has_tiers and _limits_may_hide_keys(usable, contenders, capacity.remaining, extra_rows):
             extra_rows += 2 * len(usable)
         elif not misleading:
             break
@@ -59,7 +59,7 @@ def candidates(
     tasks[None] = first.keyless_tasks
     everyone = [first.keyless, *contenders.values()]
     chosen = key_choice.choose(
-        everyone, tasks, clock=first.clock, limit=capacity.total, urgent_limit=capacity.urgent_left
+        everyone, tasks, clock=first.clock, limit=capacity.remaining, urgent_limit=capacity.urgent_left
     )
     slow = [contender for contender in everyone if (queue_id, contender.key) in capacity.slow_keys]
     fitting = key_choice.until_slow_key([key for key, _ in chosen], slow, free_slots=capacity.free_slots)
@@ -96,7 +96,7 @@ def _wanted(
     for task in first.keyless_tasks:
         tiers[task.tier][None] = first.keyless
     by_tier = {tier: list(of_tier.values()) for tier, of_tier in tiers.items()}
-    most = key_choice.demand(by_tier, limit=capacity.total, urgent_limit=capacity.urgent_left)
+    most = key_choice.demand(by_tier, limit=capacity.remaining, urgent_limit=capacity.urgent_left)
     return [(backlog, count) for backlog in usable if (count := most[backlog.key, backlog.group.tier])]
 
 
@@ -119,10 +119,10 @@ def _read_tasks(
 
 def _note_limits(capacity: Capacity, queue_id: str, first: FirstKeys) -> None:
     for backlog in first.backlogs:
-        if is_scarce(backlog.gate, capacity.total):
+        if is_scarce(backlog.gate, capacity.remaining):
             capacity.scarce_keys.add((queue_id, backlog.key))
     if first.next_opens_at is not None:
-        capacity.has_held_keys = True
+        capacity.has_blocked_keys = True
         if first.next_opens_at != backlogs.CLOSED:
             capacity.retry_by(first.next_opens_at)
 

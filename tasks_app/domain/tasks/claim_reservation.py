@@ -21,12 +21,12 @@ from tasks_app.rules.attempt_items import Starter
 from tasks_app.states import EventType, Lane, RetryMode, TaskState
 
 
-class LockedOffers(NamedTuple):
-    offers: list[Offer]  # in the order in which the tasks were chosen
+class LockedCandidates(NamedTuple):
+    unassigned: list[Offer]  # in the order in which the tasks were chosen
     consumer: Principal | None  # the starter's principal, if there is a starter and it may consume tasks
 
 
-def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> LockedOffers:
+def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> LockedCandidates:
     """Locks the chosen tasks that are still claimable, skipping those that others have locked.
 
     The starter's credential is read in the same round trip, after the locks are granted.
@@ -46,7 +46,7 @@ def lock_tasks(tx: Tx, request: ClaimRequest, chosen: Sequence[Candidate]) -> Lo
     tx.saw_now(now[0][0], again=True)
     offers = sorted(map(_offer_from, rows), key=lambda offer: position[offer.task.task_id])
     consumer = authorized_consumer(tx, credentials[0]) if credentials else None
-    return LockedOffers(offers, consumer)
+    return LockedCandidates(offers, consumer)
 
 
 def _offer_from(row: Sequence[Any]) -> Offer:
@@ -97,11 +97,11 @@ class ResourcePermits:
 
 
 def assign_tasks(
-    ledger: Ledger, request: ClaimRequest, locked: LockedOffers, capacity: Capacity, permits: ResourcePermits
+    ledger: Ledger, request: ClaimRequest, locked: LockedCandidates, capacity: Capacity, permits: ResourcePermits
 ) -> list[Offer]:
     """Expires, skips, starts or reserves each locked task. Returns those that the session now holds."""
     assigned: list[Offer] = []
-    for offer in locked.offers:
+    for offer in locked.unassigned:
         task = offer.task
         if task.is_past_deadline(ledger.tx.now_us):
             ledger.move(task, TaskState.EXPIRED, event=EventType.EXPIRED)

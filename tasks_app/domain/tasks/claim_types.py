@@ -97,7 +97,7 @@ class Offer:
 @dataclass(frozen=True, slots=True)
 class ClaimOutcome:
     offers: tuple[Offer, ...]
-    reason: EmptyReason | None = None  # set when nothing was claimed
+    reason: EmptyReason | None = None  # why nothing was claimed; ignore it if there are offers
     retry_at: int | None = None  # when a start rate that cut the claim short allows another start, if known
     may_have_more: bool = False  # more tasks may be claimable right now
     needs_free_slot: bool = False  # the next task has a slow key, and may not wait in the reserve

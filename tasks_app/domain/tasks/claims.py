@@ -17,30 +17,26 @@ from tasks_app.databases.index_hints import with_ids
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits.quotas import RunningLimit
 from tasks_app.domain.tasks import claim_candidates, claim_reservation
-from tasks_app.domain.tasks.claim_candidates import claimable, queues_with_work
 from tasks_app.domain.tasks.claim_capacity import Capacity
-from tasks_app.domain.tasks.claim_types import Candidate, ClaimOutcome, ClaimRequest, EmptyReason, Offer, in_order
+from tasks_app.domain.tasks.claim_reservation import ResourcePermits
+from tasks_app.domain.tasks.claim_types import ClaimOutcome, ClaimRequest, EmptyReason, Offer
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.models import Task
 from tasks_app.observability import telemetry
 
 __all__ = [
-    "Candidate",
-    "ClaimRequest",
     "ClaimOutcome",
+    "ClaimRequest",
     "EmptyReason",
     "Offer",
     "claim",
     "claim_in",
-    "claimable",
-    "in_order",
-    "queues_with_work",
     "record_metrics",
     "recover_offers",
 ]
 
 _ROUNDS_MAX = 64  # index reads per claim
-_TRIES_MAX = 4  # transactions per claim, if it keeps losing the race for the last permit
+_TRIES_MAX = 4  # transactions per claim, if it keeps losing the race for the last place under a `max_running`
 
 
 def claim(request: ClaimRequest) -> ClaimOutcome:
@@ -59,23 +55,23 @@ def _claim_with_retries(request: ClaimRequest) -> ClaimOutcome:
         try:
             return _claim_and_commit(request)
         except RunningLimit:
-            continue  # Another node took the last permits between our read and our update.
+            continue  # Another node reached a `max_running` between our read and our update.
     return ClaimOutcome((), EmptyReason.QUEUE_LIMIT)
 
 
 def _claim_and_commit(request: ClaimRequest) -> ClaimOutcome:
-    unconfirmed: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
+    offers_of_last_try: Sequence[Offer] = ()  # looked up if COMMIT gets no reply
 
     def run(tx: Tx) -> ClaimOutcome:
-        nonlocal unconfirmed
+        nonlocal offers_of_last_try
         ledger = Ledger(tx)
         outcome = claim_in(ledger, request)
-        unconfirmed = outcome.offers
+        offers_of_last_try = outcome.offers
         ledger.flush()
         crash_points.point("claim.before_commit")
         return outcome
 
-    return run_transaction(run, on_unknown=lambda: recover_offers(unconfirmed))
+    return run_transaction(run, on_unknown=lambda: recover_offers(offers_of_last_try))
 
 
 def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> ClaimOutcome:
@@ -85,46 +81,45 @@ def claim_in(ledger: Ledger, request: ClaimRequest, *, wait: bool = True) -> Cla
     without it. With `wait=False`, a task is also skipped if another transaction has locked its resource key.
     """
     capacity, candidates = claim_candidates.read_with_capacity(ledger, request)  # Steps 1 and 2 share a round trip.
-    if capacity.total < 1:
+    if capacity.remaining < 1:
         return ClaimOutcome((), capacity.reason or EmptyReason.NO_WORK, capacity.retry_at)
 
-    permits = claim_reservation.ResourcePermits(ledger.tx, wait=wait)
+    resource_permits = ResourcePermits(ledger.tx, wait=wait)
     offers: list[Offer] = []
     tried: set[str] = set()
     for _ in range(_ROUNDS_MAX):
         # Step 3.
-        chosen = request.allocate(candidates, capacity.total, capacity.weights, capacity.urgent_left)
+        chosen = request.allocate(candidates, capacity.remaining, capacity.weights, capacity.urgent_left)
         if not chosen:
             break
         tried.update(candidate.task_id for candidate in chosen)
 
         # Step 4. Each assigned task is subtracted from `capacity`.
         locked = claim_reservation.lock_tasks(ledger.tx, request, chosen)
-        permits.lock(locked.offers)
-        offers += claim_reservation.assign_tasks(ledger, request, locked, capacity, permits)
+        resource_permits.lock(locked.unassigned)
+        offers += claim_reservation.assign_tasks(ledger, request, locked, capacity, resource_permits)
+        if capacity.remaining < 1:
+            break
 
-        # Each read is limited, so more tasks may be waiting behind a candidate that was skipped.
-        nothing_skipped = len(offers) == len(tried)
-        queues_are_empty = nothing_skipped and len(chosen) == len(candidates)
-        if capacity.total < 1 or queues_are_empty:
+        # Capacity is left. If no candidate was passed over, the queues had no more tasks than were read.
+        chose_every_candidate = len(chosen) == len(candidates)
+        assigned_every_choice = len(offers) == len(tried)
+        if chose_every_candidate and assigned_every_choice:
             break
         candidates = claim_candidates.read(ledger, request, capacity, tried)  # Step 2 again.
-    return _outcome(offers, capacity, permits)
+    return _outcome(offers, capacity, resource_permits)
 
 
-def _outcome(offers: Sequence[Offer], capacity: Capacity, permits: claim_reservation.ResourcePermits) -> ClaimOutcome:
+def _outcome(offers: Sequence[Offer], capacity: Capacity, resource_permits: ResourcePermits) -> ClaimOutcome:
     """Adds to the offers what the scheduler needs in order to decide when to claim again."""
-    has_fairness_limits = capacity.has_held_keys or bool(capacity.scarce_keys)
-    has_any_limit = capacity.has_max_running or capacity.has_start_rate or has_fairness_limits
-    empty_reason = EmptyReason.KEY_LIMIT if has_fairness_limits else EmptyReason.NO_WORK
-    was_cut_short = capacity.total > 0
+    reason_if_empty = EmptyReason.KEY_LIMIT if capacity.has_fairness_limits else EmptyReason.NO_WORK
     return ClaimOutcome(
         offers=tuple(offers),
-        reason=None if offers else empty_reason,
-        retry_at=capacity.retry_at if was_cut_short else None,
-        may_have_more=capacity.may_have_more or permits.skipped_a_resource_key,
+        reason=None if offers else reason_if_empty,
+        retry_at=capacity.retry_at if capacity.remaining > 0 else None,  # A full claim was not held back by a rate.
+        may_have_more=capacity.may_have_more or resource_permits.skipped_a_resource_key,
         needs_free_slot=capacity.needs_free_slot,
-        is_unlimited=not has_any_limit and not permits.has_resource_keys,
+        is_unlimited=not capacity.has_any_limit and not resource_permits.has_resource_keys,
     )
 
 
@@ -137,6 +132,7 @@ def recover_offers(reserved: Sequence[Offer]) -> ClaimOutcome:
     tasks = with_ids(Task, [offer.task.task_id for offer in reserved]).select_for_update()
     present = run_transaction(lambda tx: set(tasks.values_list("attempt_id", flat=True)))
     offers = tuple(offer for offer in reserved if offer.task.attempt_id in present)
+    # The lost claim's view of the queues is gone, so the scheduler should claim again.
     return ClaimOutcome(offers, EmptyReason.NO_WORK, may_have_more=True)
 
 

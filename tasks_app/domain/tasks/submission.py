@@ -5,7 +5,7 @@ the steps of its transaction. The transaction returns an outcome for each submis
 refuses it. The caller gets them only after the commit.
 
 - `admission.py` has the rules that accept or refuse a submission.
-- `bursts.py` finds and cancels the tasks that debounced submissions replace.
+- `bursts.py` finds and cancels the task that a debounced submission replaces. A burst is the tasks of one debounce key.
 - `duplicates.py` looks up idempotency keys.
 - `inserts.py` writes the rows.
 """
@@ -57,6 +57,7 @@ def accept_some(principal: Principal, submissions: Sequence[Submission]) -> list
     All submissions must have the same operation. One with a `before_rows` hook (a replay or a plan firing) must be the
     only one. A database error is raised, because it says nothing about any single submission.
     """
+    # Validation errors are reported later, so that a duplicate still gets its receipt.
     candidates = [
         Candidate(submission, validation_error=semantic_fault(submission.request, principal.policy))
         for submission in _prefix_that_fits(submissions)
@@ -99,7 +100,8 @@ def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) 
         except registry.Unregistered as missing:  # The first use of a handler or resource key.
             registry.register(principal.namespace_id, missing.handlers, missing.resource_keys)
             continue
-        except OrbitError as refusal:  # The credential is invalid, or a quota ran out after it was read.
+        except OrbitError as refusal:
+            # The whole transaction was refused: the credential is invalid, or a quota ran out after it was read.
             if len(candidates) == 1:
                 return [refusal]
             candidates = candidates[:1]  # The first may still fit. The caller submits the others again.
@@ -110,13 +112,13 @@ def _accept_with_retries(principal: Principal, candidates: Sequence[Candidate]) 
 
 
 def _accept_in(tx: Tx, principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
-    """Runs the steps of one transaction."""
+    """Runs the steps of one transaction. It may decide only the first candidates."""
     snapshot = admission.read_snapshot(tx, principal, candidates)
     # Admission also runs the `before_rows` hooks, and notes in `snapshot.bursts` which debounced tasks are replaced.
     decisions = admission.admit(tx, snapshot, candidates)
 
-    # A refused submission may repeat one that was committed after the snapshot, and took the last place in the queue,
-    # for example. It must get that task's receipt instead.
+    # A concurrent request with the same key may have caused a refusal, for example by filling the queue. Retry, so that
+    # the submission gets that request's receipt.
     if duplicates.any_committed(tx, principal.namespace_id, decisions.refused_with_unused_key):
         raise _KeyTaken
 
@@ -135,7 +137,7 @@ def _write_tasks(tx: Tx, snapshot: admission.Snapshot, new_tasks: Sequence[NewTa
     tasks = [new.task for new in new_tasks]
     references = registry.references_for(principal.namespace_id, tasks, snapshot.resource_refs)
     stored = bursts.store(tx)
-    if not stored:
+    if not stored:  # A concurrent request inserted the same debounce key.
         raise _KeyTaken
 
     if bursts.replaced:
@@ -157,7 +159,8 @@ def _run_after_rows_hooks(tx: Tx, new_tasks: Sequence[NewTask]) -> None:
 def _resolve_unknown_commit(principal: Principal, candidates: Sequence[Candidate]) -> list[Outcome]:
     """Submits again after a COMMIT got no reply. The locking read of the keys waits for the lost transaction to end.
 
-    The tasks may exist, so a caller that has lost access since then gets Unavailable and not a refusal.
+    The tasks may exist, so a caller that has lost access since then gets Unavailable and not a refusal. An invalid
+    credential fails the whole transaction, and a missing permission is the outcome of one submission.
     """
     try:
         outcomes = run_transaction(partial(_accept_in, principal=principal, candidates=candidates))

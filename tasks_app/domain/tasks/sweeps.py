@@ -77,7 +77,7 @@ def _isolate_failure(due: Sequence[DueTask], error: Exception) -> int:
 
 def _sweep_in(tx: Tx, due: Sequence[DueTask]) -> int:
     """Runs the transaction of one batch, and returns how many rows changed."""
-    rows = lock(tx, [task_id for _, task_id in due], skip_locked=True)
+    rows = lock(tx, [task.task_id for task in due], skip_locked=True)
     _selector.record_locked_tasks(task for task in due if task.task_id not in rows)
     ledger = Ledger(tx)
     changed = sum(_apply_due_transition(ledger, row) for row in rows.values())

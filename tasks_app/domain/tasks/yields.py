@@ -12,7 +12,8 @@ from django.conf import settings
 from tasks_app.databases import crash_points
 from tasks_app.databases.transactions import Tx, run_transaction
 from tasks_app.domain.limits import resource_keys
-from tasks_app.domain.tasks.claims import Candidate, ClaimRequest, claimable
+from tasks_app.domain.tasks.claim_candidates import claimable
+from tasks_app.domain.tasks.claim_types import Candidate, ClaimRequest
 from tasks_app.domain.tasks.rows import TaskRow, lock
 from tasks_app.domain.tasks.transitions import Ledger
 from tasks_app.instants import US_PER_MS

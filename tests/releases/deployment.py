@@ -1,6 +1,7 @@
 """A node and the programs around it, which start on a release and are then upgraded to the current code."""
 
 import contextlib
+import hashlib
 import os
 import signal
 import subprocess
@@ -9,12 +10,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.releases.archive import HERE, ROOT, unpack
-from tests.support.databases import private_database
+from tests.support.databases import Copy, once_in_this_run, private_database
 from tests.support.server import ServerProcess, manage, orbit_environ
 
 SECONDS_MAX = 240.0
 # A short lease, so that the tasks of a killed worker are noticed soon.
 NODE_SETTINGS = {"ORBIT_LEASE_MS": "6000", "ORBIT_RESERVATION_MS": "4000"}
+# The files that determine a release's tables.
+SCHEMA_FILES = ("*/migrations/*.py", "tasks_app/fields.py", "tasks_app/databases/*/base.py")
 
 
 class Programs:
@@ -68,9 +71,8 @@ class Deployment:
     def install(self) -> None:
         tenant = ("--application", "tests", "--namespace", "aged", "--environment", "test")
         access = ("--queue", "work", "--worker-access", "--output", str(self.credentials))
-        environ = orbit_environ(self.database_url)
-        for command in (["migrate", "--verbosity", "0"], ["orbit_bootstrap", *tenant, *access]):
-            subprocess.run([sys.executable, "manage.py", *command], cwd=self.node.checkout, env=environ, check=True)
+        _create_tables(self.node.checkout, self.database_url)
+        _manage_release(self.node.checkout, self.database_url, "orbit_bootstrap", *tenant, *access)
         self.node.start()
 
     def upgrade(self) -> None:
@@ -79,6 +81,27 @@ class Deployment:
         manage(self.database_url, "migrate")
         self.node.checkout = self.programs.checkout = ROOT
         self.node.start()
+
+
+def _manage_release(checkout: Path, database_url: str, *arguments: str) -> None:
+    subprocess.run([sys.executable, "manage.py", *arguments], cwd=checkout, env=orbit_environ(database_url), check=True)
+
+
+def _create_tables(checkout: Path, database_url: str) -> None:
+    """Runs the release's `migrate`. It is slow, so later tests with the same schema files copy its result."""
+    has_migrated = False
+
+    def migrate() -> Copy:
+        nonlocal has_migrated
+        _manage_release(checkout, database_url, "migrate", "--verbosity", "0")
+        has_migrated = True
+        return Copy.of(database_url)
+
+    files = sorted(file for pattern in SCHEMA_FILES for file in checkout.glob(pattern))
+    digest = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+    tables = once_in_this_run(f"release-schema-{digest}", migrate)
+    if not has_migrated:
+        tables.fill(database_url)
 
 
 @contextlib.contextmanager
